@@ -11,11 +11,16 @@ use crate::lab::repository;
 /// Removes the texts for people.
 fn remove_prose(value: &mut Value) {
     if let Some(fields) = value.as_object_mut() {
-        fields
-            .retain(|key, inner| !(inner.is_string() && ["description", "summary"].contains(&key.as_str())));
+        fields.retain(|key, inner| {
+            !(inner.is_string() && ["description", "summary"].contains(&key.as_str()))
+        });
         fields.values_mut().for_each(remove_prose);
     }
-    value.as_array_mut().into_iter().flatten().for_each(remove_prose);
+    value
+        .as_array_mut()
+        .into_iter()
+        .flatten()
+        .for_each(remove_prose);
 }
 
 /// Returns the places at which `new` has lost or changed something, or requires further fields.
@@ -24,8 +29,9 @@ fn breaks(path: &str, old: &Value, new: &Value) -> Vec<String> {
     let is_kept = match (old, new) {
         _ if required(new) > required(old) => false,
         (Value::Object(fields), Value::Object(_)) => {
-            let compare =
-                |(key, inner): (&String, &Value)| breaks(&format!("{path} {key}"), inner, &new[key]);
+            let compare = |(key, inner): (&String, &Value)| {
+                breaks(&format!("{path} {key}"), inner, &new[key])
+            };
             return fields.iter().flat_map(compare).collect();
         }
         (Value::Array(old), Value::Array(new)) => old
@@ -39,7 +45,8 @@ fn breaks(path: &str, old: &Value, new: &Value) -> Vec<String> {
 #[test]
 fn the_api_only_extends_the_recorded_sample_of_its_version() -> Result<()> {
     // Another test keeps this file equal to what the daemon serves.
-    let today: Value = fs::read_to_string(repository().join("docs/reference/openapi.json"))?.parse()?;
+    let today: Value =
+        fs::read_to_string(repository().join("docs/reference/openapi.json"))?.parse()?;
     let sample = repository().join(format!("tests/data/api-{VERSION}.json"));
     if !sample.exists() {
         ensure!(

@@ -20,7 +20,11 @@ pub fn in_parallel<I: Send, T: Send>(
         }
         let mut results = Vec::new();
         for thread in threads {
-            results.push(thread.join().map_err(|_| anyhow!("a thread has panicked"))??);
+            results.push(
+                thread
+                    .join()
+                    .map_err(|_| anyhow!("a thread has panicked"))??,
+            );
         }
         Ok(results)
     })
@@ -45,7 +49,9 @@ pub fn create_cluster(admin: &Host, members: &[Engine<'_>]) -> Result<()> {
         member.weave(&args)?.ok()?;
     }
     for engine in members {
-        engine.host().wait_connections(members.len(), "established")?;
+        engine
+            .host()
+            .wait_connections(members.len(), "established")?;
     }
     Ok(())
 }

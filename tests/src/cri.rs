@@ -45,7 +45,10 @@ pub fn namespaces(host: &Host) -> Result<Engine<'_>> {
 fn run_script(engine: &Engine<'_>, script: &str) -> Result<String> {
     let directory = engine::directory(engine.host())?;
     process::run(
-        engine.command("sh")?.args(["-ec", script, "sh"]).arg(directory),
+        engine
+            .command("sh")?
+            .args(["-ec", script, "sh"])
+            .arg(directory),
         LIMIT,
     )?
     .ok()
@@ -66,7 +69,10 @@ impl<'a> Containerd<'a> {
     pub fn start(host: &'a Host, bin: &Path, conf: &Path) -> Result<Self> {
         need("curl")?;
         let (engine, directory) = (namespaces(host)?, engine::directory(host)?);
-        let (socket, file) = (directory.join("cri.sock"), directory.join("containerd.toml"));
+        let (socket, file) = (
+            directory.join("cri.sock"),
+            directory.join("containerd.toml"),
+        );
         let config = format!(
             r#"version = 2
             disabled_plugins = ["io.containerd.internal.v1.opt"]
@@ -142,7 +148,10 @@ impl<'a> Containerd<'a> {
     fn call(&self, method: &str, message: &[u8]) -> Result<Vec<u8>> {
         // A gRPC frame starts with a flag for compression and the length.
         let head = [&[0][..], &u32::try_from(message.len())?.to_be_bytes()].concat();
-        let (request, response) = (tempfile::NamedTempFile::new()?, tempfile::NamedTempFile::new()?);
+        let (request, response) = (
+            tempfile::NamedTempFile::new()?,
+            tempfile::NamedTempFile::new()?,
+        );
         fs::write(&request, [&head, message].concat())?;
         let mut curl = Command::new("curl");
         curl.args([

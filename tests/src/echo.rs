@@ -35,11 +35,15 @@ impl Server {
     /// If the port is in use.
     pub fn start(namespace: &str, port: u16, name: &'static str) -> Result<Self> {
         let (tcp, udp) = netns::inside(namespace, || {
-            Ok((TcpListener::bind(("::", port))?, UdpSocket::bind(("::", port))?))
+            Ok((
+                TcpListener::bind(("::", port))?,
+                UdpSocket::bind(("::", port))?,
+            ))
         })?;
         let sockets: [OwnedFd; 2] = [tcp.try_clone()?.into(), udp.try_clone()?.into()];
-        let answer =
-            move |client: SocketAddr| format!("{name} {}\n", client.ip().to_canonical()).into_bytes();
+        let answer = move |client: SocketAddr| {
+            format!("{name} {}\n", client.ip().to_canonical()).into_bytes()
+        };
         let streams = thread::spawn(move || {
             while let Ok((mut stream, client)) = tcp.accept() {
                 thread::spawn(move || {
@@ -56,7 +60,9 @@ impl Server {
                 let _ = udp.send_to(&answer(client), client);
             }
         });
-        Ok(Self(sockets.into_iter().zip([streams, datagrams]).collect()))
+        Ok(Self(
+            sockets.into_iter().zip([streams, datagrams]).collect(),
+        ))
     }
 }
 
@@ -190,13 +196,15 @@ pub fn check_closed(attempts: &[(&str, &[SocketAddr])]) -> Result<()> {
                 ));
             }
         }
-        threads.into_iter().try_for_each(|(from, to, protocol, thread)| {
-            let answer = thread.join().ok().context("a client has panicked")?;
-            ensure!(
-                answer.is_none(),
-                "{from} reaches {to} by {protocol:?}: {answer:?}"
-            );
-            Ok(())
-        })
+        threads
+            .into_iter()
+            .try_for_each(|(from, to, protocol, thread)| {
+                let answer = thread.join().ok().context("a client has panicked")?;
+                ensure!(
+                    answer.is_none(),
+                    "{from} reaches {to} by {protocol:?}: {answer:?}"
+                );
+                Ok(())
+            })
     })
 }

@@ -152,7 +152,10 @@ pub fn wait_broadcast_answers(ends: &[Endpoint], from: usize) -> Result<()> {
             .ok()?;
     }
     let sender = ends.get(from).context("no container has this index")?;
-    let what = format!("all containers to answer the broadcast ping from {}", sender.ip);
+    let what = format!(
+        "all containers to answer the broadcast ping from {}",
+        sender.ip
+    );
     process::wait_for(&what, Duration::from_secs(60), || {
         let args = [
             "ping",
@@ -169,7 +172,10 @@ pub fn wait_broadcast_answers(ends: &[Endpoint], from: usize) -> Result<()> {
         let answers = sender.container.exec(&args)?;
         for Endpoint { ip, .. } in ends.iter().filter(|other| other.ip != sender.ip) {
             let answer = format!(" from {ip}: ");
-            ensure!(answers.stdout.contains(&answer), "no response{answer}{answers}");
+            ensure!(
+                answers.stdout.contains(&answer),
+                "no response{answer}{answers}"
+            );
         }
         Ok(Some(()))
     })
@@ -177,7 +183,14 @@ pub fn wait_broadcast_answers(ends: &[Endpoint], from: usize) -> Result<()> {
 
 /// Returns the sequence numbers of the responses in ping's output, in their order, without duplicates.
 pub fn answered(ping: &str) -> Vec<u32> {
-    let number = |line: &str| line.split("icmp_seq=").nth(1)?.split(' ').next()?.parse().ok();
+    let number = |line: &str| {
+        line.split("icmp_seq=")
+            .nth(1)?
+            .split(' ')
+            .next()?
+            .parse()
+            .ok()
+    };
     ping.lines()
         .filter(|line| line.contains(" time=") && !line.contains("(DUP!)"))
         .filter_map(number)
@@ -268,8 +281,9 @@ pub fn port_at(address: Ipv4Addr, port: u16) -> [std::net::SocketAddr; 2] {
 /// If the hosts lack IPv4 or IPv6.
 pub fn route_to_containers(machine: &Host, through: &Host) -> Result<()> {
     let [ipv4, ipv6] = through.both_families()?;
-    let routes =
-        format!("ip route add 10.32.0.0/12 via {ipv4} && ip route add fd77:6561:7665::/64 via {ipv6}");
+    let routes = format!(
+        "ip route add 10.32.0.0/12 via {ipv4} && ip route add fd77:6561:7665::/64 via {ipv6}"
+    );
     machine.sh(&routes).map(drop)
 }
 
@@ -297,7 +311,12 @@ pub fn bridge_address(host: &Host) -> Result<Ipv4Addr> {
         .into_iter()
         .next()
         .context("the bridge has no address")?;
-    Ok(first.address.split('/').next().unwrap_or_default().parse()?)
+    Ok(first
+        .address
+        .split('/')
+        .next()
+        .unwrap_or_default()
+        .parse()?)
 }
 
 #[cfg(test)]

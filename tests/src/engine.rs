@@ -122,7 +122,10 @@ impl<'a> Engine<'a> {
         let mut engine = Self::start_with_tcp_args(host, address, &extra_args)?;
         engine.docker_env.extend([
             ("DOCKER_TLS_VERIFY", "1".to_owned()),
-            ("DOCKER_CERT_PATH", tls.client_directory().display().to_string()),
+            (
+                "DOCKER_CERT_PATH",
+                tls.client_directory().display().to_string(),
+            ),
         ]);
         Ok(engine)
     }
@@ -230,7 +233,10 @@ impl<'a> Engine<'a> {
     /// # Errors
     /// If it does not run.
     pub fn log(&self) -> Result<String> {
-        self.dockerd.as_ref().context("dockerd does not run")?.printed()
+        self.dockerd
+            .as_ref()
+            .context("dockerd does not run")?
+            .printed()
     }
 
     /// Returns a command that will run in the mount and PID namespaces of the engine.
@@ -241,7 +247,11 @@ impl<'a> Engine<'a> {
         let pid = self.init.pid();
         let children = fs::read_to_string(format!("/proc/{pid}/task/{pid}/children"))?;
         let init = children.trim();
-        ensure!(!init.is_empty(), "the engine has ended: {}", self.init.printed()?);
+        ensure!(
+            !init.is_empty(),
+            "the engine has ended: {}",
+            self.init.printed()?
+        );
         let mut command = self.host.command("nsenter")?;
         command.args(["--target", init, "--mount", "--uts", "--pid", "--", program]);
         Ok(command)

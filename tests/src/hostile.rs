@@ -107,7 +107,11 @@ impl Hostile {
         let mut memory: f64 = 0.0;
         for (host, before) in members.iter().zip(&daemons) {
             let now = host.daemon_pids();
-            ensure!(now == *before, "the daemon of {} has restarted", host.name());
+            ensure!(
+                now == *before,
+                "the daemon of {} has restarted",
+                host.name()
+            );
             for pid in now {
                 memory = memory.max(sample(pid)?.memory);
             }
@@ -152,8 +156,11 @@ impl Hostile {
                     ))
                 })
             });
-            let flooding = scope
-                .spawn(|| netns::inside(attacker.netns(), || send_random_packets(self.seed, &victims, end)));
+            let flooding = scope.spawn(|| {
+                netns::inside(attacker.netns(), || {
+                    send_random_packets(self.seed, &victims, end)
+                })
+            });
             (forging.join(), flooding.join())
         });
         let panicked = |_| anyhow!("an attacking thread panicked");
@@ -179,7 +186,10 @@ fn check_recovery(members: &[&Host], containers: &[(Container, Ipv4Addr)]) -> Re
     let mut addresses: Vec<Ipv4Addr> = containers.iter().map(|(_, address)| *address).collect();
     for host in members {
         let (container, address) = host.attached("later")?;
-        ensure!(!addresses.contains(&address), "{address} was allocated twice");
+        ensure!(
+            !addresses.contains(&address),
+            "{address} was allocated twice"
+        );
         for known in &addresses {
             container.wait_ping(*known)?;
         }
@@ -295,9 +305,14 @@ pub fn send_policy_records(attacker: &Host, victim: &Host, records: &[Value]) ->
     let attack = async || {
         let stream = transport::dial((victim.address(), PORT).into(), None).await?;
         let (mut connected, _) =
-            transport::perform_handshake(stream, &features, None, transport::Direction::Outbound).await?;
+            transport::perform_handshake(stream, &features, None, transport::Direction::Outbound)
+                .await?;
         for record in records {
-            let message = gossip("weave-policy", features.name, record.to_string().into_bytes());
+            let message = gossip(
+                "weave-policy",
+                features.name,
+                record.to_string().into_bytes(),
+            );
             connected.writer.send(&message).await?;
         }
         connected.send_and_close(&Message::Heartbeat.encode()).await;
@@ -313,7 +328,11 @@ pub fn send_policy_records(attacker: &Host, victim: &Host, records: &[Value]) ->
 
 /// Returns a topology message in which all real peers have the highest version and no connections. It also contains the
 /// attacker.
-fn forged_topology(attacker: &Features, victims: &[(Ipv4Addr, PeerName)], random: &mut Random) -> Vec<u8> {
+fn forged_topology(
+    attacker: &Features,
+    victims: &[(Ipv4Addr, PeerName)],
+    random: &mut Random,
+) -> Vec<u8> {
     let record = |name, version, connections| PeerSummary {
         name,
         nickname: "poisoned\u{7}".to_owned(),

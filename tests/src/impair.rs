@@ -92,7 +92,11 @@ impl Relay {
             .rsplit('-')
             .next()
             .context("the port has an unexpected name")?;
-        let (bridge, inner, outer) = (format!("s{segment}"), format!("in-{port}"), format!("out-{port}"));
+        let (bridge, inner, outer) = (
+            format!("s{segment}"),
+            format!("in-{port}"),
+            format!("out-{port}"),
+        );
         #[rustfmt::skip]
         let steps: [&[&str]; 4] = [
             &["link", "add", &inner, "mtu", "9000", "type", "veth", "peer", "name", &outer, "mtu", "9000"],
@@ -132,7 +136,9 @@ impl Relay {
                 counters: Arc::clone(&relay.counters),
             };
             let stop = Arc::clone(&relay.stop);
-            relay.threads.push(std::thread::spawn(move || way.run(&stop)));
+            relay
+                .threads
+                .push(std::thread::spawn(move || way.run(&stop)));
         }
         Ok(relay)
     }
@@ -306,7 +312,8 @@ fn send(socket: &OwnedFd, frames: &[Cow<'_, [u8]>]) {
         while !messages.is_empty() {
             let count = messages.len() as u32;
             // SAFETY: `messages` has `count` headers, each with one part that points to a live frame.
-            let sent = unsafe { libc::sendmmsg(socket.as_raw_fd(), messages.as_mut_ptr(), count, 0) };
+            let sent =
+                unsafe { libc::sendmmsg(socket.as_raw_fd(), messages.as_mut_ptr(), count, 0) };
             // An error concerns the first remaining frame, which is skipped.
             let done = usize::try_from(sent).unwrap_or(0).max(1);
             messages = messages.get_mut(done..).unwrap_or_default();

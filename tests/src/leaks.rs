@@ -56,7 +56,10 @@ pub fn wait_sentinels(namespace: &str, servers: &[IpAddr], upstream: &NameServer
 /// Checks that no [`unlisted`] name has reached a server so far.
 pub fn check_none(upstream: &NameServer) -> Result<()> {
     let leaked = upstream.names_with(UNLISTED);
-    ensure!(leaked.is_empty(), "these queries have left the host: {leaked:?}");
+    ensure!(
+        leaked.is_empty(),
+        "these queries have left the host: {leaked:?}"
+    );
     Ok(())
 }
 
@@ -77,8 +80,8 @@ struct State {
 impl Intruder {
     /// Starts to send from the network namespace of the sandbox `name`.
     pub fn start(namespace: &str, name: &str, upstream: &NameServer) -> Result<Self> {
-        let queries =
-            ways_to(upstream).map(|server| (server, query(&unlisted(&format!("{name}.to.{server}")))));
+        let queries = ways_to(upstream)
+            .map(|server| (server, query(&unlisted(&format!("{name}.to.{server}")))));
         let state = Arc::new(State::default());
         let (namespace, shared) = (namespace.to_owned(), Arc::clone(&state));
         let thread = thread::spawn(move || netns::inside(&namespace, || shared.send(&queries)));

@@ -48,10 +48,20 @@ impl Request {
 ///
 /// # Errors
 /// Like [`run`], and if there is no response or its status is not a success.
-pub fn request(address: SocketAddr, method: &'static str, path: &str, limit: Duration) -> Result<String> {
+pub fn request(
+    address: SocketAddr,
+    method: &'static str,
+    path: &str,
+    limit: Duration,
+) -> Result<String> {
     let path = path.to_owned();
     let script = vec![Request { method, path }];
-    let load = run(address, slice::from_ref(&script), limit, &AtomicUsize::new(0))?;
+    let load = run(
+        address,
+        slice::from_ref(&script),
+        limit,
+        &AtomicUsize::new(0),
+    )?;
     let answer = load.answers.into_iter().flatten().next();
     match answer {
         Some(Answer { status, body, .. }) if (200..300).contains(&status) => Ok(body),
@@ -145,8 +155,8 @@ struct Client<'a> {
 
 impl<'a> Client<'a> {
     fn connect(address: SocketAddr, script: &'a [Request], limit: Duration) -> Result<Self> {
-        let stream =
-            TcpStream::connect_timeout(&address, limit).with_context(|| format!("cannot reach {address}"))?;
+        let stream = TcpStream::connect_timeout(&address, limit)
+            .with_context(|| format!("cannot reach {address}"))?;
         stream.set_nodelay(true)?;
         stream.set_nonblocking(true)?;
         Ok(Self {
@@ -244,9 +254,15 @@ mod tests {
             assert_eq!(parse(&whole[..end]).unwrap(), None, "{end}");
         }
         let parsed = parse(whole).unwrap();
-        assert_eq!(parsed, Some((200, "10.32.0.1/12".to_owned(), whole.len() - 4)));
+        assert_eq!(
+            parsed,
+            Some((200, "10.32.0.1/12".to_owned(), whole.len() - 4))
+        );
         let empty = b"HTTP/1.1 204 No Content\r\n\r\n";
-        assert_eq!(parse(empty).unwrap(), Some((204, String::new(), empty.len())));
+        assert_eq!(
+            parse(empty).unwrap(),
+            Some((204, String::new(), empty.len()))
+        );
         assert!(parse(b"SSH-2.0\r\n\r\n").is_err());
     }
 

@@ -110,7 +110,10 @@ impl MeshPeer {
             .stdout(Stdio::piped())
             .stderr(log);
         let mut child = command.spawn().context("cannot start mesh-peer")?;
-        let commands = child.stdin.take().context("the program has no standard input")?;
+        let commands = child
+            .stdin
+            .take()
+            .context("the program has no standard input")?;
         let output = child
             .stdout
             .take()
@@ -120,7 +123,9 @@ impl MeshPeer {
         std::thread::spawn(move || {
             for line in BufReader::new(output).lines().map_while(Result::ok) {
                 if let Ok(event) = serde_json::from_str(&line) {
-                    sink.lock().unwrap_or_else(PoisonError::into_inner).push(event);
+                    sink.lock()
+                        .unwrap_or_else(PoisonError::into_inner)
+                        .push(event);
                 }
             }
         });
@@ -131,7 +136,11 @@ impl MeshPeer {
             name,
         };
         wait_for("the mesh peer to start", LIMIT, || {
-            Ok(peer.events().iter().any(|e| e.event == "started").then_some(()))
+            Ok(peer
+                .events()
+                .iter()
+                .any(|e| e.event == "started")
+                .then_some(()))
         })?;
         Ok(peer)
     }
@@ -143,7 +152,10 @@ impl MeshPeer {
 
     /// Returns all events so far.
     pub fn events(&self) -> Vec<Event> {
-        self.events.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.events
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .clone()
     }
 
     /// Returns the messages received on a channel. `how` selects `gossip`, `unicast` or `broadcast`; if it is empty,
@@ -167,8 +179,9 @@ impl MeshPeer {
     /// # Errors
     /// If the program does not respond.
     pub fn status(&mut self) -> Result<Status> {
-        let answers =
-            |peer: &Self| -> Vec<Status> { peer.events().into_iter().filter_map(|e| e.status).collect() };
+        let answers = |peer: &Self| -> Vec<Status> {
+            peer.events().into_iter().filter_map(|e| e.status).collect()
+        };
         let before = answers(self).len();
         self.send_command("topology")?;
         wait_for("the mesh peer's topology", LIMIT, || {
@@ -220,7 +233,8 @@ fn can_be_built() -> bool {
 fn build() -> Result<PathBuf> {
     static BUILT: OnceLock<Result<PathBuf, String>> = OnceLock::new();
     if !can_be_built() {
-        let what = format!("has no Go compiler with the mesh library (Debian: golang-go, {PACKAGE})");
+        let what =
+            format!("has no Go compiler with the mesh library (Debian: golang-go, {PACKAGE})");
         anyhow::bail!(what);
     }
     let built = BUILT.get_or_init(|| compile().map_err(|error| format!("{error:#}")));

@@ -89,14 +89,22 @@ impl NameServer {
 
     /// Returns the names that have been asked for and contain this text.
     pub fn names_with(&self, text: &str) -> BTreeSet<String> {
-        let queries = self.state.queries.lock().unwrap_or_else(PoisonError::into_inner);
+        let queries = self
+            .state
+            .queries
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
         let names = queries.iter().filter_map(|query| Some(read_name(query)?.0));
         names.filter(|name| name.contains(text)).collect()
     }
 
     /// Returns whether any query has contained this text, in a label or elsewhere.
     pub fn has_seen(&self, text: &str) -> bool {
-        let queries = self.state.queries.lock().unwrap_or_else(PoisonError::into_inner);
+        let queries = self
+            .state
+            .queries
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
         queries
             .iter()
             .any(|query| String::from_utf8_lossy(query).contains(text))
@@ -170,7 +178,15 @@ impl State {
             flags |= 0x0200;
         }
         let header = [flags, 1, u16::try_from(answers.len()).ok()?, 0, 0].map(u16::to_be_bytes);
-        Some([&query[..2], header.as_flattened(), question, &answers.concat()].concat())
+        Some(
+            [
+                &query[..2],
+                header.as_flattened(),
+                question,
+                &answers.concat(),
+            ]
+            .concat(),
+        )
     }
 }
 
@@ -211,5 +227,10 @@ fn encode(name: &str) -> Vec<u8> {
 }
 
 fn record(owner: &[u8], kind: u8, data: &[u8]) -> Vec<u8> {
-    [owner, &[0, kind, 0, 1, 0, 0, 0, 1, 0, data.len() as u8], data].concat()
+    [
+        owner,
+        &[0, kind, 0, 1, 0, 0, 0, 1, 0, data.len() as u8],
+        data,
+    ]
+    .concat()
 }

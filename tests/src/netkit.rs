@@ -11,7 +11,8 @@ use crate::process::{LIMIT, wait_for};
 
 /// Returns the kind of a container's interface, and the index of its host end.
 pub fn interface(container: &Container) -> Result<(String, u64)> {
-    let links: Vec<Value> = serde_json::from_str(&container.exec(&["ip", "-j", "-d", "link"])?.ok()?)?;
+    let links: Vec<Value> =
+        serde_json::from_str(&container.exec(&["ip", "-j", "-d", "link"])?.ok()?)?;
     let pair = |link: &Value| {
         Some((
             link["linkinfo"]["info_kind"].as_str()?.to_owned(),

@@ -49,13 +49,21 @@ impl Sender {
     /// # Errors
     /// If the kernel refuses.
     pub fn claim_protocol(&self, ether_type: u16) -> Result<()> {
-        let (fd, mut len) = (self.socket.as_raw_fd(), size_of::<libc::sockaddr_ll>() as u32);
+        let (fd, mut len) = (
+            self.socket.as_raw_fd(),
+            size_of::<libc::sockaddr_ll>() as u32,
+        );
         // SAFETY: the address consists of integers, and has the given length.
         let failed = unsafe {
             let mut address: libc::sockaddr_ll = zeroed();
             let read = libc::getsockname(fd, (&raw mut address).cast(), &raw mut len);
             address.sll_protocol = ether_type.to_be();
-            read != 0 || libc::bind(fd, (&raw const address).cast(), size_of_val(&address) as u32) != 0
+            read != 0
+                || libc::bind(
+                    fd,
+                    (&raw const address).cast(),
+                    size_of_val(&address) as u32,
+                ) != 0
         };
         anyhow::ensure!(!failed, io::Error::last_os_error());
         Ok(())
@@ -67,7 +75,9 @@ impl Sender {
     /// If the kernel refuses the frame.
     pub fn send(&self, to: [u8; 6], rest: &[u8]) -> Result<()> {
         let frame = [&to, &self.mac, rest].concat();
-        (&self.socket).write_all(&frame).context("cannot send a frame")
+        (&self.socket)
+            .write_all(&frame)
+            .context("cannot send a frame")
     }
 
     /// Returns the next frame that arrives at the interface.
@@ -76,7 +86,9 @@ impl Sender {
     /// If none arrives within [`LIMIT`].
     pub fn receive(&self) -> Result<Vec<u8>> {
         let mut frame = vec![0; 1 << 16];
-        let len = (&self.socket).read(&mut frame).context("waiting for a frame")?;
+        let len = (&self.socket)
+            .read(&mut frame)
+            .context("waiting for a frame")?;
         frame.truncate(len);
         Ok(frame)
     }
@@ -100,7 +112,9 @@ impl Sender {
 /// If the interface has none.
 pub fn mac(netns: &str, device: &str) -> Result<[u8; 6]> {
     let output = netns::ip(&["-n", netns, "-o", "link", "show", "dev", device])?;
-    let mut fields = output.split_whitespace().skip_while(|word| *word != "link/ether");
+    let mut fields = output
+        .split_whitespace()
+        .skip_while(|word| *word != "link/ether");
     let text = fields
         .nth(1)
         .with_context(|| format!("the interface has no MAC address: {output}"))?;
@@ -158,7 +172,13 @@ pub fn udp_frame(source: SocketAddr, target: SocketAddr, payload: &[u8]) -> Resu
             Ok(tagged(&[], libc::ETH_P_IP as u16, &packet))
         }
         (SocketAddr::V6(source), SocketAddr::V6(target)) => {
-            let packet = ipv6(*source.ip(), *target.ip(), libc::IPPROTO_UDP as u8, &datagram, 6);
+            let packet = ipv6(
+                *source.ip(),
+                *target.ip(),
+                libc::IPPROTO_UDP as u8,
+                &datagram,
+                6,
+            );
             Ok(tagged(&[], libc::ETH_P_IPV6 as u16, &packet))
         }
         _ => anyhow::bail!("{source} and {target} are of different families"),
@@ -219,7 +239,13 @@ pub fn mld(source: Ipv6Addr, group: Ipv6Addr, message: &[u8]) -> Vec<u8> {
 }
 
 /// Returns an IPv6 packet with a message, whose checksum is filled in at the offset `sum_at`.
-fn ipv6(source: Ipv6Addr, target: Ipv6Addr, protocol: u8, message: &[u8], sum_at: usize) -> Vec<u8> {
+fn ipv6(
+    source: Ipv6Addr,
+    target: Ipv6Addr,
+    protocol: u8,
+    message: &[u8],
+    sum_at: usize,
+) -> Vec<u8> {
     let len = (message.len() as u16).to_be_bytes();
     let addresses = [source.octets(), target.octets()].concat();
     let pseudo = [&addresses[..], &[0, 0], &len, &[0, 0, 0, protocol], message].concat();
@@ -234,7 +260,9 @@ fn ipv6(source: Ipv6Addr, target: Ipv6Addr, protocol: u8, message: &[u8], sum_at
 fn checksum(bytes: &[u8]) -> u16 {
     let mut sum = 0;
     for pair in bytes.chunks_exact(2) {
-        sum += pair.iter().fold(0, |word, byte| word << 8 | u32::from(*byte));
+        sum += pair
+            .iter()
+            .fold(0, |word, byte| word << 8 | u32::from(*byte));
     }
     while sum > 0xffff {
         sum = (sum & 0xffff) + (sum >> 16);
@@ -294,8 +322,15 @@ fn set_socket_option(
 ) -> io::Result<()> {
     let size = size_of_val(&value) as u32;
     // SAFETY: passes a valid int and its size.
-    let result =
-        unsafe { libc::setsockopt(socket.as_raw_fd(), level, option, (&raw const value).cast(), size) };
+    let result = unsafe {
+        libc::setsockopt(
+            socket.as_raw_fd(),
+            level,
+            option,
+            (&raw const value).cast(),
+            size,
+        )
+    };
     if result == 0 {
         Ok(())
     } else {

@@ -67,7 +67,11 @@ pub fn check_leaks(runtime: &Runtime<'_>, rounds: usize) -> Result<Vec<Usage>> {
     host.weave(&["expose"])?.ok()?;
     let (before, descriptors) = (inventory()?, sample(daemon)?.descriptors);
     let count_files = || -> Result<usize> {
-        let listed = host.exec(&["sh", "-c", r#"find "$WEAVE_RUN_DIR" "$WEAVE_DATA_DIR" -type f"#])?;
+        let listed = host.exec(&[
+            "sh",
+            "-c",
+            r#"find "$WEAVE_RUN_DIR" "$WEAVE_DATA_DIR" -type f"#,
+        ])?;
         Ok(listed.stdout.lines().count())
     };
     let files = count_files()?;
@@ -86,7 +90,9 @@ pub fn check_leaks(runtime: &Runtime<'_>, rounds: usize) -> Result<Vec<Usage>> {
             "an address was given twice: {addresses:?}"
         );
         wait_for("the pods in the BPF maps", LIMIT, || {
-            Ok(inventory()?.contains(&format!("SOURCES: {BATCH}")).then_some(()))
+            Ok(inventory()?
+                .contains(&format!("SOURCES: {BATCH}"))
+                .then_some(()))
         })?;
         // Some runtimes delete the namespace before they send DEL.
         let (early, late) = pods.split_at(BATCH / 2);

@@ -89,7 +89,11 @@ pub fn denied(lab: &Lab) -> Result<u64> {
 }
 
 /// Sends until the hosts deny a packet, and checks that the receiver gets none.
-pub fn check_dropped<T, E>(lab: &Lab, receiver: &UdpSocket, send: impl Fn() -> Result<T, E>) -> Result<()> {
+pub fn check_dropped<T, E>(
+    lab: &Lab,
+    receiver: &UdpSocket,
+    send: impl Fn() -> Result<T, E>,
+) -> Result<()> {
     let before = denied(lab)?;
     wait_for("a denial", LIMIT, || {
         let _ = send();
@@ -194,14 +198,20 @@ impl App {
     /// Checks that a connection to a listener fails.
     pub fn cannot_connect(&self, listener: &TcpListener) -> Result<()> {
         let to = listener.local_addr()?;
-        let tried = self.inside(|| Ok(TcpStream::connect_timeout(&to, Duration::from_millis(400))))?;
-        ensure!(tried.is_err(), "{} has connected to {to}", self.container.id());
+        let tried =
+            self.inside(|| Ok(TcpStream::connect_timeout(&to, Duration::from_millis(400))))?;
+        ensure!(
+            tried.is_err(),
+            "{} has connected to {to}",
+            self.container.id()
+        );
         Ok(())
     }
 }
 
 fn connect(listener: &TcpListener) -> Result<[TcpStream; 2]> {
-    let client = TcpStream::connect_timeout(&listener.local_addr()?, LIMIT).context("no connection")?;
+    let client =
+        TcpStream::connect_timeout(&listener.local_addr()?, LIMIT).context("no connection")?;
     client.set_read_timeout(Some(LIMIT))?;
     let (server, from) = listener.accept()?;
     ensure!(from == client.local_addr()?, "{from} has connected");
@@ -286,7 +296,8 @@ pub fn many_starts(lab: &Lab, count: usize) -> Result<()> {
         let container = host.container(&format!("c{number}"))?;
         let socket = netns::inside(container.netns(), || Ok(UdpSocket::bind("0.0.0.0:0")?))?;
         let attached = std::thread::scope(|scope| {
-            let attaching = scope.spawn(|| host.weave(&["attach", "--label=app=client", &container.id()]));
+            let attaching =
+                scope.spawn(|| host.weave(&["attach", "--label=app=client", &container.id()]));
             while !attaching.is_finished() {
                 // Fails as long as there is no interface.
                 let _ = socket.send_to(b"x", (outsider.ip, 81));
@@ -302,7 +313,9 @@ pub fn many_starts(lab: &Lab, count: usize) -> Result<()> {
             let [from, to] = [address.to_string(), server.to_string()];
             wait_for("the rules on the server's host", LIMIT, || {
                 let server_host = [lab.hosts().len(), 1][number % 2];
-                let check = lab.host(server_host)?.weave(&["policy", "check", &from, &to])?;
+                let check = lab
+                    .host(server_host)?
+                    .weave(&["policy", "check", &from, &to])?;
                 Ok(check.success().then_some(()))
             })?;
         }

@@ -100,7 +100,11 @@ impl fmt::Display for Output {
         write!(f, "`{}` ended with status {}", self.command, self.code)?;
         for (name, text) in [("stdout", &self.stdout), ("stderr", &self.stderr)] {
             if !text.trim().is_empty() {
-                write!(f, "\n  {name}: {}", text.trim_end().replace('\n', "\n          "))?;
+                write!(
+                    f,
+                    "\n  {name}: {}",
+                    text.trim_end().replace('\n', "\n          ")
+                )?;
             }
         }
         Ok(())
@@ -134,7 +138,10 @@ pub fn run(command: &mut Command, limit: Duration) -> Result<Output> {
         stderr: contents(&err)?,
     };
     if status.is_none() {
-        bail!("still running after {} s and killed: {output}", limit.as_secs());
+        bail!(
+            "still running after {} s and killed: {output}",
+            limit.as_secs()
+        );
     }
     ensure!(!output.has_crashed(), Fatal(output.to_string()));
     Ok(output)
@@ -182,7 +189,9 @@ impl Background {
             .stdin(Stdio::null())
             .stdout(out.try_clone()?)
             .stderr(out.try_clone()?);
-        let child = command.spawn().with_context(|| format!("cannot run `{line}`"))?;
+        let child = command
+            .spawn()
+            .with_context(|| format!("cannot run `{line}`"))?;
         Ok(Self {
             child,
             command: line,
@@ -233,7 +242,10 @@ impl Background {
             stderr: String::new(),
         };
         if status.is_none() {
-            bail!("still running after {} s and killed: {output}", limit.as_secs());
+            bail!(
+                "still running after {} s and killed: {output}",
+                limit.as_secs()
+            );
         }
         Ok(output)
     }
@@ -256,7 +268,11 @@ pub(crate) static USE_BACKOFF: AtomicBool = AtomicBool::new(false);
 /// # Errors
 /// If there is no value within `limit`. The error includes the last error of `probe`. Also with the first error that
 /// waiting cannot cure.
-pub fn wait_for<T>(what: &str, limit: Duration, probe: impl FnMut() -> Result<Option<T>>) -> Result<T> {
+pub fn wait_for<T>(
+    what: &str,
+    limit: Duration,
+    probe: impl FnMut() -> Result<Option<T>>,
+) -> Result<T> {
     poll(what, limit, USE_BACKOFF.load(Ordering::Relaxed), probe)
 }
 
@@ -284,11 +300,16 @@ fn poll<T>(
         let last = match probe() {
             Ok(Some(value)) => return Ok(value),
             Ok(None) => None,
-            Err(error) if is_fatal(&error) => return Err(error.context(format!("while waiting for {what}"))),
+            Err(error) if is_fatal(&error) => {
+                return Err(error.context(format!("while waiting for {what}")));
+            }
             Err(error) => Some(error),
         };
         if start.elapsed() > limit {
-            let text = format!("timeout after {} s while waiting for {what}", limit.as_secs());
+            let text = format!(
+                "timeout after {} s while waiting for {what}",
+                limit.as_secs()
+            );
             return Err(last.map_or_else(|| anyhow::anyhow!("{text}"), |e| e.context(text.clone())));
         }
         // The pause is longer than the probe took, so that waiting tests leave processor time to the others.
@@ -359,7 +380,11 @@ fn wait(child: &mut Child, limit: Duration) -> Result<Option<ExitStatus>> {
 fn sleep_until_exit(child: &Child, limit: Duration) -> Result<()> {
     // SAFETY: pidfd_open has no memory effects. The child is not reaped yet, so its ID is still its own.
     let fd = unsafe { libc::syscall(libc::SYS_pidfd_open, child.id(), 0) } as i32;
-    ensure!(fd >= 0, "cannot watch a process: {}", io::Error::last_os_error());
+    ensure!(
+        fd >= 0,
+        "cannot watch a process: {}",
+        io::Error::last_os_error()
+    );
     let mut exit = libc::pollfd {
         fd,
         events: libc::POLLIN,
@@ -367,7 +392,11 @@ fn sleep_until_exit(child: &Child, limit: Duration) -> Result<()> {
     };
     // SAFETY: `exit` is one valid entry, and nothing else uses its descriptor.
     unsafe {
-        libc::poll(&raw mut exit, 1, limit.as_millis().try_into().unwrap_or(i32::MAX));
+        libc::poll(
+            &raw mut exit,
+            1,
+            limit.as_millis().try_into().unwrap_or(i32::MAX),
+        );
         libc::close(fd);
     }
     Ok(())
@@ -427,7 +456,11 @@ mod tests {
 
     #[test]
     fn run_returns_although_a_background_process_keeps_the_output_open() {
-        let output = run(Command::new("sh").args(["-c", "sleep 300 & echo $!"]), LIMIT).unwrap();
+        let output = run(
+            Command::new("sh").args(["-c", "sleep 300 & echo $!"]),
+            LIMIT,
+        )
+        .unwrap();
         signal(output.stdout.trim().parse().unwrap(), libc::SIGKILL);
         assert!(output.success());
     }
@@ -443,7 +476,11 @@ mod tests {
         for (program, script, is_hidden) in [
             ("sh", "exit 1", true),
             ("sh", "ulimit -c 0; kill -SEGV $$", false),
-            ("sh", "echo thread main panicked at main.rs >&2; exit 101", false),
+            (
+                "sh",
+                "echo thread main panicked at main.rs >&2; exit 101",
+                false,
+            ),
             ("sh", "/no/such/program", false),
             ("/no/such/program", "", false),
             ("sh", "echo []", false),

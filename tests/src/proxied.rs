@@ -158,7 +158,10 @@ impl<'a> World<'a> {
     pub fn cidr(&self, name: &str) -> Result<String> {
         let cidrs = self.cidrs(name)?;
         ensure!(cidrs.len() == 1, "{name} has the addresses {cidrs:?}");
-        cidrs.into_iter().next().context("the container has no address")
+        cidrs
+            .into_iter()
+            .next()
+            .context("the container has no address")
     }
 
     /// Sends an HTTP request through the proxy with [`raw`].

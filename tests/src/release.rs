@@ -36,7 +36,10 @@ impl Release {
         let mut strip = Command::new("sh");
         strip.args(["-ec", r#"strip -o "$1" "$0"; echo "$2" >> "$1""#]);
         process::run(
-            strip.arg(host.binary()).arg(&program).arg(revision.to_string()),
+            strip
+                .arg(host.binary())
+                .arg(&program)
+                .arg(revision.to_string()),
             LIMIT,
         )?
         .ok()?;

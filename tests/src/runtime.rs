@@ -45,7 +45,10 @@ impl Answer {
     pub fn error(self) -> Result<(u64, String)> {
         ensure!(!self.success, "the plugin succeeded: {}", self.json);
         let code = self.json["code"].as_u64().context("no code")?;
-        Ok((code, self.json["msg"].as_str().context("no text")?.to_owned()))
+        Ok((
+            code,
+            self.json["msg"].as_str().context("no text")?.to_owned(),
+        ))
     }
 }
 
@@ -58,8 +61,15 @@ impl<'a> Runtime<'a> {
         let directory = host.run_dir().join("cni-test");
         let (bin, conf) = (directory.join("bin"), directory.join("net.d"));
         let (bin_dir, conf_dir) = (bin.display().to_string(), conf.display().to_string());
-        host.weave(&["cni", "install", "--bin-dir", &bin_dir, "--conf-dir", &conf_dir])?
-            .ok()?;
+        host.weave(&[
+            "cni",
+            "install",
+            "--bin-dir",
+            &bin_dir,
+            "--conf-dir",
+            &conf_dir,
+        ])?
+        .ok()?;
         Ok(Self { host, bin })
     }
 
@@ -163,7 +173,9 @@ impl<'a> Runtime<'a> {
             .stdout(Stdio::piped())
             .stderr(Stdio::piped());
         let mut child = netns::inside(self.host.netns(), || {
-            command.spawn().with_context(|| program.display().to_string())
+            command
+                .spawn()
+                .with_context(|| program.display().to_string())
         })?;
         if let Some(mut input) = child.stdin.take() {
             // A plugin need not read its input.
@@ -185,7 +197,13 @@ impl<'a> Runtime<'a> {
     ///
     /// # Errors
     /// As [`Runtime::run`].
-    pub fn call(&self, command: &str, container: &Container, ifname: &str, config: &Value) -> Result<Answer> {
+    pub fn call(
+        &self,
+        command: &str,
+        container: &Container,
+        ifname: &str,
+        config: &Value,
+    ) -> Result<Answer> {
         let netns = format!("/run/netns/{}", container.netns());
         let variables = [
             ("CNI_COMMAND", command),
@@ -193,7 +211,11 @@ impl<'a> Runtime<'a> {
             ("CNI_NETNS", &netns),
             ("CNI_IFNAME", ifname),
         ];
-        self.run(config["type"].as_str().context("no type")?, &variables, config)
+        self.run(
+            config["type"].as_str().context("no type")?,
+            &variables,
+            config,
+        )
     }
 
     /// Creates and attaches a container. Returns it with its address.
@@ -202,7 +224,9 @@ impl<'a> Runtime<'a> {
     /// If the plugin fails.
     pub fn attached(&self, name: &str) -> Result<(Container, Ipv4Addr)> {
         let container = self.host.container(name)?;
-        let result = self.call("ADD", &container, "eth0", &config("1.0.0"))?.ok()?;
+        let result = self
+            .call("ADD", &container, "eth0", &config("1.0.0"))?
+            .ok()?;
         Ok((container, address(&result)?))
     }
 
@@ -215,8 +239,8 @@ impl<'a> Runtime<'a> {
         if !directory.exists() {
             return Ok(Vec::new());
         }
-        let names =
-            fs::read_dir(directory)?.map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned()));
+        let names = fs::read_dir(directory)?
+            .map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned()));
         names.collect()
     }
 }
@@ -236,7 +260,10 @@ fn reference_plugins() -> Result<PathBuf> {
 ///
 /// # Errors
 /// With the first error.
-pub fn at_once<T: Sync, R: Send>(items: &[T], work: impl Fn(&T) -> Result<R> + Sync) -> Result<Vec<R>> {
+pub fn at_once<T: Sync, R: Send>(
+    items: &[T],
+    work: impl Fn(&T) -> Result<R> + Sync,
+) -> Result<Vec<R>> {
     let start = std::sync::Barrier::new(items.len());
     std::thread::scope(|scope| {
         let threads: Vec<_> = items

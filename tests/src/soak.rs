@@ -149,7 +149,8 @@ impl Soak {
     /// # Errors
     /// If a byte differs, the connection is lost, a daemon restarts, or its resource usage keeps growing.
     pub fn run(&self, lab: &Lab) -> Result<Summary> {
-        self.run_in(lab).with_context(|| format!("soak, {}", self.name()))
+        self.run_in(lab)
+            .with_context(|| format!("soak, {}", self.name()))
     }
 
     fn run_in(&self, lab: &Lab) -> Result<Summary> {
@@ -195,7 +196,10 @@ impl Soak {
             now == connection,
             "the connection was replaced: {connection} before, {now} after"
         );
-        ensure!([pid(first)?, pid(second)?] == daemons, "a daemon has restarted");
+        ensure!(
+            [pid(first)?, pid(second)?] == daemons,
+            "a daemon has restarted"
+        );
         self.check_memory(&usage)?;
         for (pid, (early, _)) in daemons.iter().zip(&usage) {
             wait_for("the daemon to release what it has used", LIMIT, || {
@@ -218,7 +222,12 @@ impl Soak {
     }
 
     /// Measures the daemons' resource usage every second, until the time is over or `over` returns true.
-    fn watch(&self, daemons: &[i32], start: Instant, over: impl Fn() -> bool) -> Result<Vec<(Usage, Usage)>> {
+    fn watch(
+        &self,
+        daemons: &[i32],
+        start: Instant,
+        over: impl Fn() -> bool,
+    ) -> Result<Vec<(Usage, Usage)>> {
         let mut usage = vec![(Usage::default(), Usage::default()); daemons.len()];
         let mut minutes = 0;
         while start.elapsed() < self.time && !over() {
@@ -227,7 +236,9 @@ impl Soak {
                 minutes += 1;
                 let memory: Vec<String> = usage
                     .iter()
-                    .map(|(early, late): &(Usage, Usage)| format!("{:.1}", early.maximum(*late).memory))
+                    .map(|(early, late): &(Usage, Usage)| {
+                        format!("{:.1}", early.maximum(*late).memory)
+                    })
                     .collect();
                 println!(
                     "{}: {minutes} min, maximum memory {} MB",

@@ -234,7 +234,9 @@ impl<'a> Systemd<'a> {
     /// As [`Systemd::systemctl`].
     pub fn start_docker(&self) -> Result<()> {
         self.systemctl(&["start", "docker"])?;
-        self.run(&["sh", "-c", IMPORT, "sh", "/tmp"])?.ok().map(drop)
+        self.run(&["sh", "-c", IMPORT, "sh", "/tmp"])?
+            .ok()
+            .map(drop)
     }
 
     /// Returns the log of the service `weave`.

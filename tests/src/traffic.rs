@@ -41,7 +41,9 @@ pub fn bulk_tcp_with_callback(
     let address = address.into();
     // The listener of the last transfer may still be open in a process that another thread is starting.
     let listener = wait_for("the port to be free", STALL_LIMIT, || {
-        let listener = netns::inside(to, || Ok(TcpListener::bind(SocketAddr::from((address, PORT)))?));
+        let listener = netns::inside(to, || {
+            Ok(TcpListener::bind(SocketAddr::from((address, PORT)))?)
+        });
         match listener {
             Err(error) if in_use(&error) => Ok(None),
             other => other.map(Some),
@@ -54,7 +56,8 @@ pub fn bulk_tcp_with_callback(
         let sent = netns::inside(from, || send(address, &pattern, bytes));
         if sent.is_err() {
             // This connection ends the receiver's wait if the sender has not connected.
-            let _fails_if_connected = netns::inside(to, || Ok(TcpStream::connect((address, PORT))?));
+            let _fails_if_connected =
+                netns::inside(to, || Ok(TcpStream::connect((address, PORT))?));
         }
         let received = receiver
             .join()
@@ -131,14 +134,19 @@ impl Stream {
     pub fn start(from: &str, to: &str, address: impl Into<IpAddr>) -> Result<Self> {
         let end = SocketAddr::from((address.into(), PORT + 1));
         let listener = netns::inside(to, || Ok(TcpListener::bind(end)?))?;
-        let mut output = netns::inside(from, || Ok(TcpStream::connect_timeout(&end, STALL_LIMIT)?))?;
+        let mut output =
+            netns::inside(from, || Ok(TcpStream::connect_timeout(&end, STALL_LIMIT)?))?;
         output.set_nodelay(true)?;
         output.set_write_timeout(Some(STALL_LIMIT))?;
         let (mut input, _) = listener.accept()?;
         input.set_read_timeout(Some(STALL_LIMIT))?;
-        let (stop, received) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU64::new(0)));
+        let (stop, received) = (
+            Arc::new(AtomicBool::new(false)),
+            Arc::new(AtomicU64::new(0)),
+        );
         let gap = Arc::new(AtomicU64::new(0));
-        let (should_stop, counted, longest) = (Arc::clone(&stop), Arc::clone(&received), Arc::clone(&gap));
+        let (should_stop, counted, longest) =
+            (Arc::clone(&stop), Arc::clone(&received), Arc::clone(&gap));
         let sender = std::thread::spawn(move || {
             let mut number = 0u64;
             while !should_stop.load(Ordering::SeqCst) {
@@ -157,9 +165,12 @@ impl Stream {
             loop {
                 match input.read_exact(&mut message) {
                     Ok(()) => {}
-                    Err(error) if error.kind() == std::io::ErrorKind::UnexpectedEof => return Ok(expected),
+                    Err(error) if error.kind() == std::io::ErrorKind::UnexpectedEof => {
+                        return Ok(expected);
+                    }
                     Err(error) => {
-                        return Err(error).with_context(|| format!("message {expected} did not arrive"));
+                        return Err(error)
+                            .with_context(|| format!("message {expected} did not arrive"));
                     }
                 }
                 ensure!(

@@ -25,7 +25,8 @@ pub fn verified_instructions() -> Result<BTreeMap<String, u32>> {
     let _maps = link(&mut object, &btf)?;
     let mut counts = BTreeMap::new();
     for (name, program) in &object.programs {
-        let count = verify(&object, program, &btf).with_context(|| format!("cannot verify {name}"))?;
+        let count =
+            verify(&object, program, &btf).with_context(|| format!("cannot verify {name}"))?;
         counts.insert(name.clone(), count);
     }
     Ok(counts)
@@ -43,7 +44,9 @@ fn raise_memlock() {
 
 /// Loads the object's types, from which the verifier learns which functions are global.
 fn load_btf(object: &mut Object) -> Result<OwnedFd> {
-    let features = aya::features().btf().context("the kernel does not support BTF")?;
+    let features = aya::features()
+        .btf()
+        .context("the kernel does not support BTF")?;
     let btf = object.fixup_and_sanitize_btf(features)?;
     let bytes = btf.context("the object has no BTF")?.to_bytes();
     // SAFETY: the union consists of integers, and its one address points to `bytes`.
@@ -69,7 +72,11 @@ fn link(object: &mut Object, btf: &OwnedFd) -> Result<Vec<MapData>> {
         targets.push((name.as_str(), map.fd().as_fd().as_raw_fd(), &*definition));
         maps.push(map);
     }
-    let sections: HashSet<usize> = object.functions.keys().map(|(section, _)| *section).collect();
+    let sections: HashSet<usize> = object
+        .functions
+        .keys()
+        .map(|(section, _)| *section)
+        .collect();
     object.relocate_maps(targets.into_iter(), &sections)?;
     object.relocate_calls(&sections)?;
     Ok(maps)

@@ -19,11 +19,16 @@ pub const PASSWORD: &str = "the password of Weave Net, which is long enough";
 pub const EXPOSED: &str = "10.32.0.1/12";
 
 fn read(name: &str) -> Result<Value> {
-    Ok(serde_json::from_slice(&fs::read(format!("{DATA}/{name}"))?)?)
+    Ok(serde_json::from_slice(&fs::read(format!(
+        "{DATA}/{name}"
+    ))?)?)
 }
 
 fn texts(list: &Value) -> impl Iterator<Item = &str> {
-    list.as_array().into_iter().flatten().filter_map(Value::as_str)
+    list.as_array()
+        .into_iter()
+        .flatten()
+        .filter_map(Value::as_str)
 }
 
 /// Leaves the first or second host of a lab as a stopped Weave Net does. Returns the command that migrates it, to which
@@ -55,7 +60,9 @@ pub fn leave_behind(host: &Host, engine: Option<&Engine<'_>>) -> Result<String> 
     };
     fs::create_dir_all(&state)?;
     fs::copy(format!("{DATA}/{name}.db"), state.join("weavedata.db"))?;
-    Ok(format!("{command} --no-restart --name {peer} --nickname {name}"))
+    Ok(format!(
+        "{command} --no-restart --name {peer} --nickname {name}"
+    ))
 }
 
 /// Creates the container `weave`, as if it had been launched with these further options. It has no program to run.
@@ -97,7 +104,9 @@ fn respond(mut stream: &UnixStream, responses: &Value) -> Result<()> {
     let mut reader = BufReader::new(stream);
     let lines = reader.by_ref().lines().map_while(Result::ok);
     let head = Vec::from_iter(lines.take_while(|line| !line.is_empty()));
-    let length = head.iter().find_map(|line| line.strip_prefix("Content-Length: "));
+    let length = head
+        .iter()
+        .find_map(|line| line.strip_prefix("Content-Length: "));
     reader.read_exact(&mut vec![0; length.unwrap_or("0").parse()?])?;
     let path = head
         .first()
@@ -119,7 +128,11 @@ pub fn switch_to_keys(admin: &Host) -> Result<()> {
 /// Waits until all peers have a key, as the migration guide asks before `weave lock`.
 fn wait_enrolled(admin: &Host) -> Result<()> {
     wait_for("all hosts to enrol", LIMIT, || {
-        let hosts = admin.report()?.cluster.context("the admin has no key")?.hosts;
+        let hosts = admin
+            .report()?
+            .cluster
+            .context("the admin has no key")?
+            .hosts;
         Ok(hosts.iter().all(|host| !host.key.is_empty()).then_some(()))
     })
 }
@@ -139,8 +152,14 @@ pub fn migrate_cluster(admin: &Host, members: &[Engine<'_>]) -> Result<()> {
         };
         member.sh(&format!("{command} {}", admin.address()))?;
     }
-    let others = members.iter().map(|member| member.host().address().to_string());
-    admin.sh(&format!("{} {}", launch(admin), Vec::from_iter(others).join(" ")))?;
+    let others = members
+        .iter()
+        .map(|member| member.host().address().to_string());
+    admin.sh(&format!(
+        "{} {}",
+        launch(admin),
+        Vec::from_iter(others).join(" ")
+    ))?;
     let wait_connected = || {
         let mut hosts = members.iter().map(Engine::host);
         hosts.try_for_each(|host| host.wait_connections(members.len(), "established"))

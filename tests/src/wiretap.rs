@@ -21,7 +21,15 @@ pub const SECRET: &str = "weave-secret";
 /// If ping cannot be started.
 pub fn secret_pings(from: &Container, to: impl Into<IpAddr>) -> Result<Background> {
     let pattern: String = SECRET.bytes().map(|byte| format!("{byte:02x}")).collect();
-    from.spawn(&["ping", "-n", "-i", "0.02", "-p", &pattern, &to.into().to_string()])
+    from.spawn(&[
+        "ping",
+        "-n",
+        "-i",
+        "0.02",
+        "-p",
+        &pattern,
+        &to.into().to_string(),
+    ])
 }
 
 /// Running capture.
@@ -85,7 +93,10 @@ impl Wiretap {
     /// If that is not so.
     pub fn check_encrypted(self) -> Result<()> {
         let printed = self.tcpdump.interrupt(LIMIT)?.stdout;
-        ensure!(printed.contains("\n0 packets dropped by kernel"), "{printed}");
+        ensure!(
+            printed.contains("\n0 packets dropped by kernel"),
+            "{printed}"
+        );
         let summary = CaptureSummary::read(&fs::read(&self.file)?);
         ensure!(
             summary.clear == 0 && !summary.spis.is_empty(),
@@ -101,9 +112,12 @@ impl CaptureSummary {
     fn read(file: &[u8]) -> Self {
         let (mut summary, mut rest) = (Self::default(), file.get(24..).unwrap_or_default());
         while let Some((&[.., a, b, c, d, _, _, _, _], after)) = rest.split_first_chunk::<16>()
-            && let Some((frame, after)) = after.split_at_checked(u32::from_ne_bytes([a, b, c, d]) as usize)
+            && let Some((frame, after)) =
+                after.split_at_checked(u32::from_ne_bytes([a, b, c, d]) as usize)
         {
-            let mut is_clear = frame.windows(SECRET.len()).any(|part| part == SECRET.as_bytes());
+            let mut is_clear = frame
+                .windows(SECRET.len())
+                .any(|part| part == SECRET.as_bytes());
             match transport(frame) {
                 Some((libc::IPPROTO_ESP, spi)) => drop(summary.spis.insert(spi)),
                 Some((libc::IPPROTO_UDP, _))

@@ -49,7 +49,10 @@ const OF_HOSTS: &[Case] = &[
     },
     Case {
         finding: "owner-unreachable",
-        fault: &[(1, "docker run --rm --net=weave box true"), (3, "weave stop")],
+        fault: &[
+            (1, "docker run --rm --net=weave box true"),
+            (3, "weave stop"),
+        ],
         host: 1,
         steps: &[step(3, "weave launch")],
         afterwards: &[],
@@ -96,7 +99,10 @@ const OF_HOSTS: &[Case] = &[
         finding: "duplicate-nickname",
         fault: &[
             (3, "weave invite >token"),
-            (4, "weave join --no-restart --nickname h2 --token-file token"),
+            (
+                4,
+                "weave join --no-restart --nickname h2 --token-file token",
+            ),
         ],
         host: 3,
         steps: &[
@@ -238,7 +244,10 @@ const WITHOUT_KEYS: &[Case] = &[
         steps: &[Step {
             host: 2,
             start: "weave stop",
-            values: &[("FILE", "$(echo one-long-password >password; echo $PWD/password)")],
+            values: &[(
+                "FILE",
+                "$(echo one-long-password >password; echo $PWD/password)",
+            )],
         }],
         afterwards: &[],
     },
@@ -316,12 +325,16 @@ impl<'a> Cluster<'a> {
 
     /// Returns the advice of a case's finding, one step on each line; `None` if there is no such finding.
     fn advice(&self, case: &Case) -> Result<Option<String>> {
-        let report: Value = serde_json::from_str(&self.run(case.host, "weave doctor --json || true")?)?;
+        let report: Value =
+            serde_json::from_str(&self.run(case.host, "weave doctor --json || true")?)?;
         let findings = report["findings"]
             .as_array()
             .context("doctor has printed no findings")?;
 
-        let Some(finding) = findings.iter().find(|finding| finding["id"] == case.finding) else {
+        let Some(finding) = findings
+            .iter()
+            .find(|finding| finding["id"] == case.finding)
+        else {
             return Ok(None);
         };
 

@@ -73,12 +73,17 @@ fn check_attacks(lab: &Lab, state: &[&str]) -> Result<()> {
     }
     wait_refused(first)?;
     wait_refused(second)?;
-    let neighbour = web.exec(&["ip", "neighbour", "show", &db_ip.to_string()])?.ok()?;
+    let neighbour = web
+        .exec(&["ip", "neighbour", "show", &db_ip.to_string()])?
+        .ok()?;
     ensure!(!neighbour.contains(&mac_text(raw.mac)), "{neighbour}");
     ensure!(delivers("genuine")?, "a forged packet has arrived");
     wait_doctor(
         second,
-        &[&format!("h3 may not use the address {db_ip}"), "belongs to h1"],
+        &[
+            &format!("h3 may not use the address {db_ip}"),
+            "belongs to h1",
+        ],
     )?;
 
     // The member may use any MAC address with its own IP address.
@@ -153,7 +158,14 @@ fn a_router_works_while_its_host_has_a_grant() {
             .exec(&["ip", "address", "add", &BEHIND.to_string(), "dev", "ethwe"])?
             .ok()?;
         client
-            .exec(&["ip", "route", "add", "192.168.7.0/24", "via", &via.to_string()])?
+            .exec(&[
+                "ip",
+                "route",
+                "add",
+                "192.168.7.0/24",
+                "via",
+                &via.to_string(),
+            ])?
             .ok()?;
         client.wait_ping(via)?;
         client.no_ping(BEHIND)?;
@@ -166,7 +178,9 @@ fn a_router_works_while_its_host_has_a_grant() {
         first
             .weave(&["grant", "h2", "--address", "192.168.7.0/24", "--remove"])?
             .ok()?;
-        wait_for("the end of the grant", LIMIT, || Ok(client.no_ping(BEHIND).ok()))
+        wait_for("the end of the grant", LIMIT, || {
+            Ok(client.no_ping(BEHIND).ok())
+        })
     });
 }
 
@@ -185,7 +199,8 @@ fn wait_announced(client: &Container, address: Ipv4Addr, holder: &Container) -> 
 
 /// Gives `client` a wrong MAC address for an address, which it does not verify before it sends a packet.
 fn make_stale(client: &Container, address: Ipv4Addr) -> Result<()> {
-    let line = format!("ip neighbour replace {address} lladdr 02:00:00:00:00:07 nud stale dev ethwe");
+    let line =
+        format!("ip neighbour replace {address} lladdr 02:00:00:00:00:07 nud stale dev ethwe");
     client.exec(&["sh", "-c", &line])?.ok().map(drop)
 }
 
@@ -208,7 +223,14 @@ fn check_resolution(lab: &Lab, state: &str) -> Result<()> {
     // A failover reaches a client whose host has had no path to the new master.
     make_stale(&client, FLOATING)?;
     master
-        .exec(&["ip", "address", "add", &FLOATING.to_string(), "dev", "ethwe"])?
+        .exec(&[
+            "ip",
+            "address",
+            "add",
+            &FLOATING.to_string(),
+            "dev",
+            "ethwe",
+        ])?
         .ok()?;
     let raw = Sender::open(master.netns(), "ethwe")?;
     let gratuitous = packets::arp_request(raw.mac, FLOATING, FLOATING);
@@ -221,7 +243,9 @@ fn check_resolution(lab: &Lab, state: &str) -> Result<()> {
 
     let ipv6 = "ip -6 -o address show dev ethwe scope global | awk -F '[ /]+' '{print $4}'";
     let ipv6: IpAddr = server.exec(&["sh", "-c", ipv6])?.ok()?.trim().parse()?;
-    client.exec(&["ip", "neighbour", "flush", "dev", "ethwe"])?.ok()?;
+    client
+        .exec(&["ip", "neighbour", "flush", "dev", "ethwe"])?
+        .ok()?;
     for target in [address.into(), ipv6, FLOATING.into()] {
         client.wait_ping(target)?;
     }
@@ -237,7 +261,9 @@ fn check_resolution(lab: &Lab, state: &str) -> Result<()> {
     asker.send([0xff; 6], &marker)?;
     let arrived = wait_for("a probe at the hub", LIMIT, || {
         let frame = wiretap.receive()?;
-        Ok([&probe, &marker].into_iter().find(|sent| frame.ends_with(sent)))
+        Ok([&probe, &marker]
+            .into_iter()
+            .find(|sent| frame.ends_with(sent)))
     })?;
     ensure!(
         *arrived == marker,

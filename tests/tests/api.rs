@@ -67,7 +67,11 @@ fn no_request_causes_a_server_error_or_a_response_outside_the_schema() {
             "--request-timeout=60",
         ]);
         match std::env::var("WEAVE_API_EXAMPLES") {
-            Ok(count) => command.args(["--phases=examples,coverage,fuzzing", "--max-examples", &count]),
+            Ok(count) => command.args([
+                "--phases=examples,coverage,fuzzing",
+                "--max-examples",
+                &count,
+            ]),
             Err(_) => command.args(["--phases=examples,fuzzing", "--max-examples=10", "--seed=1"]),
         };
         process::run(&mut command, Duration::from_secs(540))?.ok()?;

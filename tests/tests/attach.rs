@@ -51,7 +51,12 @@ fn attach_accepts_all_forms_of_addresses() {
             got == expected.map(|text| text.parse().unwrap_or(Ipv4Addr::UNSPECIFIED)),
             "{got:?}"
         );
-        let cidrs = ["10.60.1.1/24", "10.60.2.1/24", "10.40.2.1/24", "10.40.1.1/24"];
+        let cidrs = [
+            "10.60.1.1/24",
+            "10.60.2.1/24",
+            "10.40.2.1/24",
+            "10.40.1.1/24",
+        ];
         ensure!(
             interface_addresses(&container)? == cidrs,
             "{:?}",
@@ -67,7 +72,10 @@ fn attach_accepts_all_forms_of_addresses() {
         listed.sort_unstable();
         let mut sorted = cidrs;
         sorted.sort_unstable();
-        ensure!(ps.lines().count() == 1 && listed == sorted, "ps printed {ps:?}");
+        ensure!(
+            ps.lines().count() == 1 && listed == sorted,
+            "ps printed {ps:?}"
+        );
         let mac = words.get(1).copied().unwrap_or_default();
         ensure!(
             mac.len() == 17 && mac.split(':').count() == 6,
@@ -87,7 +95,9 @@ fn attach_accepts_all_forms_of_addresses() {
 
         // Detaching one address keeps the others. Without any address, the interface disappears.
         ensure!(host.detach(&container, &["net:10.40.2.0/24"])? == [address("10.40.2.1")?]);
-        ensure!(interface_addresses(&container)? == ["10.60.1.1/24", "10.60.2.1/24", "10.40.1.1/24"]);
+        ensure!(
+            interface_addresses(&container)? == ["10.60.1.1/24", "10.60.2.1/24", "10.40.1.1/24"]
+        );
         host.detach(&container, &["10.60.1.1/24", "10.60.2.1/24", "net:default"])?;
         ensure!(
             !container.exec(&["ip", "link", "show", "ethwe"])?.success(),
@@ -108,12 +118,17 @@ fn containers_in_different_subnets_are_separate() {
         lab.launch_all(&[])?;
         let (first, second) = (lab.host(1)?, lab.host(2)?);
         let (red, blue) = (["net:10.32.1.0/24"], ["net:10.32.2.0/24"]);
-        let attach =
-            |host: &weave_tests::lab::Host, name: &str, subnet: &[&str]| -> Result<(Container, Ipv4Addr)> {
-                let container = host.container(name)?;
-                let got = host.attach(&container, subnet)?;
-                Ok((container, got.first().copied().unwrap_or(Ipv4Addr::UNSPECIFIED)))
-            };
+        let attach = |host: &weave_tests::lab::Host,
+                      name: &str,
+                      subnet: &[&str]|
+         -> Result<(Container, Ipv4Addr)> {
+            let container = host.container(name)?;
+            let got = host.attach(&container, subnet)?;
+            Ok((
+                container,
+                got.first().copied().unwrap_or(Ipv4Addr::UNSPECIFIED),
+            ))
+        };
         let (red1, _) = attach(first, "red", &red)?;
         let (_, red2) = attach(second, "red", &red)?;
         let (blue1, blue1_address) = attach(first, "blue", &blue)?;
@@ -138,21 +153,32 @@ fn attach_refuses_invalid_addresses_and_unknown_containers() {
             ("net:10.32.3.2/31", "10.32.3.2/31"),
             ("net:10.99.0.0/24", "out of bounds"),
         ] {
-            let message = host.weave(&["attach", subnet, &container.id()])?.fails_with(1)?;
+            let message = host
+                .weave(&["attach", subnet, &container.id()])?
+                .fails_with(1)?;
             ensure!(message.contains(part), "{message}");
         }
 
         // Unknown network namespaces and containers are refused.
-        let message = host.weave(&["attach", "netns:no-such-one"])?.fails_with(1)?;
+        let message = host
+            .weave(&["attach", "netns:no-such-one"])?
+            .fails_with(1)?;
         ensure!(message.contains("no-such-one"), "{message}");
-        let message = host.weave(&["attach", "no-such-container"])?.fails_with(1)?;
+        let message = host
+            .weave(&["attach", "no-such-container"])?
+            .fails_with(1)?;
         ensure!(!message.trim().is_empty(), "no message");
 
         // An address that belongs to another container is refused.
         let taken = host.attach(&container, &[])?;
-        let taken = format!("{}/12", taken.first().copied().unwrap_or(Ipv4Addr::UNSPECIFIED));
+        let taken = format!(
+            "{}/12",
+            taken.first().copied().unwrap_or(Ipv4Addr::UNSPECIFIED)
+        );
         let other = host.container("d")?;
-        let message = host.weave(&["attach", &taken, &other.id()])?.fails_with(1)?;
+        let message = host
+            .weave(&["attach", &taken, &other.id()])?
+            .fails_with(1)?;
         ensure!(message.contains("already"), "{message}");
         // A failed attach must leave neither an interface nor an address.
         ensure!(

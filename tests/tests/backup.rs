@@ -14,8 +14,7 @@ use weave_tests::process::{LIMIT, wait_for};
 /// Exit status of `restore` while the host is on hold.
 const ON_HOLD: i32 = 2;
 /// Stops weave, and deletes all its files. Containers stay attached.
-const LOSE_DATA: &str =
-    "weave-ctl stop; rm -f $WEAVE_DATA_DIR/weave* $WEAVE_RUN_DIR/weave-*.json $WEAVE_RUN_DIR/weave-password*";
+const LOSE_DATA: &str = "weave-ctl stop; rm -f $WEAVE_DATA_DIR/weave* $WEAVE_RUN_DIR/weave-*.json $WEAVE_RUN_DIR/weave-password*";
 
 fn back_up(host: &Host, directory: &Path) -> Result<String> {
     let file = directory.join(host.name()).display().to_string();
@@ -251,11 +250,17 @@ fn check_bad_files(host: &Host, file: &str) -> Result<()> {
         (String::new(), "not a file from"),
         (good[..good.len() / 2].to_owned(), "damaged"),
         (good.replace("guard", "guarb"), "damaged"),
-        (forge(VERSION + 1, &original), "install the weave that wrote it"),
+        (
+            forge(VERSION + 1, &original),
+            "install the weave that wrote it",
+        ),
         (with("/policies", "../escape.yaml", json!(""))?, "damaged"),
         (with("/passwords", "../escape", json!([]))?, "damaged"),
         (with("/store", "ipam:head", json!(7))?, "damaged"),
-        (with("/options/given", "later-limit", option)?, "later-limit"),
+        (
+            with("/options/given", "later-limit", option)?,
+            "later-limit",
+        ),
     ] {
         fs::write(&bad, text)?;
         refused(host, &["restore", &bad], why)?;

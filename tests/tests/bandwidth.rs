@@ -43,10 +43,19 @@ fn assert_limited(host: &Host, from: &Endpoint, to: &Endpoint) -> Result<()> {
     from.container.wait_ping(to.ip)?;
     let before: u64 = buckets(host)?.iter().sum();
     let start = Instant::now();
-    bulk_tcp(from.container.netns(), to.container.netns(), to.ip, TRANSFER)?;
+    bulk_tcp(
+        from.container.netns(),
+        to.container.netns(),
+        to.ip,
+        TRANSFER,
+    )?;
     // The first `BURST` bytes may pass without delay.
     let rate = (TRANSFER - BURST) as f64 / start.elapsed().as_secs_f64();
-    ensure!(rate <= BYTES_PER_SECOND, "{rate} bytes per second to {}", to.ip);
+    ensure!(
+        rate <= BYTES_PER_SECOND,
+        "{rate} bytes per second to {}",
+        to.ip
+    );
     let queued = buckets(host)?.iter().sum::<u64>() - before;
     ensure!(
         queued >= TRANSFER as u64,
@@ -82,7 +91,10 @@ fn limits_apply_to_both_directions_of_every_path() {
             let (host, without_bpf) = (lab.host(1)?, lab.host(3)?);
             host.wait_connection_to(lab.host(2)?, &["established", "fastdp"])?;
             let (limited, local) = (host.endpoint("limited")?, host.endpoint("local")?);
-            let (fast, sleeve) = (lab.host(2)?.endpoint("fast")?, without_bpf.endpoint("sleeve")?);
+            let (fast, sleeve) = (
+                lab.host(2)?.endpoint("fast")?,
+                without_bpf.endpoint("sleeve")?,
+            );
             ensure!(
                 buckets(host)?.is_empty(),
                 "containers without a limit have a queue"
@@ -176,7 +188,10 @@ fn limits_are_kept_repaired_and_removed() {
         ))?;
         host.launch(&["--resume", "--no-spoof-check"])?;
         wait_for("the repair", LIMIT, || {
-            Ok(host.log().contains("lost its bandwidth limit").then_some(()))
+            Ok(host
+                .log()
+                .contains("lost its bandwidth limit")
+                .then_some(()))
         })?;
         assert_both_limited(host, &limited, &other)?;
 
@@ -228,7 +243,8 @@ fn cni_sets_a_limit_for_each_direction() {
         )?;
         // containerd capitalises the keys. A rate of 0 means no limit, and the huge burst is a placeholder that the
         // plugin ignores.
-        let containerd_limits = json!({"IngressRate": 0, "EgressRate": 4_000_000, "EgressBurst": u32::MAX});
+        let containerd_limits =
+            json!({"IngressRate": 0, "EgressRate": 4_000_000, "EgressBurst": u32::MAX});
         let sender = add("out", containerd_limits, " egress-rate=4mbit")?;
         wait_limited(host, 2)?;
         assert_limited(host, &other, &receiver)?;

@@ -98,7 +98,10 @@ fn containers_get_distinct_addresses_when_a_third_host_connects_two() {
                 Ok((count == 3).then_some(()))
             })?;
         }
-        let attach_loops = [AttachLoop::start(left, "a")?, AttachLoop::start(right, "b")?];
+        let attach_loops = [
+            AttachLoop::start(left, "a")?,
+            AttachLoop::start(right, "b")?,
+        ];
         let [a, b] = attach_loops.map(AttachLoop::finish);
         let ((a, first), (b, second)) = (a?, b?);
         check_distinct(&[first, second])?;
@@ -121,52 +124,56 @@ fn launch_clone(host: &Host, args: &[&str]) -> Result<()> {
 #[test]
 #[ignore = "needs root"]
 fn a_cloned_host_gets_a_new_peer_name_when_it_joins() {
-    Plan::mesh(3).without_keys().test("boot-clone", |lab: &Lab| {
-        let (known, member, clone) = (lab.host(1)?, lab.host(2)?, lab.host(3)?);
-        // Two separate hosts have the same peer name, and allocate the same address.
-        launch_clone(clone, &[])?;
-        let (_, duplicate) = clone.attached("c3")?;
-        launch_clone(known, &[])?;
-        let name = known.reported_name()?;
-        ensure!(
-            name == clone.reported_name()?,
-            "the hosts have different peer names"
-        );
-        let (one, address) = known.attached("c1")?;
-        ensure!(
-            duplicate == address,
-            "the containers have different addresses: {duplicate} and {address}"
-        );
+    Plan::mesh(3)
+        .without_keys()
+        .test("boot-clone", |lab: &Lab| {
+            let (known, member, clone) = (lab.host(1)?, lab.host(2)?, lab.host(3)?);
+            // Two separate hosts have the same peer name, and allocate the same address.
+            launch_clone(clone, &[])?;
+            let (_, duplicate) = clone.attached("c3")?;
+            launch_clone(known, &[])?;
+            let name = known.reported_name()?;
+            ensure!(
+                name == clone.reported_name()?,
+                "the hosts have different peer names"
+            );
+            let (one, address) = known.attached("c1")?;
+            ensure!(
+                duplicate == address,
+                "the containers have different addresses: {duplicate} and {address}"
+            );
 
-        // The clone joins the cluster of the known host. It reports the duplicate address and becomes a third peer.
-        member.launch(&[&known.address().to_string()])?;
-        let (two, second) = member.attached("c2")?;
-        clone.weave(&["connect", &member.address().to_string()])?.ok()?;
-        for (page, words) in [
-            // The line is "… has ADDRESS, which CONTAINER here uses as well".
-            (&["status", "ipam"][..], "which"),
-            (&["doctor"], "address-lost"),
-            (&["status"], "Peers: 3"),
-        ] {
-            wait_for(words, LIMIT, || {
-                let text = clone.weave(page)?.stdout;
-                Ok(text.contains(words).then_some(()))
-            })?;
-        }
-        ensure!(
-            known.reported_name()? == name,
-            "the known host has a new peer name"
-        );
-        ensure!(
-            clone.reported_name()? != name,
-            "two hosts have the same peer name"
-        );
+            // The clone joins the cluster of the known host. It reports the duplicate address and becomes a third peer.
+            member.launch(&[&known.address().to_string()])?;
+            let (two, second) = member.attached("c2")?;
+            clone
+                .weave(&["connect", &member.address().to_string()])?
+                .ok()?;
+            for (page, words) in [
+                // The line is "… has ADDRESS, which CONTAINER here uses as well".
+                (&["status", "ipam"][..], "which"),
+                (&["doctor"], "address-lost"),
+                (&["status"], "Peers: 3"),
+            ] {
+                wait_for(words, LIMIT, || {
+                    let text = clone.weave(page)?.stdout;
+                    Ok(text.contains(words).then_some(()))
+                })?;
+            }
+            ensure!(
+                known.reported_name()? == name,
+                "the known host has a new peer name"
+            );
+            ensure!(
+                clone.reported_name()? != name,
+                "two hosts have the same peer name"
+            );
 
-        // Addresses of the cluster are not allocated a second time.
-        let (three, third) = clone.attached("c4")?;
-        check_distinct(&[address, second, third])?;
-        one.wait_ping(second)?;
-        two.wait_ping(third)?;
-        three.wait_ping(second)
-    });
+            // Addresses of the cluster are not allocated a second time.
+            let (three, third) = clone.attached("c4")?;
+            check_distinct(&[address, second, third])?;
+            one.wait_ping(second)?;
+            two.wait_ping(third)?;
+            three.wait_ping(second)
+        });
 }

@@ -68,7 +68,9 @@ fn check_absent(text: &str, secrets: &[Vec<u8>]) -> Result<()> {
 fn check_no_unknown_keys(text: &str, public: &str) -> Result<()> {
     let key = regex::Regex::new(r"[0-9a-fA-F]{40,}|[A-Za-z0-9+/_-]{43}=|\[([0-9]{1,3}, ?){19}")?;
     for line in text.lines() {
-        let is_public = key.find_iter(line).all(|found| public.contains(found.as_str()));
+        let is_public = key
+            .find_iter(line)
+            .all(|found| public.contains(found.as_str()));
         ensure!(is_public, "this may be a key: {line}");
     }
     Ok(())
@@ -87,7 +89,9 @@ fn check_present(text: &str, expected: &[(&str, &str)]) -> Result<()> {
 }
 
 fn word_after<'a>(text: &'a str, prefix: &str) -> Result<&'a str> {
-    let word = text.split_whitespace().find_map(|word| word.strip_prefix(prefix));
+    let word = text
+        .split_whitespace()
+        .find_map(|word| word.strip_prefix(prefix));
     word.with_context(|| format!("no {prefix} in {text}"))
 }
 

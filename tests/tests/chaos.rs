@@ -14,7 +14,9 @@ const DEFAULT_SEED: u64 = 61392;
 /// The environment variable `WEAVE_CHAOS_SEED` selects another seed.
 fn seed() -> u64 {
     let chosen = std::env::var("WEAVE_CHAOS_SEED").ok();
-    chosen.and_then(|seed| seed.parse().ok()).unwrap_or(DEFAULT_SEED)
+    chosen
+        .and_then(|seed| seed.parse().ok())
+        .unwrap_or(DEFAULT_SEED)
 }
 
 #[test]

@@ -58,7 +58,9 @@ fn connect_replace_and_forget() {
 
         // Forgetting an unknown peer succeeds. Connecting to a name that cannot be resolved fails.
         first.weave(&["forget", "172.30.0.77"])?.ok()?;
-        let message = first.weave(&["connect", "no.such.host.invalid"])?.fails_with(1)?;
+        let message = first
+            .weave(&["connect", "no.such.host.invalid"])?
+            .fails_with(1)?;
         ensure!(message.contains("no.such.host.invalid"), "{message}");
         Ok(())
     });
@@ -155,7 +157,10 @@ fn rmpeer_takes_over_the_addresses_of_a_lost_peer() {
             Duration::from_secs(120),
             || {
                 let page = status_lines(first, "ipam")?;
-                ensure!(page.iter().any(|line| line.contains("unreachable!")), "{page:?}");
+                ensure!(
+                    page.iter().any(|line| line.contains("unreachable!")),
+                    "{page:?}"
+                );
                 Ok(Some(()))
             },
         )?;
@@ -192,7 +197,9 @@ fn rmpeer_waits_until_a_failed_host_is_disconnected() {
         let _cut = [lab.block_all(first, dead)?, lab.block_all(second, dead)?];
         dead.kill_daemon()?;
         ensure!(
-            status_lines(second, "peers")?.concat().contains(&dead.name()),
+            status_lines(second, "peers")?
+                .concat()
+                .contains(&dead.name()),
             "a peer has already noticed the failure"
         );
         let took = first.weave(&["rmpeer", &dead.name()])?.ok()?;

@@ -11,7 +11,9 @@ use weave_tests::pod_churn;
 use weave_tests::process::{LIMIT, wait_for};
 use weave_tests::runtime::{Runtime, address, at_once, config};
 
-const VERSIONS: [&str; 7] = ["0.1.0", "0.2.0", "0.3.0", "0.3.1", "0.4.0", "1.0.0", "1.1.0"];
+const VERSIONS: [&str; 7] = [
+    "0.1.0", "0.2.0", "0.3.0", "0.3.1", "0.4.0", "1.0.0", "1.1.0",
+];
 
 fn addresses_of(container: &Container, ifname: &str) -> Result<Vec<String>> {
     let text = container
@@ -24,87 +26,106 @@ fn addresses_of(container: &Container, ifname: &str) -> Result<Vec<String>> {
 #[test]
 #[ignore = "needs root"]
 fn results_have_the_form_of_their_version() {
-    Plan::mesh(1).dual_stack().test("cni-versions", |lab: &Lab| {
-        let host = lab.host(1)?;
-        host.launch(&["--ipalloc-range", "10.40.0.0/16"])?;
-        let runtime = Runtime::new(host)?;
+    Plan::mesh(1)
+        .dual_stack()
+        .test("cni-versions", |lab: &Lab| {
+            let host = lab.host(1)?;
+            host.launch(&["--ipalloc-range", "10.40.0.0/16"])?;
+            let runtime = Runtime::new(host)?;
 
-        // VERSION lists all supported versions.
-        let printed = runtime
-            .run("weave-net", &[("CNI_COMMAND", "VERSION")], &json!({}))?
-            .ok()?;
-        ensure!(printed["supportedVersions"] == json!(VERSIONS), "{printed}");
+            // VERSION lists all supported versions.
+            let printed = runtime
+                .run("weave-net", &[("CNI_COMMAND", "VERSION")], &json!({}))?
+                .ok()?;
+            ensure!(printed["supportedVersions"] == json!(VERSIONS), "{printed}");
 
-        // ADD, CHECK and DEL work in each version. Results before 0.3.0 have `ip4` and `ip6` instead of `ips`.
-        let container = host.container("c")?;
-        for version in VERSIONS {
-            let mut config = config(version);
-            let result = runtime.call("ADD", &container, "eth0", &config)?.ok()?;
-            ensure!(result["cniVersion"] == version, "{result}");
-            // The bridge has the first address.
-            let (ip, gateway) = if version < "0.3.0" {
-                (&result["ip4"]["ip"], &result["ip4"]["gateway"])
-            } else {
-                (&result["ips"][0]["address"], &result["ips"][0]["gateway"])
-            };
-            ensure!(ip == "10.40.0.2/16" && gateway == "10.40.0.1", "{result}");
-            ensure!(addresses_of(&container, "eth0")? == ["10.40.0.2/16"]);
-            let routes = container.exec(&["ip", "route"])?.ok()?;
-            ensure!(routes.contains("default via 10.40.0.1 dev eth0"), "{routes}");
-            let ipv6 = if version < "0.3.0" {
-                &result["ip6"]["ip"]
-            } else {
-                &result["ips"][1]["address"]
-            };
-            ensure!(ipv6 == "fd77:6561:7665::2/64", "{result}");
-            let routes = container.exec(&["ip", "-6", "route"])?.ok()?;
-            ensure!(
-                routes.contains("default via fd77:6561:7665::1 dev eth0"),
-                "{routes}"
-            );
-            if version > "0.3.0" {
-                // Interface 0 is the host's end of the veth pair, interface 1 the container's.
-                let inside = &result["interfaces"][1];
-                let link = container.exec(&["ip", "-o", "link", "show", "eth0"])?.ok()?;
-                let mac = inside["mac"].as_str().context("no MAC address")?;
-                ensure!(inside["name"] == "eth0" && link.contains(mac), "{result} {link}");
-                ensure!(result["ips"][0]["interface"] == 1, "{result}");
+            // ADD, CHECK and DEL work in each version. Results before 0.3.0 have `ip4` and `ip6` instead of `ips`.
+            let container = host.container("c")?;
+            for version in VERSIONS {
+                let mut config = config(version);
+                let result = runtime.call("ADD", &container, "eth0", &config)?.ok()?;
+                ensure!(result["cniVersion"] == version, "{result}");
+                // The bridge has the first address.
+                let (ip, gateway) = if version < "0.3.0" {
+                    (&result["ip4"]["ip"], &result["ip4"]["gateway"])
+                } else {
+                    (&result["ips"][0]["address"], &result["ips"][0]["gateway"])
+                };
+                ensure!(ip == "10.40.0.2/16" && gateway == "10.40.0.1", "{result}");
+                ensure!(addresses_of(&container, "eth0")? == ["10.40.0.2/16"]);
+                let routes = container.exec(&["ip", "route"])?.ok()?;
+                ensure!(
+                    routes.contains("default via 10.40.0.1 dev eth0"),
+                    "{routes}"
+                );
+                let ipv6 = if version < "0.3.0" {
+                    &result["ip6"]["ip"]
+                } else {
+                    &result["ips"][1]["address"]
+                };
+                ensure!(ipv6 == "fd77:6561:7665::2/64", "{result}");
+                let routes = container.exec(&["ip", "-6", "route"])?.ok()?;
+                ensure!(
+                    routes.contains("default via fd77:6561:7665::1 dev eth0"),
+                    "{routes}"
+                );
+                if version > "0.3.0" {
+                    // Interface 0 is the host's end of the veth pair, interface 1 the container's.
+                    let inside = &result["interfaces"][1];
+                    let link = container
+                        .exec(&["ip", "-o", "link", "show", "eth0"])?
+                        .ok()?;
+                    let mac = inside["mac"].as_str().context("no MAC address")?;
+                    ensure!(
+                        inside["name"] == "eth0" && link.contains(mac),
+                        "{result} {link}"
+                    );
+                    ensure!(result["ips"][0]["interface"] == 1, "{result}");
+                }
+
+                // CHECK exists since version 0.4.0. It detects a missing route and a missing address.
+                let check = runtime.call(
+                    "CHECK",
+                    &container,
+                    "eth0",
+                    &set_and_clone(&mut config, "prevResult", result),
+                )?;
+                if version < "0.4.0" {
+                    check.error()?;
+                } else {
+                    check.ok()?;
+                    container
+                        .exec(&["ip", "route", "delete", "default"])?
+                        .ok()?;
+                    let (_, why) = runtime
+                        .call("CHECK", &container, "eth0", &config)?
+                        .error()?;
+                    ensure!(why.contains("has lost its route to 0.0.0.0/0"), "{why}");
+                    container
+                        .exec(&["ip", "address", "flush", "dev", "eth0"])?
+                        .ok()?;
+                    let (_, why) = runtime
+                        .call("CHECK", &container, "eth0", &config)?
+                        .error()?;
+                    ensure!(why.contains("has lost its address 10.40.0.2/16"), "{why}");
+                }
+                runtime.call("DEL", &container, "eth0", &config)?.ok()?;
+                ensure!(runtime.ports()? == 0, "the interface is still there");
             }
 
-            // CHECK exists since version 0.4.0. It detects a missing route and a missing address.
-            let check = runtime.call(
-                "CHECK",
-                &container,
-                "eth0",
-                &set_and_clone(&mut config, "prevResult", result),
-            )?;
-            if version < "0.4.0" {
-                check.error()?;
-            } else {
-                check.ok()?;
-                container.exec(&["ip", "route", "delete", "default"])?.ok()?;
-                let (_, why) = runtime.call("CHECK", &container, "eth0", &config)?.error()?;
-                ensure!(why.contains("has lost its route to 0.0.0.0/0"), "{why}");
-                container.exec(&["ip", "address", "flush", "dev", "eth0"])?.ok()?;
-                let (_, why) = runtime.call("CHECK", &container, "eth0", &config)?.error()?;
-                ensure!(why.contains("has lost its address 10.40.0.2/16"), "{why}");
-            }
-            runtime.call("DEL", &container, "eth0", &config)?.ok()?;
-            ensure!(runtime.ports()? == 0, "the interface is still there");
-        }
+            // An unknown version fails with CNI error 1, "incompatible CNI version".
+            let (code, _) = runtime
+                .call("ADD", &container, "eth0", &config("7.0.0"))?
+                .error()?;
+            ensure!(code == 1, "{code}");
 
-        // An unknown version fails with CNI error 1, "incompatible CNI version".
-        let (code, _) = runtime
-            .call("ADD", &container, "eth0", &config("7.0.0"))?
-            .error()?;
-        ensure!(code == 1, "{code}");
-
-        // STATUS answers "not available" if the daemon needs more than a second, so the call is repeated.
-        wait_for("the status", LIMIT, || {
-            let status = runtime.run("weave-net", &[("CNI_COMMAND", "STATUS")], &config("1.1.0"))?;
-            status.ok().map(|_| Some(()))
-        })
-    });
+            // STATUS answers "not available" if the daemon needs more than a second, so the call is repeated.
+            wait_for("the status", LIMIT, || {
+                let status =
+                    runtime.run("weave-net", &[("CNI_COMMAND", "STATUS")], &config("1.1.0"))?;
+                status.ok().map(|_| Some(()))
+            })
+        });
 }
 
 /// Sets a key in `config` itself, and returns a copy of the changed configuration.
@@ -139,10 +160,15 @@ fn the_first_packet_reaches_another_host() {
             let server = open(&target)?;
             // Each container reuses the addresses of the previous one with a new MAC address, so the target's neighbour
             // cache is stale.
-            for (n, to) in both_families(target_address).repeat(4).into_iter().enumerate() {
+            for (n, to) in both_families(target_address)
+                .repeat(4)
+                .into_iter()
+                .enumerate()
+            {
                 let container = lab.host(1)?.container(&format!("c{n}"))?;
                 let client = open(&container)?;
-                here.call("ADD", &container, "eth0", &config("1.0.0"))?.ok()?;
+                here.call("ADD", &container, "eth0", &config("1.0.0"))?
+                    .ok()?;
                 client.send_to(b"first", (to, 7))?;
                 let receive = |socket: &UdpSocket, what: &str| {
                     wait_for(&format!("{what} between c{n} and {to}"), LIMIT, || {
@@ -151,7 +177,8 @@ fn the_first_packet_reaches_another_host() {
                 };
                 server.send_to(b"answer", receive(&server, "the first packet")?)?;
                 receive(&client, "the first answer")?;
-                here.call("DEL", &container, "eth0", &config("1.0.0"))?.ok()?;
+                here.call("DEL", &container, "eth0", &config("1.0.0"))?
+                    .ok()?;
             }
             Ok(())
         });
@@ -176,7 +203,10 @@ fn the_configuration_selects_addresses_subnets_and_interfaces() {
         chosen["runtimeConfig"] = json!({"ips": ["10.40.1.77"], "mac": "02:00:00:00:00:77"});
         let result = runtime.call("ADD", &container, "eth0", &chosen)?.ok()?;
         ensure!(result["ips"][0]["address"] == "10.40.1.77/24", "{result}");
-        ensure!(result["interfaces"][1]["mac"] == "02:00:00:00:00:77", "{result}");
+        ensure!(
+            result["interfaces"][1]["mac"] == "02:00:00:00:00:77",
+            "{result}"
+        );
         // No other container gets this address.
         let other = host.container("d")?;
         let (_, why) = runtime.call("ADD", &other, "eth0", &chosen)?.error()?;
@@ -210,13 +240,18 @@ fn the_configuration_selects_addresses_subnets_and_interfaces() {
             ("CNI_NETNS", "/run/netns/none"),
             ("CNI_IFNAME", "eth0"),
         ];
-        let result = runtime.run("weave-ipam", &variables, &config("1.0.0"))?.ok()?;
+        let result = runtime
+            .run("weave-ipam", &variables, &config("1.0.0"))?
+            .ok()?;
         ensure!(
             result["ips"][0]["address"] == "10.40.1.2/24" && result["interfaces"] == Value::Null,
             "{result}"
         );
-        let variables = variables.map(|(name, value)| (name, if value == "ADD" { "DEL" } else { value }));
-        runtime.run("weave-ipam", &variables, &config("1.0.0"))?.ok()?;
+        let variables =
+            variables.map(|(name, value)| (name, if value == "ADD" { "DEL" } else { value }));
+        runtime
+            .run("weave-ipam", &variables, &config("1.0.0"))?
+            .ok()?;
         Ok(())
     });
 }
@@ -237,10 +272,14 @@ fn failures_leave_nothing_behind() {
         late["ipam"] = json!({"routes": [{"dst": "10.99.0.0/16", "gw": "192.0.2.1"}]});
         let (_, why) = runtime.call("ADD", &container, "eth0", &late)?.error()?;
         ensure!(why.contains("10.99.0.0/16"), "{why}");
-        ensure!(runtime.ports()? == 1 && !container.exec(&["ip", "link", "show", "eth0"])?.success());
+        ensure!(
+            runtime.ports()? == 1 && !container.exec(&["ip", "link", "show", "eth0"])?.success()
+        );
 
         // The address of the failed ADD was released, so the next ADD gets it.
-        let result = runtime.call("ADD", &container, "eth0", &config("1.0.0"))?.ok()?;
+        let result = runtime
+            .call("ADD", &container, "eth0", &config("1.0.0"))?
+            .ok()?;
         let next = Ipv4Addr::from(u32::from(first_address) + 1);
         ensure!(
             address(&result)? == next,
@@ -263,12 +302,16 @@ fn failures_leave_nothing_behind() {
                 "ip", "link", "add", "net1", "type", "veth", "peer", "name", "net2",
             ])?
             .ok()?;
-        runtime.call("ADD", &first, "net1", &config("1.0.0"))?.error()?;
+        runtime
+            .call("ADD", &first, "net1", &config("1.0.0"))?
+            .error()?;
 
         // DEL releases the address after the network namespace is gone, and may be repeated.
         netns::ip(&["netns", "delete", container.netns()])?;
         for _ in 0..2 {
-            runtime.call("DEL", &container, "eth0", &config("1.0.0"))?.ok()?;
+            runtime
+                .call("DEL", &container, "eth0", &config("1.0.0"))?
+                .ok()?;
         }
         let (_, again) = runtime.attached("again")?;
         ensure!(again == next, "{again}");
@@ -283,7 +326,10 @@ fn failures_leave_nothing_behind() {
         let (_, why) = runtime
             .run("weave-net", &host_namespace, &config("1.0.0"))?
             .error()?;
-        ensure!(why.contains("can not specify host network namespace"), "{why}");
+        ensure!(
+            why.contains("can not specify host network namespace"),
+            "{why}"
+        );
         Ok(())
     });
 }
@@ -305,7 +351,9 @@ fn cni_requests_are_refused_or_saved_without_a_daemon() {
             .error()?;
         ensure!(code == 50, "{code}");
         let new = host.container("new")?;
-        let (code, _) = runtime.call("ADD", &new, "eth0", &config("1.0.0"))?.error()?;
+        let (code, _) = runtime
+            .call("ADD", &new, "eth0", &config("1.0.0"))?
+            .error()?;
         ensure!(code == 11, "{code}");
 
         // DEL succeeds and is saved for the next daemon, only once even if it is repeated.
@@ -365,7 +413,8 @@ fn garbage_is_collected_in_its_own_network_only() {
         // With a list, GC removes the unlisted attachments of this network, but not those of another network or of
         // `weave attach`.
         let mut valid = config("1.1.0");
-        valid["cni.dev/valid-attachments"] = json!([{"containerID": keep.netns(), "ifname": "eth0"}]);
+        valid["cni.dev/valid-attachments"] =
+            json!([{"containerID": keep.netns(), "ifname": "eth0"}]);
         // libcni sends the list under both of its names.
         valid["cni.dev/attachments"] = valid["cni.dev/valid-attachments"].clone();
         collect(&valid)?.ok()?;
@@ -403,8 +452,9 @@ fn killing_the_daemon_while_containers_start_leaks_nothing() {
         host.launch(&[])?;
         let runtime = Runtime::new(host)?;
         let containers = pod_churn::create(host, 30)?;
-        let call =
-            |command, container: &Container| runtime.call(command, container, "eth0", &config("1.0.0"));
+        let call = |command, container: &Container| {
+            runtime.call(command, container, "eth0", &config("1.0.0"))
+        };
         let daemon = *host.daemon_pids().first().context("no daemon")?;
 
         // The daemon is killed as soon as the first of 30 concurrent ADD calls returns.
@@ -428,8 +478,9 @@ fn killing_the_daemon_while_containers_start_leaks_nothing() {
         at_once(&failed, |container| call("ADD", container)?.ok())?;
 
         // Each container has an address of its own, and nothing remains after DEL.
-        let addresses =
-            BTreeSet::from_iter(at_once(&containers, |container| addresses_of(container, "eth0"))?.concat());
+        let addresses = BTreeSet::from_iter(
+            at_once(&containers, |container| addresses_of(container, "eth0"))?.concat(),
+        );
         ensure!(
             addresses.len() == 30 && runtime.attachments()? == 30,
             "{addresses:?}"

@@ -60,7 +60,10 @@ fn del_after_a_refused_add_succeeds_and_harms_no_other_attachment() {
         let answers = at_once(&[(); 8], |()| {
             runtime.call("ADD", container, "eth0", &config("1.0.0"))
         })?;
-        let results: Vec<_> = answers.into_iter().filter(|answer| answer.success).collect();
+        let results: Vec<_> = answers
+            .into_iter()
+            .filter(|answer| answer.success)
+            .collect();
         ensure!(results.len() == 1, "{results:?}");
 
         // Another network cannot use the same interface name, and its DEL leaves the existing attachment intact.
@@ -68,7 +71,10 @@ fn del_after_a_refused_add_succeeds_and_harms_no_other_attachment() {
         runtime.call("ADD", container, "eth0", &other)?.error()?;
         runtime.call("DEL", container, "eth0", &other)?.ok()?;
         let check = config_with("prevResult", results[0].json.clone());
-        runtime.call("CHECK", container, "eth0", &check)?.ok().map(drop)
+        runtime
+            .call("CHECK", container, "eth0", &check)?
+            .ok()
+            .map(drop)
     });
 }
 
@@ -79,7 +85,9 @@ fn scripts_find_addresses_and_ports_by_the_id_of_the_container() {
         let (host, id) = (runtime.host(), container.netns());
         let mut addresses = Vec::new();
         for (ifname, has_usual_name) in [("eth0", true), ("eth1", false)] {
-            let result = runtime.call("ADD", container, ifname, &config("1.0.0"))?.ok()?;
+            let result = runtime
+                .call("ADD", container, ifname, &config("1.0.0"))?
+                .ok()?;
             let port = result.pointer("/interfaces/0/name").context("no port")?;
             ensure!(
                 (*port == format!("vethwepl{id:.7}")) == has_usual_name,
@@ -103,9 +111,16 @@ fn further_interfaces_of_a_container_work() {
     test("cni-further", |runtime, container| {
         let (client, _) = runtime.attached("client")?;
         // Two interfaces in the same network are both reachable.
-        let first = runtime.call("ADD", container, "eth0", &config("1.0.0"))?.ok()?;
-        let second = runtime.call("ADD", container, "net1", &config("1.0.0"))?.ok()?;
-        for target in [address(&first)?, address(&second)?].map(both_families).concat() {
+        let first = runtime
+            .call("ADD", container, "eth0", &config("1.0.0"))?
+            .ok()?;
+        let second = runtime
+            .call("ADD", container, "net1", &config("1.0.0"))?
+            .ok()?;
+        for target in [address(&first)?, address(&second)?]
+            .map(both_families)
+            .concat()
+        {
             client.wait_ping(target)?;
         }
 

@@ -45,9 +45,11 @@ fn wait_published(client: &str, host: &Host) -> Result<()> {
                 Duration::from_secs(1),
             )?)
         };
-        wait_for(&format!("a connection from {client} to {address}"), LIMIT, || {
-            netns::inside(client, connect).map(Some)
-        })?;
+        wait_for(
+            &format!("a connection from {client} to {address}"),
+            LIMIT,
+            || netns::inside(client, connect).map(Some),
+        )?;
     }
     Ok(())
 }
@@ -84,7 +86,10 @@ fn cnitool_adds_checks_and_deletes() {
 
         // `add` uses the addresses in `CAP_ARGS`, and fails if it is repeated.
         let result: Value = serde_json::from_str(&cnitool("add")?.ok()?)?;
-        ensure!(result["interfaces"][1]["mac"] == "02:00:00:00:00:77", "{result}");
+        ensure!(
+            result["interfaces"][1]["mac"] == "02:00:00:00:00:77",
+            "{result}"
+        );
         far.wait_ping(CHOSEN)?;
         cnitool("add")?.fails_with(1)?;
 
@@ -146,7 +151,11 @@ fn podman_attaches_containers() {
             need("podman")?;
             let host = runtime.host();
             let (namespaces, directory) = (cri::namespaces(host)?, engine::directory(host)?);
-            let (bin, conf, file) = (runtime.bin(), runtime.conf(), directory.join("containers.conf"));
+            let (bin, conf, file) = (
+                runtime.bin(),
+                runtime.conf(),
+                directory.join("containers.conf"),
+            );
             let config = format!(
                 r#"containers = {{ default_ulimits = ["nofile=1024:1024", "nproc=1024:1024"] }}
             engine = {{ cgroup_manager = "cgroupfs", events_logger = "none", runtime = "runc" }}
@@ -155,7 +164,9 @@ fn podman_attaches_containers() {
             fs::write(&file, config)?;
             let podman = |args: &str| {
                 let mut command = namespaces.command("podman")?;
-                command.env("CONTAINERS_CONF", &file).env("STORAGE_DRIVER", "vfs");
+                command
+                    .env("CONTAINERS_CONF", &file)
+                    .env("STORAGE_DRIVER", "vfs");
                 run(command.args(args.split(' ')), LIMIT)?.ok()
             };
             ensure!(
@@ -175,7 +186,8 @@ fn podman_attaches_containers() {
             ))?;
             far.wait_ping(CHOSEN)?;
             wait_published(other.netns(), host)?;
-            let reported = podman("inspect --format {{.NetworkSettings.Networks.weave.IPAddress}} web")?;
+            let reported =
+                podman("inspect --format {{.NetworkSettings.Networks.weave.IPAddress}} web")?;
             ensure!(reported.trim() == CHOSEN.to_string(), "{reported}");
 
             // A container reaches a container on another host.
@@ -186,7 +198,8 @@ fn podman_attaches_containers() {
             // Commands ask podman for names that the daemon does not know.
             podman("rename web shop")?;
             let mut ps = namespaces.command("weave-ctl")?;
-            ps.env("CONTAINERS_CONF", &file).env("STORAGE_DRIVER", "vfs");
+            ps.env("CONTAINERS_CONF", &file)
+                .env("STORAGE_DRIVER", "vfs");
             let listed = run(ps.args(["ps", "shop"]), LIMIT)?.ok()?;
             ensure!(listed.contains(&format!(" {CHOSEN}/")), "{listed}");
             podman("rm --force --time 0 shop").map(drop)
@@ -199,75 +212,93 @@ fn podman_attaches_containers() {
 #[test]
 #[ignore = "needs root"]
 fn calls_of_nomad_are_replayed() {
-    test("nomad", |runtime, other, Endpoint { container: far, .. }| {
-        let host = runtime.host();
-        let list: Value = serde_json::from_slice(&fs::read(runtime.conf().join("10-weave.conflist"))?)?;
-        let ports = ["tcp", "udp"].map(
+    test(
+        "nomad",
+        |runtime, other, Endpoint { container: far, .. }| {
+            let host = runtime.host();
+            let list: Value =
+                serde_json::from_slice(&fs::read(runtime.conf().join("10-weave.conflist"))?)?;
+            let ports = ["tcp", "udp"].map(
             |protocol| json!({"HostPort": 8080, "ContainerPort": 80, "Protocol": protocol, "HostIP": ""}),
         );
-        let id = "5c1f2a7e-93d4-6b0a-1e58-7f3c9d20b6a4";
-        let args = format!(
-            "IgnoreUnknown=true;NOMAD_REGION=global;NOMAD_NAMESPACE=default;NOMAD_JOB_ID=shop;NOMAD_GROUP_NAME=web;NOMAD_ALLOC_ID={id}"
-        );
-        // Calls the plugin at `position` in the installed list: 0 is weave-net, 1 is portmap.
-        let call = |command, position: usize, path: &str, previous: &Value| {
-            let mut config = list["plugins"][position].clone();
-            for key in ["name", "cniVersion"] {
-                config[key] = list[key].clone();
+            let id = "5c1f2a7e-93d4-6b0a-1e58-7f3c9d20b6a4";
+            let args = format!(
+                "IgnoreUnknown=true;NOMAD_REGION=global;NOMAD_NAMESPACE=default;NOMAD_JOB_ID=shop;NOMAD_GROUP_NAME=web;NOMAD_ALLOC_ID={id}"
+            );
+            // Calls the plugin at `position` in the installed list: 0 is weave-net, 1 is portmap.
+            let call = |command, position: usize, path: &str, previous: &Value| {
+                let mut config = list["plugins"][position].clone();
+                for key in ["name", "cniVersion"] {
+                    config[key] = list[key].clone();
+                }
+                config["prevResult"] = previous.clone();
+                if config["capabilities"]["portMappings"] == true {
+                    config["runtimeConfig"] = json!({"portMappings": ports});
+                }
+                let variables = [
+                    ("CNI_COMMAND", command),
+                    ("CNI_CONTAINERID", id),
+                    ("CNI_NETNS", path),
+                    ("CNI_IFNAME", "eth0"),
+                    ("CNI_ARGS", &args),
+                ];
+                runtime
+                    .run(
+                        config["type"].as_str().context("no type")?,
+                        &variables,
+                        &config,
+                    )?
+                    .ok()
+            };
+
+            // ADD runs through the list in order, and passes each result on to the next plugin.
+            let task = host.container("task")?;
+            let path = format!("/var/run/netns/{}", task.netns());
+            let result = call("ADD", 1, &path, &call("ADD", 0, &path, &Value::Null)?)?;
+            // Nomad registers the first address of the interface that has a sandbox.
+            ensure!(
+                result["interfaces"][1]["sandbox"] == path && result["ips"][0]["interface"] == 1,
+                "{result}"
+            );
+            far.wait_ping(address(&result)?)?;
+
+            // The published port is reachable from another host, this host, the task itself, and a container beside it.
+            let _server = Server::start(task.netns(), 80, "task")?;
+            let (neighbour, _) = runtime.attached("neighbour")?;
+            for client in [other.netns(), host.netns(), task.netns(), neighbour.netns()] {
+                wait_published(client, host)?;
             }
-            config["prevResult"] = previous.clone();
-            if config["capabilities"]["portMappings"] == true {
-                config["runtimeConfig"] = json!({"portMappings": ports});
+            for (server, client) in host
+                .both_families()?
+                .into_iter()
+                .zip(other.both_families()?)
+            {
+                let answer =
+                    Client::reach(other.netns(), Protocol::Tcp, (server, 8080).into(), "task")?
+                        .request()?;
+                ensure!(answer.client == client, "{answer:?}");
             }
-            let variables = [
-                ("CNI_COMMAND", command),
-                ("CNI_CONTAINERID", id),
-                ("CNI_NETNS", path),
-                ("CNI_IFNAME", "eth0"),
-                ("CNI_ARGS", &args),
-            ];
+            ensure!(
+                result["dns"]["nameservers"] == json!([result["ips"][0]["gateway"]]),
+                "{result}"
+            );
             runtime
-                .run(config["type"].as_str().context("no type")?, &variables, &config)?
-                .ok()
-        };
+                .call(
+                    "DEL",
+                    &neighbour,
+                    "eth0",
+                    &weave_tests::runtime::config("1.0.0"),
+                )?
+                .ok()?;
 
-        // ADD runs through the list in order, and passes each result on to the next plugin.
-        let task = host.container("task")?;
-        let path = format!("/var/run/netns/{}", task.netns());
-        let result = call("ADD", 1, &path, &call("ADD", 0, &path, &Value::Null)?)?;
-        // Nomad registers the first address of the interface that has a sandbox.
-        ensure!(
-            result["interfaces"][1]["sandbox"] == path && result["ips"][0]["interface"] == 1,
-            "{result}"
-        );
-        far.wait_ping(address(&result)?)?;
-
-        // The published port is reachable from another host, this host, the task itself, and a container beside it.
-        let _server = Server::start(task.netns(), 80, "task")?;
-        let (neighbour, _) = runtime.attached("neighbour")?;
-        for client in [other.netns(), host.netns(), task.netns(), neighbour.netns()] {
-            wait_published(client, host)?;
-        }
-        for (server, client) in host.both_families()?.into_iter().zip(other.both_families()?) {
-            let answer =
-                Client::reach(other.netns(), Protocol::Tcp, (server, 8080).into(), "task")?.request()?;
-            ensure!(answer.client == client, "{answer:?}");
-        }
-        ensure!(
-            result["dns"]["nameservers"] == json!([result["ips"][0]["gateway"]]),
-            "{result}"
-        );
-        runtime
-            .call("DEL", &neighbour, "eth0", &weave_tests::runtime::config("1.0.0"))?
-            .ok()?;
-
-        // DEL runs in reverse order. It must succeed if only an empty file is left of the network namespace, which can
-        // happen with Nomad's Docker driver.
-        let left = host.run_dir().join("netns");
-        fs::write(&left, "")?;
-        for position in [1, 0] {
-            call("DEL", position, &left.to_string_lossy(), &result)?;
-        }
-        Ok(())
-    });
+            // DEL runs in reverse order. It must succeed if only an empty file is left of the network namespace, which can
+            // happen with Nomad's Docker driver.
+            let left = host.run_dir().join("netns");
+            fs::write(&left, "")?;
+            for position in [1, 0] {
+                call("DEL", position, &left.to_string_lossy(), &result)?;
+            }
+            Ok(())
+        },
+    );
 }

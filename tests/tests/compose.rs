@@ -55,12 +55,17 @@ impl<'a> Server<'a> {
     /// Returns the IDs of the service's containers on this host.
     fn containers(&self, service: &str) -> Result<Vec<String>> {
         let label = format!("label=com.docker.compose.service={service}");
-        let printed = self.engine.docker(&["ps", "--quiet", "--filter", &label])?.ok()?;
+        let printed = self
+            .engine
+            .docker(&["ps", "--quiet", "--filter", &label])?
+            .ok()?;
         Ok(printed.lines().map(str::to_owned).collect())
     }
 
     fn inspect(&self, container: &str, format: &str) -> Result<String> {
-        let printed = self.engine.docker(&["inspect", "--format", format, container])?;
+        let printed = self
+            .engine
+            .docker(&["inspect", "--format", format, container])?;
         Ok(printed.ok()?.trim().to_owned())
     }
 
@@ -81,22 +86,27 @@ impl<'a> Server<'a> {
     /// addresses, waits until the name is unknown.
     fn wait_found(&self, service: &str, name: &str, addresses: &[String]) -> Result<()> {
         for container in self.containers(service)? {
-            wait_for(&format!("{name} at {addresses:?} in {service}"), LIMIT, || {
-                let script = "busybox nslookup $0 && ping -c1 -W1 $0 >&2";
-                let answer = self
-                    .engine
-                    .docker(&["exec", &container, "sh", "-c", script, name])?;
-                // The name server's own address is printed with its port.
-                let lines = answer.stdout.lines().filter(|line| !line.contains(":53"));
-                let found = lines.filter_map(|line| line.strip_prefix("Address: "));
-                let mut found: Vec<&str> = found.filter(|address| !address.contains(':')).collect();
-                found.sort_unstable();
-                ensure!(
-                    found == addresses && answer.success() != addresses.is_empty(),
-                    "{answer}"
-                );
-                Ok(Some(()))
-            })?;
+            wait_for(
+                &format!("{name} at {addresses:?} in {service}"),
+                LIMIT,
+                || {
+                    let script = "busybox nslookup $0 && ping -c1 -W1 $0 >&2";
+                    let answer = self
+                        .engine
+                        .docker(&["exec", &container, "sh", "-c", script, name])?;
+                    // The name server's own address is printed with its port.
+                    let lines = answer.stdout.lines().filter(|line| !line.contains(":53"));
+                    let found = lines.filter_map(|line| line.strip_prefix("Address: "));
+                    let mut found: Vec<&str> =
+                        found.filter(|address| !address.contains(':')).collect();
+                    found.sort_unstable();
+                    ensure!(
+                        found == addresses && answer.success() != addresses.is_empty(),
+                        "{answer}"
+                    );
+                    Ok(Some(()))
+                },
+            )?;
         }
         Ok(())
     }
@@ -122,7 +132,13 @@ fn services_on_three_servers_find_each_other() {
             (&two, "--host=host2"),
             (&three, "--host=host3"),
         ] {
-            let setup = ["compose", "setup", "--project-directory", &server.project, line];
+            let setup = [
+                "compose",
+                "setup",
+                "--project-directory",
+                &server.project,
+                line,
+            ];
             server.engine.weave(&setup)?.ok()?;
         }
 

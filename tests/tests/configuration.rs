@@ -28,8 +28,13 @@ fn hosts_are_set_up_from_files_twice_with_the_same_result() {
             first.config_file(),
             "nickname = 'one'\nipalloc-range = '10.40.0.0/16'\ndns-domain = 'lab.'",
         )?;
-        fs::write(second.config_file(), "nickname = 'two'\ntoken-file = 'token'")?;
-        let refusal = first.weave(&["launch", "--host-key=true"])?.fails_with(78)?;
+        fs::write(
+            second.config_file(),
+            "nickname = 'two'\ntoken-file = 'token'",
+        )?;
+        let refusal = first
+            .weave(&["launch", "--host-key=true"])?
+            .fails_with(78)?;
         ensure!(refusal.contains("no key yet"), "{refusal}");
         first.sh("weave-ctl init")?;
         fs::write(
@@ -48,10 +53,17 @@ fn hosts_are_set_up_from_files_twice_with_the_same_result() {
         ensure!(second.report()?.dns.unwrap_or_default().domain == "lab.");
 
         for (host, command) in [(second, "join"), (first, "init")] {
-            let state =
-                || host.sh("weave-ctl options; weave-ctl report -f '{{.Router.Name}} {{.Cluster.Key}}'");
+            let state = || {
+                host.sh(
+                    "weave-ctl options; weave-ctl report -f '{{.Router.Name}} {{.Cluster.Key}}'",
+                )
+            };
             let before = (host.reported_pid()?, state()?);
-            ensure!(host.weave(&[command])?.ok()?.contains("Nothing was changed"));
+            ensure!(
+                host.weave(&[command])?
+                    .ok()?
+                    .contains("Nothing was changed")
+            );
             ensure!(
                 host.weave(&[command, "--dns-ttl=9"])?
                     .fails_with(3)?
@@ -153,10 +165,17 @@ fn a_mistake_in_the_file_leaves_the_daemon_alone_and_does_not_prevent_recovery()
         })?;
 
         host.sh("echo 'dns-ttl = 6' >$WEAVE_CONFIG; chmod o+w $WEAVE_CONFIG")?;
-        ensure!(host.weave(&["restart"])?.fails_with(1)?.contains("chmod go-w"));
+        ensure!(
+            host.weave(&["restart"])?
+                .fails_with(1)?
+                .contains("chmod go-w")
+        );
         host.sh("chmod go-w $WEAVE_CONFIG")?;
-        let in_directory = |script: &str| host.sh(&format!("cd $(dirname $WEAVE_CONFIG); {script}"));
-        in_directory("mkdir -p outer/inner; mv config.toml outer/inner; ln -s outer/inner/config.toml")?;
+        let in_directory =
+            |script: &str| host.sh(&format!("cd $(dirname $WEAVE_CONFIG); {script}"));
+        in_directory(
+            "mkdir -p outer/inner; mv config.toml outer/inner; ln -s outer/inner/config.toml",
+        )?;
         for (change, culprit) in [
             ("chmod 777 outer/inner", "/inner,"),
             ("chmod 755 outer/inner; chmod 777 outer", "/outer,"),
@@ -206,7 +225,10 @@ fn flags_override_variables_which_override_the_file() {
         host.sh("weave-ctl connect 127.0.0.1:1")?;
         wait_for("a failed dial in the log", LIMIT, || {
             let log = host.sh("weave-ctl logs")?;
-            let events: Vec<Value> = log.lines().map(serde_json::from_str).collect::<Result<_, _>>()?;
+            let events: Vec<Value> = log
+                .lines()
+                .map(serde_json::from_str)
+                .collect::<Result<_, _>>()?;
             Ok(events
                 .iter()
                 .any(|event| event["fields"]["target"] == "127.0.0.1:1")
@@ -220,7 +242,8 @@ fn flags_override_variables_which_override_the_file() {
 fn systemd_starts_a_host_from_the_file_and_reads_it_at_each_start() {
     Plan::mesh(1).without_keys().test("file-unit", |lab| {
         let systemd = Systemd::boot(lab.host(1)?)?;
-        systemd.sh("umask 077; mkdir -p /etc/weave; echo kT3vX9qLm2ZpW7rB4yNc >/etc/weave/password")?;
+        systemd
+            .sh("umask 077; mkdir -p /etc/weave; echo kT3vX9qLm2ZpW7rB4yNc >/etc/weave/password")?;
         let start_with = |line: &str| {
             let file = format!("password-file = 'password'\npeers = ['192.0.2.7']\n{line}");
             systemd.sh(&format!(

@@ -62,7 +62,12 @@ fn allocate(host: &Host, id: &str) -> Result<Answer> {
     let result = netns::inside(host.netns(), || {
         load::run(CONTROL.parse()?, &script, LIMIT, &AtomicUsize::new(0))
     });
-    result?.answers.into_iter().flatten().next().context("no answer")
+    result?
+        .answers
+        .into_iter()
+        .flatten()
+        .next()
+        .context("no answer")
 }
 
 /// Allocates addresses until an allocation is refused, and returns the number of successful ones.
@@ -70,7 +75,10 @@ fn allocate_until_refused(host: &Host, prefix: &str) -> Result<usize> {
     for number in 0..5000 {
         let answer = allocate(host, &format!("{prefix}{number}"))?;
         if answer.status != 200 {
-            ensure!(answer.body.contains("No space left on device"), "{answer:?}");
+            ensure!(
+                answer.body.contains("No space left on device"),
+                "{answer:?}"
+            );
             return Ok(number);
         }
     }
@@ -113,10 +121,18 @@ fn a_full_disk_refuses_only_requests_that_must_be_saved() {
         ensure!(refused.contains("No space left"), "{refused}");
         let refused = one.weave(&["connect", "192.0.2.1"])?.fails_with(1)?;
         ensure!(refused.contains("No space left"), "{refused}");
-        ensure!(!one.weave(&["status", "targets"])?.ok()?.contains("192.0.2.1"));
+        ensure!(
+            !one.weave(&["status", "targets"])?
+                .ok()?
+                .contains("192.0.2.1")
+        );
 
         // `status`, `doctor` and the metrics report the problem.
-        ensure!(one.weave(&["status"])?.ok()?.contains("nothing can be saved"));
+        ensure!(
+            one.weave(&["status"])?
+                .ok()?
+                .contains("nothing can be saved")
+        );
         ensure!(one.weave(&["doctor"])?.to_string().contains("not-saved"));
         ensure!(one.page("/metrics")?.contains("\nweave_disk_refuses 1\n"));
 

@@ -12,7 +12,9 @@ use weave_tests::process::{LIMIT, wait_for};
 const LISTEN: &str = "--dns-listen-address=127.0.0.1:53";
 
 fn plan(hosts: u8) -> Plan {
-    Plan::mesh(hosts).dual_stack().options(Options::new().arg(LISTEN))
+    Plan::mesh(hosts)
+        .dual_stack()
+        .options(Options::new().arg(LISTEN))
 }
 
 /// Returns the complete output of `dig` for a query to the host's WeaveDNS.
@@ -96,7 +98,11 @@ fn all_hosts_answer_queries_alike() {
 
         // Case is ignored, and the domain may be omitted.
         for name in ["WEB.Weave.LOCAL", "web", "web."] {
-            ensure!(short(second, name)? == all, "{name}: {:?}", short(second, name)?);
+            ensure!(
+                short(second, name)? == all,
+                "{name}: {:?}",
+                short(second, name)?
+            );
         }
         let mut looked_up: Vec<String> = weave(third, "dns-lookup web")?
             .lines()
@@ -265,7 +271,10 @@ fn dns_options_commands_and_response_sizes() {
         weave_silently(host, "dns-add 192.0.2.3 192.0.2.4 -h many.foo.example")?;
         let many: Vec<String> = (1..=4).map(|n| format!("192.0.2.{n}")).collect();
         ensure!(short(host, "many.foo.example")? == many);
-        weave_silently(host, &format!("dns-remove 192.0.2.1 {id} -h many.foo.example"))?;
+        weave_silently(
+            host,
+            &format!("dns-remove 192.0.2.1 {id} -h many.foo.example"),
+        )?;
         weave_silently(host, &format!("dns-remove 192.0.2.2 {id}"))?;
         weave_silently(host, "dns-remove 192.0.2.3 -h many.foo.example")?;
         ensure!(short(host, "many.foo.example")? == ["192.0.2.4"]);
@@ -287,7 +296,10 @@ fn dns_options_commands_and_response_sizes() {
         // Fifty addresses exceed the size of a plain DNS packet over UDP (512 bytes). `dig` gets all of them with each
         // option, because it retries over TCP after a truncated response.
         let fifty: Vec<String> = (1..=50).map(|n| format!("198.51.100.{n}")).collect();
-        weave_silently(host, &format!("dns-add {} -h big.foo.example", fifty.join(" ")))?;
+        weave_silently(
+            host,
+            &format!("dns-add {} -h big.foo.example", fifty.join(" ")),
+        )?;
         let all: BTreeSet<&str> = fifty.iter().map(String::as_str).collect();
         for how in ["+noedns", "+tcp", "+bufsize=700", "+bufsize=4096"] {
             let found = short(host, &format!("{how} big.foo.example"))?;
@@ -412,7 +424,8 @@ mod upstream {
 fn with_upstream<T>(host: &Host, body: impl FnOnce() -> Result<T>) -> Result<T> {
     use std::sync::atomic::{AtomicBool, Ordering};
     let address = (host.address(), 53);
-    let socket = weave_tests::lab::netns::inside(host.netns(), || Ok(std::net::UdpSocket::bind(address)?))?;
+    let socket =
+        weave_tests::lab::netns::inside(host.netns(), || Ok(std::net::UdpSocket::bind(address)?))?;
     let stop = AtomicBool::new(false);
     std::thread::scope(|scope| {
         let server = scope.spawn(|| upstream::serve(&socket, &stop));
@@ -447,7 +460,10 @@ fn queries_for_other_domains_are_forwarded() {
             ensure!(weave(host, "dns-lookup www.example.com")? == "192.0.2.99\n");
 
             // Forwarding continues after resolv.conf has changed. A unit test of weave-dns-server covers the switch of servers.
-            std::fs::write(&resolv, format!("# changed\nnameserver {}\n", world.address()))?;
+            std::fs::write(
+                &resolv,
+                format!("# changed\nnameserver {}\n", world.address()),
+            )?;
             wait_short(host, "other.example.com", &["192.0.2.99".to_owned()])
         })
     });

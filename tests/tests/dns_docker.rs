@@ -71,7 +71,10 @@ impl<'a> World<'a> {
 
     /// Runs `weave attach --with-dns`.
     fn attach(&self, container: &str) -> Result<Ipv4Addr> {
-        let printed = self.engine.weave(&["attach", "--with-dns", container])?.ok()?;
+        let printed = self
+            .engine
+            .weave(&["attach", "--with-dns", container])?
+            .ok()?;
         Ok(printed.trim().parse()?)
     }
 
@@ -112,14 +115,20 @@ fn launch(host: &Host, args: &[&str]) -> Result<()> {
 }
 
 /// Options of a container that is the DNS server of its host.
-const PUBLISH_53: [&str; 3] = ["--publish=53:53/udp", "--publish=53:53/tcp", "--stop-signal=KILL"];
+const PUBLISH_53: [&str; 3] = [
+    "--publish=53:53/udp",
+    "--publish=53:53/tcp",
+    "--stop-signal=KILL",
+];
 
 /// Waits until `doctor` prints a text.
 fn wait_finding(engine: &Engine<'_>, text: &str) -> Result<()> {
     wait_for(text, LIMIT, || {
         let shown = engine.weave(&["doctor"])?.stdout;
         ensure!(
-            Vec::from_iter(shown.split_whitespace()).join(" ").contains(text),
+            Vec::from_iter(shown.split_whitespace())
+                .join(" ")
+                .contains(text),
             "{shown}"
         );
         Ok(Some(()))
@@ -130,7 +139,9 @@ fn wait_finding(engine: &Engine<'_>, text: &str) -> Result<()> {
 fn wait_standby_answer(host: &Host) -> Result<()> {
     wait_for("an answer from the standby process", LIMIT, || {
         for transport in ["+notcp", "+tcp"] {
-            let answer = host.sh(&format!("dig +tries=1 {transport} @{GATEWAY} db.weave.local"))?;
+            let answer = host.sh(&format!(
+                "dig +tries=1 {transport} @{GATEWAY} db.weave.local"
+            ))?;
             ensure!(answer.contains("status: SERVFAIL"), "{answer}");
         }
         Ok(Some(()))
@@ -158,7 +169,10 @@ fn port_53_stays_free_after_init_and_conflicts_are_named() {
         let (namespace, db) = host.attached("db")?;
         weave(&["dns-add", &db.to_string(), "-h", "db.weave.local"])?;
         world.run("plugin", &["--net=weave"])?;
-        world.run("args", &Vec::from_iter(weave(&["dns-args"])?.split_whitespace()))?;
+        world.run(
+            "args",
+            &Vec::from_iter(weave(&["dns-args"])?.split_whitespace()),
+        )?;
         world.run("attached", &[])?;
         world.attach("attached")?;
         let wait_answer = |from: &str, server: &str| {
@@ -190,7 +204,10 @@ fn port_53_stays_free_after_init_and_conflicts_are_named() {
         // Another server gets the address of Docker's bridge, but not that of the weave bridge.
         host.sh("docker start pihole")?;
         host.sh(&format!("! dig +tries=1 +time=1 @{GATEWAY} db.weave.local"))?;
-        world.run("later", &Vec::from_iter(weave(&["dns-args"])?.split_whitespace()))?;
+        world.run(
+            "later",
+            &Vec::from_iter(weave(&["dns-args"])?.split_whitespace()),
+        )?;
         world.engine.attach("later")?;
         wait_names(&["plugin", "later"])?;
         wait_finding(&world.engine, "WeaveDNS does not answer args")?;
@@ -295,13 +312,18 @@ fn attached_docker_containers_have_dns_names() {
         world.wait_resolved("ant", "bee", &[b, b2])?;
         world.engine.docker(&["kill", "bee"])?.ok()?;
         world.wait_resolved("ant", "bee", &[b2])?;
-        wait_for("only the second address of bee on the other host", LIMIT, || {
-            Ok((lookup("bee")? == format!("{b2}\n")).then_some(()))
-        })?;
+        wait_for(
+            "only the second address of bee on the other host",
+            LIMIT,
+            || Ok((lookup("bee")? == format!("{b2}\n")).then_some(())),
+        )?;
 
         // A container attached with `--without-dns` has no name.
         world.run("dog", &["--hostname", "dog.weave.local"])?;
-        world.engine.weave(&["attach", "--without-dns", "dog"])?.ok()?;
+        world
+            .engine
+            .weave(&["attach", "--without-dns", "dog"])?
+            .ok()?;
         world.wait_resolved("ant", "dog", &[])?;
 
         // The previous name servers remain in resolv.conf, so that they are used while the daemon does not run.
@@ -370,7 +392,10 @@ fn names_follow_starts_and_stops_of_containers() {
             live.push((web, world.engine.attach(web)?));
             wait_lookup(host, "web", &live)?;
             let entries = host.weave(&["status", "dns"])?.ok()?;
-            let webs = entries.lines().filter(|line| line.starts_with("web ")).count();
+            let webs = entries
+                .lines()
+                .filter(|line| line.starts_with("web "))
+                .count();
             ensure!(webs == 2, "round {round}: {entries}");
         }
 
@@ -436,7 +461,10 @@ fn containers_keep_their_own_hosts_entries_and_name_servers() {
             "ant",
         ];
         let printed = world.engine.weave(&args)?.ok()?;
-        let address = printed.split(' ').next().context("attach printed no address")?;
+        let address = printed
+            .split(' ')
+            .next()
+            .context("attach printed no address")?;
         let hosts = world.hosts_file("ant")?;
         for line in [
             format!("{address:<15} ant.weave.local ant"),
@@ -464,7 +492,10 @@ fn containers_keep_their_own_hosts_entries_and_name_servers() {
         );
 
         // Name servers given with `docker run --dns` are kept, with a warning.
-        world.run("bee", &["--hostname", "bee.weave.local", "--dns", "192.0.2.53"])?;
+        world.run(
+            "bee",
+            &["--hostname", "bee.weave.local", "--dns", "192.0.2.53"],
+        )?;
         let kept = world.resolv_conf("bee")?;
         let output = world.engine.weave(&["attach", "--with-dns", "bee"])?;
         ensure!(
@@ -546,7 +577,9 @@ fn a_docker_host_resolves_names_and_its_neighbours_do_not() {
 
             // A name that does not exist is no failure, but one that no DNS server can look up is.
             ensure!(lookup_addresses(host, "nope")?.is_empty());
-            let message = host.weave(&["dns-lookup", "www.example.com"])?.fails_with(1)?;
+            let message = host
+                .weave(&["dns-lookup", "www.example.com"])?
+                .fails_with(1)?;
             ensure!(message.contains("SERVFAIL"), "{message}");
 
             // A machine with a route to Docker's bridge is refused.
@@ -556,7 +589,9 @@ fn a_docker_host_resolves_names_and_its_neighbours_do_not() {
                 .exec(&["ip", "route", "add", GATEWAY, "via", &via])?
                 .ok()?;
             let mut lookup = neighbour.command("weave-ctl")?;
-            lookup.env("DNS_ADDRESS", GATEWAY).args(["dns-lookup", "db"]);
+            lookup
+                .env("DNS_ADDRESS", GATEWAY)
+                .args(["dns-lookup", "db"]);
             let message = process::run(&mut lookup, LIMIT)?.fails_with(1)?;
             ensure!(message.contains("REFUSED"), "{message}");
             Ok(())

@@ -15,13 +15,24 @@ fn attach_refuses_docker_containers_with_a_clear_error() {
         host.launch(&[])?;
         // Docker does not run yet.
         let message = host.weave(&["attach", "web"])?.fails_with(1)?;
-        ensure!(message.starts_with("cannot reach Docker at unix://"), "{message}");
+        ensure!(
+            message.starts_with("cannot reach Docker at unix://"),
+            "{message}"
+        );
 
         // Unknown and stopped containers, and those in the host's network namespace, are refused and get no address.
         let engine = Engine::start(host)?;
         engine.run("hosty", "host")?;
         engine
-            .docker(&["create", "--network", "none", "--name", "stopped", "box", "sh"])?
+            .docker(&[
+                "create",
+                "--network",
+                "none",
+                "--name",
+                "stopped",
+                "box",
+                "sh",
+            ])?
             .ok()?;
         for (name, text) in [
             (
@@ -77,15 +88,22 @@ fn the_address_of_a_removed_container_is_released() {
         // The daemon pauses up to 20 s between its attempts to reach Docker, so the time limit for the release below
         // starts only once it is connected.
         wait_for("the subscription to Docker's events", LIMIT, || {
-            Ok(host.log().contains("running containers of Docker").then_some(()))
+            Ok(host
+                .log()
+                .contains("running containers of Docker")
+                .then_some(()))
         })?;
 
         // The address of a removed container is released, and allocated again for its successor.
         engine.docker(&["rm", "--force", "web"])?.ok()?;
-        wait_for("the address to be released", Duration::from_secs(20), || {
-            let owned = engine.owned()?;
-            Ok((!owned.contains(&id)).then_some(()))
-        })?;
+        wait_for(
+            "the address to be released",
+            Duration::from_secs(20),
+            || {
+                let owned = engine.owned()?;
+                Ok((!owned.contains(&id)).then_some(()))
+            },
+        )?;
         engine.run("web", "none")?;
         ensure!(
             engine.attach("web")? == address,

@@ -47,8 +47,13 @@ impl<'a> WaitingContainers<'a> {
 
 /// Returns address and prefix length of `ethwe` in a running container; `None` if there is no address.
 fn address(engine: &Engine<'_>, name: &str) -> Result<Option<String>> {
-    let shown = engine.docker(&["exec", name, "ip", "-4", "-o", "address", "show", "dev", "ethwe"])?;
-    let mut words = shown.stdout.split_whitespace().skip_while(|word| *word != "inet");
+    let shown = engine.docker(&[
+        "exec", name, "ip", "-4", "-o", "address", "show", "dev", "ethwe",
+    ])?;
+    let mut words = shown
+        .stdout
+        .split_whitespace()
+        .skip_while(|word| *word != "inet");
     Ok(words.nth(1).map(str::to_owned))
 }
 
@@ -63,7 +68,9 @@ fn import_bare(host: &Host) -> Result<()> {
     let script = r#"cd "$1" && mkdir -p bare && cp "$(command -v busybox)" bare/busybox &&
         tar -C bare -cf bare.tar . && docker import bare.tar bare"#;
     let directory = engine::directory(host)?.display().to_string();
-    host.exec(&["sh", "-c", script, "sh", &directory])?.ok().map(drop)
+    host.exec(&["sh", "-c", script, "sh", &directory])?
+        .ok()
+        .map(drop)
 }
 
 /// Checks that waiting works without a shell and libraries, for any user, and with a read-only root file system, and
@@ -185,17 +192,26 @@ fn check_reattach(engine: &Engine<'_>) -> Result<()> {
     let addresses = || -> Result<Option<Vec<String>>> {
         let line = engine.weave(&["ps", "plain"])?.ok()?;
         // `weave ps` also prints IPv6 addresses, which are skipped.
-        let cidrs = line.split_whitespace().skip(2).filter(|cidr| !cidr.contains(':'));
+        let cidrs = line
+            .split_whitespace()
+            .skip(2)
+            .filter(|cidr| !cidr.contains(':'));
         let cidrs: Vec<String> = cidrs.map(str::to_owned).collect();
         Ok((!cidrs.is_empty()).then_some(cidrs))
     };
     let before = addresses()?.context("the container plain is not attached")?;
-    ensure!(before.len() == 2, "attach printed {printed:?}, ps {before:?}");
+    ensure!(
+        before.len() == 2,
+        "attach printed {printed:?}, ps {before:?}"
+    );
     engine.docker(&["restart", "--time", "0", "plain"])?.ok()?;
     // The daemon adds the addresses one after the other.
     wait_for("plain to be attached again", CONTAINER_LIMIT, || {
         let after = addresses()?.unwrap_or_default();
-        ensure!(after == before, "{after:?} after a restart, {before:?} before");
+        ensure!(
+            after == before,
+            "{after:?} after a restart, {before:?} before"
+        );
         Ok(Some(()))
     })?;
 
@@ -247,8 +263,12 @@ fn check_short_lived_containers(
 /// Checks that `weave run` works like `docker run --detach`, but with an address before the command starts.
 fn check_weave_run(engine: &Engine<'_>) -> Result<()> {
     let none = ["--network", "none"];
-    let run = |before: &[&str], after: &[&str]| engine.weave(&[&["run"][..], before, &none, after].concat());
-    let show = ["--rm", "box", "ip", "-4", "-o", "address", "show", "dev", "ethwe"];
+    let run = |before: &[&str], after: &[&str]| {
+        engine.weave(&[&["run"][..], before, &none, after].concat())
+    };
+    let show = [
+        "--rm", "box", "ip", "-4", "-o", "address", "show", "dev", "ethwe",
+    ];
     let shown = run(&["--detach=false"], &show)?.ok()?;
     ensure!(
         shown.contains(" inet 10.3"),
@@ -270,68 +290,80 @@ fn check_weave_run(engine: &Engine<'_>) -> Result<()> {
     ensure!(cidr.as_deref() == Some("10.32.77.7/12"), "{cidr:?}");
 
     // `--with-dns` puts a container into the domain of WeaveDNS, and `--without-dns` does not.
-    run(&["--without-dns"], &["--name", "c2", "box", "sleep", "100000"])?.ok()?;
+    run(
+        &["--without-dns"],
+        &["--name", "c2", "box", "sleep", "100000"],
+    )?
+    .ok()?;
     for (name, domain) in [("c1", "weave.local\n"), ("c2", "\n")] {
         let inspect = ["inspect", "--format", "{{.Config.Domainname}}", name];
         let found = engine.docker(&inspect)?.ok()?;
         ensure!(found == domain, "{name} is in the domain {found:?}");
     }
-    engine.docker(&["rm", "--force", "c1", "c2"])?.ok().map(drop)
+    engine
+        .docker(&["rm", "--force", "c1", "c2"])?
+        .ok()
+        .map(drop)
 }
 
 #[test]
 #[ignore = "needs root"]
 fn containers_are_attached_before_their_command_starts() {
-    Plan::members(1).dual_stack().test("dockerlife", |lab: &Lab| {
-        let host = lab.host(1)?;
-        let mut engine = Engine::start(host)?;
-        import_bare(host)?;
-        engine.launch(&[])?;
-        {
-            let waiting = WaitingContainers::new(&engine, host, "w");
-            check_any_image(&waiting)?;
-            check_other_versions(&engine, host)?;
-            check_restarts(&engine, &waiting)?;
-            check_reattach(&engine)?;
-            check_weave_run(&engine)?;
-            check_short_lived_containers(&engine, &waiting, host)?;
-        }
-        // `check_restarts` has left the container `keep` running, with the restart policy `always`.
-        let cidr = address(&engine, "keep")?.context("keep has no address")?;
+    Plan::members(1)
+        .dual_stack()
+        .test("dockerlife", |lab: &Lab| {
+            let host = lab.host(1)?;
+            let mut engine = Engine::start(host)?;
+            import_bare(host)?;
+            engine.launch(&[])?;
+            {
+                let waiting = WaitingContainers::new(&engine, host, "w");
+                check_any_image(&waiting)?;
+                check_other_versions(&engine, host)?;
+                check_restarts(&engine, &waiting)?;
+                check_reattach(&engine)?;
+                check_weave_run(&engine)?;
+                check_short_lived_containers(&engine, &waiting, host)?;
+            }
+            // `check_restarts` has left the container `keep` running, with the restart policy `always`.
+            let cidr = address(&engine, "keep")?.context("keep has no address")?;
 
-        // The command of a container that starts without a daemon waits until a new daemon attaches the container.
-        host.kill_daemon()?;
-        engine.docker(&["restart", "--time", "0", "keep"])?.ok()?;
-        ensure!(
-            address(&engine, "keep")?.is_none(),
-            "the container was attached without a daemon"
-        );
-        engine.launch(&[])?;
-        let again = wait_address(&engine, "keep")?;
-        ensure!(
-            again == cidr,
-            "{again} after the daemon was restarted, {cidr} before"
-        );
+            // The command of a container that starts without a daemon waits until a new daemon attaches the container.
+            host.kill_daemon()?;
+            engine.docker(&["restart", "--time", "0", "keep"])?.ok()?;
+            ensure!(
+                address(&engine, "keep")?.is_none(),
+                "the container was attached without a daemon"
+            );
+            engine.launch(&[])?;
+            let again = wait_address(&engine, "keep")?;
+            ensure!(
+                again == cidr,
+                "{again} after the daemon was restarted, {cidr} before"
+            );
 
-        // The container keeps its address across a restart of Docker.
-        engine.stop_dockerd()?;
-        engine.start_dockerd()?;
-        let again = wait_address(&engine, "keep")?;
-        ensure!(again == cidr, "{again} after a restart of Docker, {cidr} before");
+            // The container keeps its address across a restart of Docker.
+            engine.stop_dockerd()?;
+            engine.start_dockerd()?;
+            let again = wait_address(&engine, "keep")?;
+            ensure!(
+                again == cidr,
+                "{again} after a restart of Docker, {cidr} before"
+            );
 
-        // Removing the container releases its address.
-        engine.docker(&["rm", "--force", "keep"])?.ok()?;
-        wait_for("the address to be released", CONTAINER_LIMIT, || {
-            Ok((!engine.owned()?.contains(&cidr)).then_some(()))
-        })?;
+            // Removing the container releases its address.
+            engine.docker(&["rm", "--force", "keep"])?.ok()?;
+            wait_for("the address to be released", CONTAINER_LIMIT, || {
+                Ok((!engine.owned()?.contains(&cidr)).then_some(()))
+            })?;
 
-        // `reset` empties the data directory, which includes the waiting programs.
-        engine.weave(&["reset"])?.ok()?;
-        let left: Vec<_> = fs::read_dir(host.data_dir())?
-            .flatten()
-            .map(|e| e.path())
-            .collect();
-        ensure!(left.is_empty(), "reset leaves {left:?}");
-        Ok(())
-    });
+            // `reset` empties the data directory, which includes the waiting programs.
+            engine.weave(&["reset"])?.ok()?;
+            let left: Vec<_> = fs::read_dir(host.data_dir())?
+                .flatten()
+                .map(|e| e.path())
+                .collect();
+            ensure!(left.is_empty(), "reset leaves {left:?}");
+            Ok(())
+        });
 }

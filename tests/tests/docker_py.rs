@@ -27,7 +27,10 @@ fn outcomes(host: &Host, socket: &Path, more: &[&str]) -> Result<String> {
 #[ignore = "needs root"]
 fn docker_py_works_through_the_proxy() {
     Plan::mesh(1).test("dockerpy", |lab: &Lab| {
-        if ![PYTHON, LIBRARY].iter().all(|file| Path::new(file).exists()) {
+        if ![PYTHON, LIBRARY]
+            .iter()
+            .all(|file| Path::new(file).exists())
+        {
             anyhow::bail!("needs python3-docker");
         }
         let host = lab.host(1)?;

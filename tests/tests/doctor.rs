@@ -33,23 +33,31 @@ fn text(json: &Value, key: &str) -> String {
 /// Returns the exit status and the findings of `doctor`.
 fn run_doctor(host: &Host) -> Result<(i32, Vec<Value>)> {
     let Output { code, stdout, .. } = host.weave(&["doctor", "--json"])?;
-    let json: Value =
-        serde_json::from_str(&stdout).with_context(|| format!("doctor did not print JSON: {stdout}"))?;
+    let json: Value = serde_json::from_str(&stdout)
+        .with_context(|| format!("doctor did not print JSON: {stdout}"))?;
     Ok((code, list(&json, "findings")))
 }
 
 /// Waits for a finding. Returns its description and the suggested steps.
 fn wait_finding(host: &Host, id: &str) -> Result<(String, Vec<String>)> {
-    wait_for(&format!("the finding {id} on {}", host.name()), LIMIT, || {
-        let (code, findings) = run_doctor(host)?;
-        let Some(finding) = findings.iter().find(|finding| text(finding, "id") == id) else {
-            anyhow::bail!("{findings:?}");
-        };
-        ensure!(code == 1, "exit status {code} with {findings:?}");
-        let run = list(finding, "run");
-        let run = run.iter().filter_map(Value::as_str).map(str::to_owned).collect();
-        Ok(Some((text(finding, "what"), run)))
-    })
+    wait_for(
+        &format!("the finding {id} on {}", host.name()),
+        LIMIT,
+        || {
+            let (code, findings) = run_doctor(host)?;
+            let Some(finding) = findings.iter().find(|finding| text(finding, "id") == id) else {
+                anyhow::bail!("{findings:?}");
+            };
+            ensure!(code == 1, "exit status {code} with {findings:?}");
+            let run = list(finding, "run");
+            let run = run
+                .iter()
+                .filter_map(Value::as_str)
+                .map(str::to_owned)
+                .collect();
+            Ok(Some((text(finding, "what"), run)))
+        },
+    )
 }
 
 fn wait_healthy(host: &Host) -> Result<()> {
@@ -91,7 +99,10 @@ fn doctor_finds_an_unreachable_owner_of_addresses() {
         // Doctor reports the dead peer's share of the range, and the suggested `rmpeer` solves the problem.
         third.kill_daemon()?;
         let (what, run) = wait_finding(first, "owner-unreachable")?;
-        ensure!(what.contains("h3") && what.contains("% of the range"), "{what}");
+        ensure!(
+            what.contains("h3") && what.contains("% of the range"),
+            "{what}"
+        );
         let step = run.first().context("the finding suggests no command")?;
         // The command is the text before the first comma. It is run exactly as doctor prints it.
         let command = step.split(',').next().unwrap_or_default();
@@ -119,7 +130,10 @@ fn doctor_explains_why_the_fast_path_is_not_used() {
         // While VXLAN is blocked, doctor names the peer, the missing heartbeats and the ports to open.
         let block = lab.block_vxlan(first, second)?;
         let (what, run) = wait_finding(first, "stuck-on-sleeve")?;
-        ensure!(what.contains("h2 (for ") && what.contains("heartbeat"), "{what}");
+        ensure!(
+            what.contains("h2 (for ") && what.contains("heartbeat"),
+            "{what}"
+        );
         ensure!(
             run.iter().any(|step| step.contains("UDP 6783 and 6784")),
             "{run:?}"
@@ -147,7 +161,9 @@ fn doctor_finds_a_daemon_without_free_descriptors() {
         let pid = host.reported_pid()?;
         host.sh(&format!("prlimit --pid {pid} --nofile=3:"))?;
         let (_, findings) = run_doctor(host)?;
-        let finding = findings.iter().find(|one| text(one, "id") == "out-of-files");
+        let finding = findings
+            .iter()
+            .find(|one| text(one, "id") == "out-of-files");
         let run = list(finding.with_context(|| format!("{findings:?}"))?, "run");
         host.sh(run.first().and_then(Value::as_str).context("no command")?)?;
         wait_healthy(host)
@@ -171,7 +187,8 @@ fn doctor_explains_why_no_daemon_runs() {
         let (what, run) = wait_finding(host, "daemon-not-running")?;
         ensure!(what.contains("the bridge weave has"), "{what}");
         ensure!(
-            run.iter().any(|step| step.contains("weave launch --resume")),
+            run.iter()
+                .any(|step| step.contains("weave launch --resume")),
             "{run:?}"
         );
 
@@ -184,7 +201,9 @@ fn doctor_explains_why_no_daemon_runs() {
 
         // It names the process (this test) that occupies the daemon's port for peers.
         let taken = wait_for("the killed daemon to release its port", LIMIT, || {
-            netns::inside(host.netns(), || Ok(Some(TcpListener::bind("0.0.0.0:6783")?)))
+            netns::inside(host.netns(), || {
+                Ok(Some(TcpListener::bind("0.0.0.0:6783")?))
+            })
         })?;
         let (what, _) = wait_finding(host, "port-taken")?;
         ensure!(
@@ -194,7 +213,8 @@ fn doctor_explains_why_no_daemon_runs() {
         drop(taken);
 
         // It recognises that another program answers on the port of the HTTP API.
-        let other_server = netns::inside(host.netns(), || Ok(TcpListener::bind("127.0.0.1:6784")?))?;
+        let other_server =
+            netns::inside(host.netns(), || Ok(TcpListener::bind("127.0.0.1:6784")?))?;
         let answering = std::thread::spawn(move || serve_unrelated_response(&other_server));
         let output = host.weave(&["doctor"])?;
         ensure!(
@@ -226,9 +246,14 @@ fn fix_repairs_a_bridge_port_and_removes_a_useless_target() {
         let links = host
             .exec(&["ip", "-o", "link", "show", "master", "weave"])?
             .ok()?;
-        let names = links.lines().filter_map(|line| line.split([':', '@']).nth(1));
-        let port = names.map(str::trim).find(|name| name.starts_with("vethwepl"));
-        let port = port.with_context(|| format!("the container has no port on the bridge: {links}"))?;
+        let names = links
+            .lines()
+            .filter_map(|line| line.split([':', '@']).nth(1));
+        let port = names
+            .map(str::trim)
+            .find(|name| name.starts_with("vethwepl"));
+        let port =
+            port.with_context(|| format!("the container has no port on the bridge: {links}"))?;
         // A running daemon would repair this itself.
         host.kill_daemon()?;
         host.exec(&["ip", "link", "set", port, "nomaster"])?.ok()?;
@@ -240,13 +265,17 @@ fn fix_repairs_a_bridge_port_and_removes_a_useless_target() {
         one.wait_ping(other)?;
 
         // Doctor reports the target that is this host, and `--fix` removes it.
-        wait_for("the finding about a target that is this host", LIMIT, || {
-            let (_, findings) = run_doctor(host)?;
-            let found = findings
-                .iter()
-                .any(|finding| text(finding, "id") == "target-is-ourselves");
-            Ok(found.then_some(()))
-        })?;
+        wait_for(
+            "the finding about a target that is this host",
+            LIMIT,
+            || {
+                let (_, findings) = run_doctor(host)?;
+                let found = findings
+                    .iter()
+                    .any(|finding| text(finding, "id") == "target-is-ourselves");
+                Ok(found.then_some(()))
+            },
+        )?;
 
         let output = host.weave(&["doctor", "--fix"])?;
         let done = format!("done: forget the target {}\n", host.address());
@@ -273,53 +302,61 @@ fn fix_repairs_a_bridge_port_and_removes_a_useless_target() {
 #[test]
 #[ignore = "needs root"]
 fn fix_merges_address_rings_with_different_seeds() {
-    Plan::mesh(2).without_keys().test("doctor-seeds", |lab: &Lab| {
-        let [first, second] = lab.hosts() else {
-            anyhow::bail!("the lab does not have two hosts")
-        };
-        // Each host seeds an address ring of its own, and so owns the whole range.
-        for host in lab.hosts() {
-            host.launch(&["--ipalloc-init", &format!("seed={}", host.peer_name())])?;
-        }
-        let (one, _) = first.attached("c1")?;
-        // The first host has already allocated the lowest address of the range, so another one is given.
-        let two = second.container("c2")?;
-        let address = *second
-            .attach(&two, &["10.40.0.1/12"])?
-            .first()
-            .context("attach printed no address")?;
+    Plan::mesh(2)
+        .without_keys()
+        .test("doctor-seeds", |lab: &Lab| {
+            let [first, second] = lab.hosts() else {
+                anyhow::bail!("the lab does not have two hosts")
+            };
+            // Each host seeds an address ring of its own, and so owns the whole range.
+            for host in lab.hosts() {
+                host.launch(&["--ipalloc-init", &format!("seed={}", host.peer_name())])?;
+            }
+            let (one, _) = first.attached("c1")?;
+            // The first host has already allocated the lowest address of the range, so another one is given.
+            let two = second.container("c2")?;
+            let address = *second
+                .attach(&two, &["10.40.0.1/12"])?
+                .first()
+                .context("attach printed no address")?;
 
-        // Once the hosts are connected, both report the conflict and agree that h2 must give up its ring.
-        first.weave(&["connect", &second.address().to_string()])?.ok()?;
-        let (what, run) = wait_finding(first, "ring-conflict")?;
-        ensure!(
-            what.contains("h2") && what.contains("seeded by different peers"),
-            "{what}"
-        );
-        ensure!(
-            run.iter().any(|step| step.contains("doctor --fix, on h2")),
-            "{run:?}"
-        );
-        let (_, run) = wait_finding(second, "ring-conflict")?;
-        ensure!(
-            run.iter().any(|step| step.contains("doctor --fix, here")),
-            "{run:?}"
-        );
+            // Once the hosts are connected, both report the conflict and agree that h2 must give up its ring.
+            first
+                .weave(&["connect", &second.address().to_string()])?
+                .ok()?;
+            let (what, run) = wait_finding(first, "ring-conflict")?;
+            ensure!(
+                what.contains("h2") && what.contains("seeded by different peers"),
+                "{what}"
+            );
+            ensure!(
+                run.iter().any(|step| step.contains("doctor --fix, on h2")),
+                "{run:?}"
+            );
+            let (_, run) = wait_finding(second, "ring-conflict")?;
+            ensure!(
+                run.iter().any(|step| step.contains("doctor --fix, here")),
+                "{run:?}"
+            );
 
-        // `--fix` on h2 adopts the ring of h1 and keeps the address of the container on h2.
-        let output = second.weave(&["doctor", "--fix"])?;
-        ensure!(
-            output.stdout.contains("done: take over the address ring of"),
-            "{output}"
-        );
-        ensure!(
-            output.stdout.contains(&format!("kept {} {address}/12", two.id())),
-            "{output}"
-        );
-        wait_healthy(first)?;
-        wait_healthy(second)?;
-        one.wait_ping(second.attached("c3")?.1)
-    });
+            // `--fix` on h2 adopts the ring of h1 and keeps the address of the container on h2.
+            let output = second.weave(&["doctor", "--fix"])?;
+            ensure!(
+                output
+                    .stdout
+                    .contains("done: take over the address ring of"),
+                "{output}"
+            );
+            ensure!(
+                output
+                    .stdout
+                    .contains(&format!("kept {} {address}/12", two.id())),
+                "{output}"
+            );
+            wait_healthy(first)?;
+            wait_healthy(second)?;
+            one.wait_ping(second.attached("c3")?.1)
+        });
 }
 
 /// Waits for a finding, and checks that `status` shows it in the same words.
@@ -357,7 +394,8 @@ fn status_and_doctor_show_the_same_faults() {
         one.exec(&["ip", "address", "add", "10.33.0.9/13", "dev", "ethwe"])?
             .ok()?;
         let _forger = one.spawn(&["ping", "-q", "-I", "10.33.0.9", &other.to_string()])?;
-        host.weave(&["service", "import", "3322", "127.0.0.1:1"])?.ok()?;
+        host.weave(&["service", "import", "3322", "127.0.0.1:1"])?
+            .ok()?;
         wait_in_both(host, "service-failing", "127.0.0.1:1 is down")?;
         wait_in_both(host, "drops-rising", "spoofed_ip")
     });
@@ -381,12 +419,16 @@ fn doctor_finds_containers_that_are_cut_off() {
             "route del 10.32.0.0/12",
         ] {
             let (container, _) = host.attached(&format!("c{}", containers.len()))?;
-            container.exec(&["sh", "-c", &format!("ip {fault}")])?.ok()?;
+            container
+                .exec(&["sh", "-c", &format!("ip {fault}")])?
+                .ok()?;
             containers.push(container);
         }
         let (code, mut findings) = run_doctor(host)?;
         findings.retain(|one| text(one, "severity") != "note");
-        let are_cut_off = findings.iter().all(|one| text(one, "id") == "container-detached");
+        let are_cut_off = findings
+            .iter()
+            .all(|one| text(one, "id") == "container-detached");
         ensure!(
             code == 1 && are_cut_off && findings.len() == containers.len(),
             "{findings:?}"
@@ -420,7 +462,14 @@ fn users_of_docker_learn_what_is_not_attached_or_not_isolated() {
         };
         for refused in [
             create("weavemesh", "127.0.0.0/8")?,
-            world.docker(&["run", "--rm", "-e", "WEAVE_CIDR=net:10.32.0.1/32", "box", "true"])?,
+            world.docker(&[
+                "run",
+                "--rm",
+                "-e",
+                "WEAVE_CIDR=net:10.32.0.1/32",
+                "box",
+                "true",
+            ])?,
         ] {
             ensure!(refused.stderr.contains("cannot be used: "), "{refused}");
         }
@@ -435,7 +484,8 @@ fn users_of_docker_learn_what_is_not_attached_or_not_isolated() {
         let up = |text: &str| {
             std::fs::write(project.join("docker-compose.yml"), text)?;
             let script = r#"cd "$0" && eval "$("$1" env)" && docker compose up -d"#;
-            let [directory, weave] = [&project, host.binary()].map(|path| path.display().to_string());
+            let [directory, weave] =
+                [&project, host.binary()].map(|path| path.display().to_string());
             let output = host.exec(&["sh", "-c", script, &directory, &weave])?;
             ensure!(output.success(), "{output}");
             Ok(output.stderr)

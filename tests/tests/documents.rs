@@ -37,12 +37,19 @@ fn the_line_for_developers_launches_the_fast_path() {
     Plan::mesh(1).test("fromsource", |lab: &Lab| {
         let host = lab.host(1)?;
         let readme = fs::read_to_string(repository().join("README.md"))?;
-        let mut scripts = readme.split("```").filter_map(|block| block.strip_prefix("sh\n"));
-        let script = scripts.find(|script| script.contains("cargo xtask build-ebpf && weave-ctl launch"));
+        let mut scripts = readme
+            .split("```")
+            .filter_map(|block| block.strip_prefix("sh\n"));
+        let script =
+            scripts.find(|script| script.contains("cargo xtask build-ebpf && weave-ctl launch"));
         let script = script.context("README has no such line")?;
         let mut shell = host.command("sh")?;
         // Everything is built already, unless Cargo has to wait for another run.
-        process::run(shell.args(["-ec", script]).current_dir(repository()), 8 * LIMIT)?.ok()?;
+        process::run(
+            shell.args(["-ec", script]).current_dir(repository()),
+            8 * LIMIT,
+        )?
+        .ok()?;
         let status = host.weave(&["status"])?.ok()?;
         ensure!(status.contains("Program: loaded"), "{status}");
         Ok(())

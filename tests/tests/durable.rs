@@ -35,8 +35,11 @@ fn load_and_kill(host: &Host, round: usize) -> Result<Load> {
     let answered = AtomicUsize::new(0);
     let address = CONTROL.parse()?;
     std::thread::scope(|scope| {
-        let client =
-            scope.spawn(|| netns::inside(host.netns(), || load::run(address, &scripts, LIMIT, &answered)));
+        let client = scope.spawn(|| {
+            netns::inside(host.netns(), || {
+                load::run(address, &scripts, LIMIT, &answered)
+            })
+        });
         let killed = process::wait_for_without_backoff("1000 answers", LIMIT, || {
             Ok((answered.load(Ordering::Relaxed) >= 1000).then_some(()))
         })

@@ -36,7 +36,9 @@ impl Flow {
             IpAddr::V4(_) => IpAddr::from(Ipv4Addr::UNSPECIFIED),
             IpAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
         };
-        let open = |end: &Endpoint| netns::inside(end.container.netns(), || Ok(UdpSocket::bind((any, 0))?));
+        let open = |end: &Endpoint| {
+            netns::inside(end.container.netns(), || Ok(UdpSocket::bind((any, 0))?))
+        };
         let (sender, receiver) = (open(from)?, open(to)?);
         sender.set_broadcast(true)?;
         receiver.set_read_timeout(Some(Duration::from_millis(500)))?;
@@ -45,7 +47,11 @@ impl Flow {
             IpAddr::V6(_) => SockRef::from(&receiver).set_recv_tclass_v6(true)?,
         }
         let to = SocketAddr::new(address, receiver.local_addr()?.port());
-        Ok(Self { sender, receiver, to })
+        Ok(Self {
+            sender,
+            receiver,
+            to,
+        })
     }
 
     /// Sends a datagram that contains its own traffic class.
@@ -131,7 +137,8 @@ fn check_rule(
 fn check_marks(lab: &Lab, states: &[&str]) -> Result<Vec<Endpoint>> {
     let ends = launch(lab, states)?;
     for link in lab.hosts().windows(2) {
-        let check = |rule, classes: &[u8], expected| check_rule(lab, &ends, link, rule, classes, expected);
+        let check =
+            |rule, classes: &[u8], expected| check_rule(lab, &ends, link, rule, classes, expected);
         check(MARK_CAPABLE, &[EF | ECT_0], EF | CE)?;
         check(MARK_CAPABLE, &[NOT_ECT], NOT_ECT)?;
         check("IP ecn ect0 IP ecn set ect1", &[ECT_0], ECT_1)?;
@@ -160,7 +167,12 @@ fn check_pair(lab: &Lab, state: &str) -> Result<()> {
     let rule = format!("numgen inc mod 4 == 0 {MARK_CAPABLE}");
     let _router = lab.change_packets(lab.host(1)?, lab.host(2)?, &rule)?;
     for address in both_families(last.ip) {
-        bulk_tcp(first.container.netns(), last.container.netns(), address, 1 << 20)?;
+        bulk_tcp(
+            first.container.netns(),
+            last.container.netns(),
+            address,
+            1 << 20,
+        )?;
     }
     let counted = first
         .container
@@ -207,7 +219,9 @@ fn marks_pass_a_relay() {
             .without_keys()
             .dual_stack()
             .options(Options::new().arg(xdp));
-        plan.test("ecn-relay", |lab| check_marks(lab, &["fastdp"; 2]).map(drop));
+        plan.test("ecn-relay", |lab| {
+            check_marks(lab, &["fastdp"; 2]).map(drop)
+        });
     }
 }
 
@@ -227,7 +241,9 @@ fn marks_pass_between_the_overlays() {
 #[ignore = "needs root, ESP"]
 fn marks_pass_esp() {
     let plan = Plan::mesh(2).dual_stack();
-    plan.test("ecn-esp", |lab| check_marks(lab, &["encrypted fastdp"]).map(drop));
+    plan.test("ecn-esp", |lab| {
+        check_marks(lab, &["encrypted fastdp"]).map(drop)
+    });
 }
 
 #[test]

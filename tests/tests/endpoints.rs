@@ -45,9 +45,15 @@ const CASES: [(&str, Case); 12] = [
     ("its labels and its limit apply", labels_and_limit_apply),
     ("it has its names in WeaveDNS", has_dns_names),
     ("commands accept its names", commands_accept_its_names),
-    ("attach --rate changes its interface", rate_changes_its_interface),
+    (
+        "attach --rate changes its interface",
+        rate_changes_its_interface,
+    ),
     ("a failed attach changes nothing", failed_attach_is_undone),
-    ("a detached address cannot be used", detached_address_is_useless),
+    (
+        "a detached address cannot be used",
+        detached_address_is_useless,
+    ),
     ("a new daemon knows it", |site, subject| {
         if subject.method == METHODS[0] {
             site.host().kill_daemon()?;
@@ -55,9 +61,18 @@ const CASES: [(&str, Case); 12] = [
         }
         commands_accept_its_names(site, subject)
     }),
-    ("its deleted interface is restored", deleted_interface_is_restored),
-    ("its renamed port gets its name back", renamed_port_is_restored),
-    ("a chosen limit outlasts its restart", limit_outlasts_restart),
+    (
+        "its deleted interface is restored",
+        deleted_interface_is_restored,
+    ),
+    (
+        "its renamed port gets its name back",
+        renamed_port_is_restored,
+    ),
+    (
+        "a chosen limit outlasts its restart",
+        limit_outlasts_restart,
+    ),
     (
         "added names and sources outlast its restart",
         choices_outlast_restart,
@@ -96,7 +111,8 @@ impl<'a> Site<'a> {
     }
 
     fn weave(&self, line: &str) -> Result<process::Output> {
-        self.engine().weave(&Vec::from_iter(line.split_whitespace()))
+        self.engine()
+            .weave(&Vec::from_iter(line.split_whitespace()))
     }
 
     fn docker(&self, line: &str) -> Result<String> {
@@ -131,8 +147,8 @@ impl<'a> Site<'a> {
     fn wait_limit(&self, subject: &Subject, rate: &str) -> Result<()> {
         wait_for("the limit", LIMIT, || {
             let ps = self.weave(&format!("ps {}", subject.names[0]))?.ok()?;
-            let is_right =
-                ps.contains(&format!(" {}/", subject.address)) && ps.ends_with(&format!(" rate={rate}\n"));
+            let is_right = ps.contains(&format!(" {}/", subject.address))
+                && ps.ends_with(&format!(" rate={rate}\n"));
             ensure!(is_right && ps.lines().count() == 1, "{ps}");
             Ok(Some(()))
         })
@@ -154,9 +170,11 @@ impl<'a> Site<'a> {
             .context("no WeaveDNS")?
             .entries
             .into_iter();
-        let live = entries.filter(|entry| entry.tombstone == 0 && entry.address == address.to_string());
+        let live =
+            entries.filter(|entry| entry.tombstone == 0 && entry.address == address.to_string());
         let live = live.filter(|entry| !entry.hostname.ends_with(".shop.weave.local."));
-        let mut names = Vec::from_iter(live.map(|entry| entry.hostname.replace(".weave.local.", "")));
+        let mut names =
+            Vec::from_iter(live.map(|entry| entry.hostname.replace(".weave.local.", "")));
         names.sort();
         Ok(names)
     }
@@ -183,9 +201,11 @@ impl<'a> Site<'a> {
                 .ok();
         }
         let mut config = runtime::config("1.0.0");
-        let labels = json!([{"key": "app", "value": "web"}, {"key": "weave.namespace", "value": "shop"}]);
+        let labels =
+            json!([{"key": "app", "value": "web"}, {"key": "weave.namespace", "value": "shop"}]);
         config["args"] = json!({"cni": {"labels": labels}});
-        config["runtimeConfig"] = json!({"bandwidth": {"ingressRate": 5_000_000, "egressRate": 5_000_000}});
+        config["runtimeConfig"] =
+            json!({"bandwidth": {"ingressRate": 5_000_000, "egressRate": 5_000_000}});
         let variables = [
             ("CNI_COMMAND", if adds { "ADD" } else { "DEL" }),
             ("CNI_CONTAINERID", &"c".repeat(64)),
@@ -271,7 +291,10 @@ impl<'a> Site<'a> {
             }
         };
         if own.is_none() {
-            netns = format!("/proc/{}/ns/net", self.world.inspect(&name, "{{.State.Pid}}")?);
+            netns = format!(
+                "/proc/{}/ns/net",
+                self.world.inspect(&name, "{{.State.Pid}}")?
+            );
             names.push(self.world.inspect(&name, "{{.Id}}")?);
         }
         let address = self.world.cidrs(&names[0])?.concat();
@@ -303,7 +326,10 @@ fn has_dns_names(site: &Site<'_>, subject: &Subject) -> Result<()> {
             subject,
             "busybox nslookup -type=a five.weave.local $(ip route | awk '/default/ {print $3}')",
         )?;
-        ensure!(answer.stdout.contains(&subject.address.to_string()), "{answer}");
+        ensure!(
+            answer.stdout.contains(&subject.address.to_string()),
+            "{answer}"
+        );
     }
     Ok(())
 }
@@ -311,14 +337,21 @@ fn has_dns_names(site: &Site<'_>, subject: &Subject) -> Result<()> {
 fn commands_accept_its_names(site: &Site<'_>, subject: &Subject) -> Result<()> {
     for name in &subject.names {
         let ps = site.weave(&format!("ps {name}"))?.ok()?;
-        ensure!(ps.contains(&format!(" {}/", subject.address)), "ps {name}: {ps}");
+        ensure!(
+            ps.contains(&format!(" {}/", subject.address)),
+            "ps {name}: {ps}"
+        );
         // Values that no selector can name may be secret, and must not be shown.
         let shown = site.weave(&format!("policy show {name}"))?.ok()?;
-        ensure!(shown.contains("app=web") && !shown.contains("secret"), "{shown}");
+        ensure!(
+            shown.contains("app=web") && !shown.contains("secret"),
+            "{shown}"
+        );
         site.weave(&format!("dns-add {name} -h extra.weave.local"))?
             .ok()?;
         ensure!(
-            site.dns_names_at(subject.address)?.contains(&"extra".to_owned()),
+            site.dns_names_at(subject.address)?
+                .contains(&"extra".to_owned()),
             "dns-add {name}"
         );
         site.weave(&format!("dns-remove {name} -h extra.weave.local"))?
@@ -433,18 +466,25 @@ fn choices_outlast_restart(site: &Site<'_>, subject: &Subject) -> Result<()> {
     match subject.method {
         // A namespace does not restart, and a pod gets another address.
         AttachMethod::Namespace | AttachMethod::Cni => {}
-        AttachMethod::Netavark => [false, true]
-            .into_iter()
-            .try_for_each(|adds| site.call_plugin(subject.method, &subject.netns, adds).map(drop))?,
+        AttachMethod::Netavark => [false, true].into_iter().try_for_each(|adds| {
+            site.call_plugin(subject.method, &subject.netns, adds)
+                .map(drop)
+        })?,
         _ => drop(site.docker(&format!("restart --time=0 {name}"))?),
     }
     wait_for("the choices", LIMIT, || {
-        let (names, links) = (site.dns_names_at(subject.address)?, site.host().sh("ip -o link")?);
+        let (names, links) = (
+            site.dns_names_at(subject.address)?,
+            site.host().sh("ip -o link")?,
+        );
         let port = links.lines().find(|line| {
             line.split([' ', '\\'])
                 .any(|word| word == subject.address.to_string())
         });
-        ensure!(port.is_some_and(|port| port.contains("+192.0.2.0/24")), "{links}");
+        ensure!(
+            port.is_some_and(|port| port.contains("+192.0.2.0/24")),
+            "{links}"
+        );
         ensure!(names.contains(&"kept".to_owned()), "{names:?}");
         Ok(Some(()))
     })
@@ -460,8 +500,12 @@ fn removal_leaves_nothing(site: &Site<'_>, subject: &Subject) -> Result<()> {
         ensure!(refused.contains("belongs to its runtime"), "{refused}");
     }
     match subject.method {
-        AttachMethod::Namespace | AttachMethod::Command => drop(site.weave(&format!("detach {name}"))?.ok()?),
-        AttachMethod::Proxy | AttachMethod::Plugin => drop(site.docker(&format!("rm --force {name}"))?),
+        AttachMethod::Namespace | AttachMethod::Command => {
+            drop(site.weave(&format!("detach {name}"))?.ok()?)
+        }
+        AttachMethod::Proxy | AttachMethod::Plugin => {
+            drop(site.docker(&format!("rm --force {name}"))?)
+        }
         AttachMethod::Connect => drop(site.docker("network disconnect weave connect")?),
         AttachMethod::Cni | AttachMethod::Netavark => {
             drop(site.call_plugin(subject.method, &subject.netns, false)?)
@@ -496,10 +540,15 @@ fn every_way_of_attaching_passes_the_same_cases() {
             .pop()
             .context("no address")?;
         let shop = json!({"matchLabels": {"kubernetes.io/metadata.name": "shop"}});
-        let peer = json!({"podSelector": {"matchLabels": {"app": "web"}}, "namespaceSelector": shop});
+        let peer =
+            json!({"podSelector": {"matchLabels": {"app": "web"}}, "namespaceSelector": shop});
         apply(
             lab.admin()?,
-            &[network_policy("db", "db", json!({"ingress": [{"from": [peer]}]}))],
+            &[network_policy(
+                "db",
+                "db",
+                json!({"ingress": [{"from": [peer]}]}),
+            )],
         )?;
         host.attached("stranger")?.0.no_ping(db)?;
         let site = Site {

@@ -66,7 +66,13 @@ fn launch_succeeds_beside_another_name_server() {
         let taken = netns::inside(host.netns(), || Ok(TcpListener::bind("0.0.0.0:53")?))?;
 
         // An explicit listen address that is in use fails the launch.
-        let chosen = ["launch", "--name", "::1", "--dns-listen-address", "127.0.0.1:53"];
+        let chosen = [
+            "launch",
+            "--name",
+            "::1",
+            "--dns-listen-address",
+            "127.0.0.1:53",
+        ];
         check_refused(host, host.weave(&chosen)?, &["127.0.0.1:53"])?;
 
         // Without the option, the launch succeeds and the log suggests it.
@@ -94,8 +100,14 @@ fn launch_refuses_invalid_options() {
         let cases: [(&[&str], &str); 7] = [
             (&["--nonsense"], "flag provided but not defined: --nonsense"),
             (&["--port"], "flag needs an argument: --port"),
-            (&["--port", "many"], "invalid value \"many\" for flag --port"),
-            (&["--name", "nobody"], "invalid peer name format: \"nobody\""),
+            (
+                &["--port", "many"],
+                "invalid value \"many\" for flag --port",
+            ),
+            (
+                &["--name", "nobody"],
+                "invalid peer name format: \"nobody\"",
+            ),
             (
                 &["--ipalloc-range", "10.32.0.1/12"],
                 "bits after network prefix are not all zero",
@@ -135,7 +147,15 @@ fn launch_fails_if_the_password_file_is_missing_or_empty() {
 fn launch_refuses_a_default_range_that_overlaps_a_route() {
     Plan::mesh(1).test("overlap", |lab: &Lab| {
         let host = lab.host(1)?;
-        netns::ip(&["-n", host.netns(), "route", "add", "10.33.0.0/16", "dev", "eth0"])?;
+        netns::ip(&[
+            "-n",
+            host.netns(),
+            "route",
+            "add",
+            "10.33.0.0/16",
+            "dev",
+            "eth0",
+        ])?;
         let output = host.weave(&["launch", "--name", "::1"])?;
         check_refused(
             host,
@@ -145,7 +165,10 @@ fn launch_refuses_a_default_range_that_overlaps_a_route() {
 
         // An explicitly given range is used despite the overlap, with a warning.
         let output = host.weave(&["launch", "--name", "::1", "--ipalloc-range", "10.32.0.0/12"])?;
-        ensure!(output.success() && output.stderr.contains("WARNING:"), "{output}");
+        ensure!(
+            output.success() && output.stderr.contains("WARNING:"),
+            "{output}"
+        );
         Ok(())
     });
 }
@@ -184,7 +207,9 @@ fn no_command_cuts_a_host_off_from_its_peers() {
     Plan::mesh(2).test("cutoff", |lab: &Lab| {
         let (host, other) = (lab.host(1)?, lab.host(2)?);
         lab.launch_all(&[])?;
-        host.endpoint("a")?.container.wait_ping(other.endpoint("b")?.ip)?;
+        host.endpoint("a")?
+            .container
+            .wait_ping(other.endpoint("b")?.ip)?;
         host.weave(&["connect", "10.40.0.9"])?.ok()?;
         let status = host.weave(&["status"])?.ok()?;
         ensure!(
@@ -281,7 +306,10 @@ fn commands_fail_without_a_daemon() {
             &["connect", "172.30.0.9"],
         ] {
             let output = host.weave(args)?;
-            ensure!(!output.success() && !output.stderr.trim().is_empty(), "{output}");
+            ensure!(
+                !output.success() && !output.stderr.trim().is_empty(),
+                "{output}"
+            );
             ensure!(
                 output.stdout.trim().is_empty(),
                 "the command printed something to standard output, which scripts read: {output}"
@@ -320,7 +348,8 @@ fn invalid_commands_point_to_the_help() {
         // A command that Weave Net has removed gets an explanation.
         let removed = host.weave(&["start", "image"])?.fails_with(1)?;
         ensure!(
-            removed.contains("The 'weave start' command has been removed as of Weave Net version 2.0"),
+            removed
+                .contains("The 'weave start' command has been removed as of Weave Net version 2.0"),
             "{removed}"
         );
         Ok(())
@@ -378,7 +407,10 @@ fn values_without_a_meaning_are_refused_with_the_reason() {
         ] {
             let of_container = ["attach", "detach"].map(|verb| format!("{verb} {address} {id}"));
             check_unusable(host, &of_container)?;
-            check_unusable(host, &["expose", "hide"].map(|verb| format!("{verb} {address}")))?;
+            check_unusable(
+                host,
+                &["expose", "hide"].map(|verb| format!("{verb} {address}")),
+            )?;
         }
         check_unusable(
             host,
@@ -408,7 +440,12 @@ fn values_without_a_meaning_are_refused_with_the_reason() {
         // What has a meaning still works.
         host.attach(
             &container,
-            &["10.9.0.0/31", "10.9.1.0/32", "10.32.1.255/12", "10.32.0.0/12"],
+            &[
+                "10.9.0.0/31",
+                "10.9.1.0/32",
+                "10.32.1.255/12",
+                "10.32.0.0/12",
+            ],
         )?;
         host.weave(&["dns-add", "127.0.0.1", "239.1.1.1", "-h", "a.weave.local"])?
             .ok()?;

@@ -7,8 +7,8 @@ use std::net::UdpSocket;
 use anyhow::{Context, Result, ensure};
 use weave_overlay::fastdp::maps::Maps;
 use weave_tests::endpoints::{
-    Endpoint, attach_all, bulk_tcp_both_ways, check_no_loss, first_and_last, implied_ipv6, wait_answers,
-    wait_broadcast_answers, wait_large_ping,
+    Endpoint, attach_all, bulk_tcp_both_ways, check_no_loss, first_and_last, implied_ipv6,
+    wait_answers, wait_broadcast_answers, wait_large_ping,
 };
 use weave_tests::lab::firewall::VXLAN_PORT;
 use weave_tests::lab::{Host, Lab, Options, Place, Plan, Underlay, netns};
@@ -73,7 +73,10 @@ fn short_id(host: &Host) -> Result<u32> {
 fn sends_nat_t(from: &Host, to: &Host) -> Result<bool> {
     let hops = Maps::open(from.bpf_dir())?.peers()?;
     let hop = hops.get(&short_id(to)?).context("no next hop")?;
-    let selector = format!("udp sport {} ", weave_common::esp::source_port(hop.tunnel, 0));
+    let selector = format!(
+        "udp sport {} ",
+        weave_common::esp::source_port(hop.tunnel, 0)
+    );
     let states = from.sh("ip -o xfrm state")?;
     Ok(states
         .lines()
@@ -84,7 +87,8 @@ fn sends_nat_t(from: &Host, to: &Host) -> Result<bool> {
 fn send_flows(from: &Endpoint, to: &Endpoint) -> Result<()> {
     netns::inside(from.container.netns(), || {
         let socket = UdpSocket::bind("0.0.0.0:0")?;
-        (9000..9200).try_for_each(|port| Ok(socket.send_to(SECRET.as_bytes(), (to.ip, port)).map(drop)?))
+        (9000..9200)
+            .try_for_each(|port| Ok(socket.send_to(SECRET.as_bytes(), (to.ip, port)).map(drop)?))
     })
 }
 
@@ -92,7 +96,10 @@ fn send_flows(from: &Endpoint, to: &Endpoint) -> Result<()> {
 /// that, as it sends the segments again one by one.
 fn check_offloads(lab: &Lab, one: &Endpoint, two: &Endpoint) -> Result<()> {
     let first = lab.host(1)?;
-    let module = format!("esp{}_offload", if first.address().is_ipv4() { 4 } else { 6 });
+    let module = format!(
+        "esp{}_offload",
+        if first.address().is_ipv4() { 4 } else { 6 }
+    );
     first.sh(&format!(
         "test -d /sys/module/{module} || {{ command -v modprobe && ! modprobe -nb {module}; }}"
     ))?;
@@ -124,7 +131,9 @@ fn check_traffic(lab: &Lab) -> Result<()> {
     )?;
     send_flows(&one, &two)?;
     send_flows(&two, &one)?;
-    wait_until("packets in all lanes", || Ok(tap.summary()?.spis.len() >= STATES))?;
+    wait_until("packets in all lanes", || {
+        Ok(tap.summary()?.spis.len() >= STATES)
+    })?;
     check_no_loss(pings)?;
 
     check_offloads(lab, &one, &two)?;
@@ -175,7 +184,9 @@ fn check_low_short_id(lab: &Lab) -> Result<()> {
 #[test]
 #[ignore = "needs root, ESP"]
 fn no_gso_packet_is_dropped_on_the_way_to_a_low_short_id() {
-    Plan::mesh(2).dual_stack().test("esp-low-id", check_low_short_id);
+    Plan::mesh(2)
+        .dual_stack()
+        .test("esp-low-id", check_low_short_id);
 }
 
 /// Host 1 changes the keys every few seconds. The password is changed while pings run.
@@ -195,8 +206,13 @@ fn keys_and_the_password_change_without_a_lost_packet() {
         let file = first.run_dir().with_file_name("password");
         fs::write(&file, "Jx0bVb0fRGDhT7q1y9Z5nG0c8mWkqvuE")?;
         for host in lab.hosts() {
-            host.weave(&["password", "change", "--password-file", &file.to_string_lossy()])?
-                .ok()?;
+            host.weave(&[
+                "password",
+                "change",
+                "--password-file",
+                &file.to_string_lossy(),
+            ])?
+            .ok()?;
         }
         for host in lab.hosts() {
             wait_until("the end of the change", || {
@@ -248,10 +264,8 @@ fn a_crash_and_an_upgrade_lose_no_packet_and_leave_no_state() {
             wait_until("the deletion of the earlier daemons' states", || {
                 wait_answers(&pings, 50)?;
                 let now = spis(host)?;
-                Ok(
-                    (STATES..=2 * STATES).contains(&now.len())
-                        && now.iter().all(|spi| !earlier.contains(spi)),
-                )
+                Ok((STATES..=2 * STATES).contains(&now.len())
+                    && now.iter().all(|spi| !earlier.contains(spi)))
             })?;
         }
         check_no_loss(pings)?;
@@ -270,7 +284,8 @@ fn nothing_is_in_clear_from_launch_to_reset() {
         let tap = start_wiretap(lab)?;
         let (first, second) = (lab.host(1)?, lab.host(2)?);
         // Another program's IPsec policy must survive, although it has the mark that weave uses (`DECRYPTED_MARK`).
-        let foreign = "ip xfrm policy add dst 192.0.2.1 dir out mark 0x20000 tmpl proto esp reqid 7";
+        let foreign =
+            "ip xfrm policy add dst 192.0.2.1 dir out mark 0x20000 tmpl proto esp reqid 7";
         let list = "ip xfrm state; ip xfrm policy; ip -o link | grep weave-esp || true";
         let before = first.sh(&format!("{foreign}; {list}"))?;
         let (one, two, pings) = launch(lab)?;
@@ -339,12 +354,10 @@ fn other_programs_cannot_turn_the_encryption_off() {
                 wait_until(&format!("the repair after {damage}"), || {
                     // The command fails until the nftables table is restored. Each outgoing lane has a policy with an
                     // SPI.
-                    let policies =
-                        host.sh("nft list table inet weave; ip link show weave-esp; ip xfrm policy")?;
-                    Ok(
-                        policies.matches("proto esp spi").count() >= STATES / 2
-                            && spis(host)?.len() >= STATES,
-                    )
+                    let policies = host
+                        .sh("nft list table inet weave; ip link show weave-esp; ip xfrm policy")?;
+                    Ok(policies.matches("proto esp spi").count() >= STATES / 2
+                        && spis(host)?.len() >= STATES)
                 })?;
                 wait_both(first, second, ESP)?;
                 wait_answers(&pings, 10)?;
@@ -444,8 +457,10 @@ fn unencrypted_packets_from_the_address_of_a_neighbour_are_refused() {
 
 /// Makes a host's firewall drop all that arrives, except for `open`, answers to its TCP connections, and ICMPv6.
 fn admit_only(host: &Host, open: &str) -> Result<()> {
-    let rules = format!("iif lo accept; meta l4proto icmpv6 accept; tcp sport 6783 accept; {open} accept");
-    let chain = format!("chain input {{ type filter hook input priority 0; policy drop; {rules}; }}");
+    let rules =
+        format!("iif lo accept; meta l4proto icmpv6 accept; tcp sport 6783 accept; {open} accept");
+    let chain =
+        format!("chain input {{ type filter hook input priority 0; policy drop; {rules}; }}");
     host.sh(&format!("nft 'table inet strict {{ {chain}; }}'"))
         .map(drop)
 }
@@ -488,7 +503,12 @@ fn esp_passes_nat_for_hosts_behind_one_address_and_for_a_punched_pair() {
         let [public, left, right, far] = lab.hosts() else {
             unreachable!()
         };
-        let internet = lab.internet(&[Place::Public, Place::Filtering, Place::SameLan, Place::Filtering])?;
+        let internet = lab.internet(&[
+            Place::Public,
+            Place::Filtering,
+            Place::SameLan,
+            Place::Filtering,
+        ])?;
         let address = internet.address(public);
         admit_only(
             public,
@@ -514,12 +534,16 @@ fn esp_passes_nat_for_hosts_behind_one_address_and_for_a_punched_pair() {
 
         // A router that no longer passes native ESP moves the first host into UDP, too.
         let traffic = secret_pings(&ends[1].container, ends[0].ip)?;
-        internet.at_router(left, "nft insert rule inet nat passing meta l4proto 50 drop")?;
+        internet.at_router(
+            left,
+            "nft insert rule inet nat passing meta l4proto 50 drop",
+        )?;
         wait_until("NAT-T for the first host", || {
             Ok(sends_nat_t(public, left)? && sends_nat_t(left, public)?)
         })?;
         drop(traffic);
-        let captured = || anyhow::Ok(public.report()?.sleeve.context("no sleeve")?.counters["captured"]);
+        let captured =
+            || anyhow::Ok(public.report()?.sleeve.context("no sleeve")?.counters["captured"]);
         let before = captured()?;
         for end in &ends[1..] {
             bulk_tcp_both_ways(&ends[0], end, 200_000)?;
@@ -544,7 +568,10 @@ fn esp_passes_stateful_firewalls_over_ipv6() {
             admit_only(host, "udp dport 6783 ct state established")?;
             host.launch(&["--no-restart=false", &public.address().to_string()])?;
         }
-        check_punched_pair([left, right], [&left.endpoint("c2")?, &right.endpoint("c3")?])
+        check_punched_pair(
+            [left, right],
+            [&left.endpoint("c2")?, &right.endpoint("c3")?],
+        )
     });
 }
 
@@ -600,11 +627,16 @@ fn a_launch_with_a_password_ends_unencrypted_traffic() {
 
             // With the password on both hosts, traffic resumes over ESP, or over sleeve if the kernel lacks ESP.
             relaunch(second, first, &["--password", PASSWORD])?;
-            let fallback_reason = "reason=\"fastdp cannot encrypt: the kernel of this host lacks ESP";
+            let fallback_reason =
+                "reason=\"fastdp cannot encrypt: the kernel of this host lacks ESP";
             wait_both(
                 first,
                 second,
-                if first.has_esp()? { ESP } else { fallback_reason },
+                if first.has_esp()? {
+                    ESP
+                } else {
+                    fallback_reason
+                },
             )?;
             one.container.wait_ping(two.ip)?;
 

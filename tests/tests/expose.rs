@@ -11,12 +11,19 @@ use weave_tests::process::{LIMIT, wait_for};
 
 /// Returns a plan with two hosts that have IPv4 and IPv6.
 fn dual_stack() -> Plan {
-    Plan::mesh(2).trusted().dual_stack().underlay(Underlay::Both)
+    Plan::mesh(2)
+        .trusted()
+        .dual_stack()
+        .underlay(Underlay::Both)
 }
 
 /// Forwards connections to `from` to another address, in an nftables table as an administrator would add it.
 fn forward_port(host: &Host, from: SocketAddr, to: SocketAddr) -> Result<()> {
-    let (ip, address, port) = (if from.is_ipv4() { "ip" } else { "ip6" }, from.ip(), from.port());
+    let (ip, address, port) = (
+        if from.is_ipv4() { "ip" } else { "ip6" },
+        from.ip(),
+        from.port(),
+    );
     let table = format!(
         "table {ip} foreign {{ chain prerouting {{ type nat hook prerouting priority -100; policy accept;
             {ip} daddr {address} tcp dport {port} dnat to {to}; }}; }}"
@@ -97,7 +104,8 @@ fn attach_in_subnet(host: &Host, name: &str, subnet: &str) -> Result<(Container,
 
 /// Returns all nftables rules for IPv4. This includes those for exposed addresses.
 fn ruleset(host: &Host) -> Result<String> {
-    host.exec(&["nft", "--stateless", "list", "ruleset", "ip"])?.ok()
+    host.exec(&["nft", "--stateless", "list", "ruleset", "ip"])?
+        .ok()
 }
 
 /// Adds nftables rules to the host.
@@ -113,7 +121,8 @@ fn client_address(client: &str, target: SocketAddr, service: &str, port: u16) ->
     let listener = netns::inside(service, || Ok(TcpListener::bind(("::", port))?))?;
     listener.set_nonblocking(true)?;
     let mut stream = netns::inside(client, || {
-        TcpStream::connect_timeout(&target, LIMIT).with_context(|| format!("cannot connect to {target}"))
+        TcpStream::connect_timeout(&target, LIMIT)
+            .with_context(|| format!("cannot connect to {target}"))
     })?;
     let (served, from) = wait_for("the connection", LIMIT, || match listener.accept() {
         Err(e) if e.kind() == std::io::ErrorKind::WouldBlock => Ok(None),
@@ -172,7 +181,11 @@ fn expose_connects_hosts_to_subnets_and_keeps_subnets_separate() {
 
         // Connections that it forwards from a container to another host are masqueraded with its own address.
         second.open_port("tcp", 2211)?;
-        for (own, service) in first.both_families()?.into_iter().zip(second.both_families()?) {
+        for (own, service) in first
+            .both_families()?
+            .into_iter()
+            .zip(second.both_families()?)
+        {
             let target = (in_family_of(own, exposed), 3322).into();
             forward_port(first, target, (service, 2211).into())?;
             let seen = client_address(red1.netns(), target, second.netns(), 2211)?;
@@ -248,7 +261,8 @@ fn exposed_addresses_survive_restarts_but_not_a_reset() {
         ensure!(expose(host, &[given])? == [Ipv4Addr::new(10, 99, 0, 1)]);
         let rules = ruleset(host)?;
         ensure!(
-            rules.contains("!= 10.99.0.0/24 masquerade") && !rules.contains("!= 10.32.0.0/12 masquerade"),
+            rules.contains("!= 10.99.0.0/24 masquerade")
+                && !rules.contains("!= 10.32.0.0/12 masquerade"),
             "{rules}"
         );
         let (container, address) = host.attached("c")?;
@@ -265,15 +279,22 @@ fn exposed_addresses_survive_restarts_but_not_a_reset() {
         // allocated to anything else.
         host.weave(&["stop"])?.ok()?;
         netns::ip(&["-n", host.netns(), "link", "del", "weave"])?;
-        host.exec(&["nft", "delete", "table", "ip", "weave"])?.ok()?;
+        host.exec(&["nft", "delete", "table", "ip", "weave"])?
+            .ok()?;
         host.launch(&["--resume"])?;
         ensure!(ruleset(host)? == rules, "{}", ruleset(host)?);
         let ps = host.weave(&["ps", "weave:expose"])?.ok()?;
-        ensure!(ps.contains(&format!(" {first}/12")) && ps.contains(given), "{ps}");
+        ensure!(
+            ps.contains(&format!(" {first}/12")) && ps.contains(given),
+            "{ps}"
+        );
         let (_, next) = host.attached("d")?;
         ensure!(next != first && next != address, "{next} has two owners");
         wait_ping(host, next)?;
-        ensure!(expose(host, &[])? == [first], "expose returned another address");
+        ensure!(
+            expose(host, &[])? == [first],
+            "expose returned another address"
+        );
         drop(container);
 
         // An exposed address is restored if it was removed from the bridge while no daemon ran.
@@ -281,7 +302,10 @@ fn exposed_addresses_survive_restarts_but_not_a_reset() {
         netns::ip(&["-n", host.netns(), "address", "del", given, "dev", "weave"])?;
         host.launch(&["--resume"])?;
         let ps = host.weave(&["ps", "weave:expose"])?.ok()?;
-        ensure!(ps.contains(&format!(" {first}/12")) && ps.contains(given), "{ps}");
+        ensure!(
+            ps.contains(&format!(" {first}/12")) && ps.contains(given),
+            "{ps}"
+        );
 
         // A hidden address can be allocated again.
         ensure!(hide(host, &[])? == [first]);
@@ -353,10 +377,17 @@ fn expose_names_a_missing_program() {
             .args(["launch", "--name", &host.peer_name()]);
         weave_tests::process::run(&mut command, Duration::from_secs(120))?.ok()?;
         let message = host
-            .weave(&["expose", "net:default", "10.33.0.1/24", "-h", "host.weave.local"])?
+            .weave(&[
+                "expose",
+                "net:default",
+                "10.33.0.1/24",
+                "-h",
+                "host.weave.local",
+            ])?
             .fails_with(1)?;
         ensure!(
-            message.contains("unable to expose: the program nft is missing") && message.contains("nftables"),
+            message.contains("unable to expose: the program nft is missing")
+                && message.contains("nftables"),
             "{message}"
         );
         let ps = host.weave(&["ps", "weave:expose"])?.ok()?;

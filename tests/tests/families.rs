@@ -22,19 +22,30 @@ fn line(underlay: Underlay, options: Options) -> Plan {
     let options = options
         .arg("--dns-listen-address=127.0.0.1:53")
         .arg("--resolv-conf=/dev/null");
-    Plan::line(3).dual_stack().underlay(underlay).options(options)
+    Plan::line(3)
+        .dual_stack()
+        .underlay(underlay)
+        .options(options)
 }
 
 #[test]
 #[ignore = "needs root"]
 fn fast_path_over_ipv4() {
-    check("fast4", line(Underlay::Ipv4, Options::new()).trusted(), FAST);
+    check(
+        "fast4",
+        line(Underlay::Ipv4, Options::new()).trusted(),
+        FAST,
+    );
 }
 
 #[test]
 #[ignore = "needs root"]
 fn fast_path_over_ipv6() {
-    check("fast6", line(Underlay::Ipv6, Options::new()).trusted(), FAST);
+    check(
+        "fast6",
+        line(Underlay::Ipv6, Options::new()).trusted(),
+        FAST,
+    );
 }
 
 #[test]

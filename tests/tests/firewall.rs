@@ -119,18 +119,30 @@ impl Containers {
         let checked = || -> Result<()> {
             for receiver in [near, far] {
                 // Without a neighbour entry, the first packet passes the bridge instead of the fast path.
-                netns::ip(&["-n", one.container.netns(), "neighbour", "flush", "dev", "ethwe"])?;
+                netns::ip(&[
+                    "-n",
+                    one.container.netns(),
+                    "neighbour",
+                    "flush",
+                    "dev",
+                    "ethwe",
+                ])?;
                 one.container.wait_ping(receiver.address)?;
                 one.container.wait_ping(implied_ipv6(receiver.address))?;
                 one.wait_received(receiver.address, &[receiver], when)?;
             }
             one.wait_received(GROUP, &[near, far], when)?;
             one.wait_received(BROADCAST, &[near, far], when)?;
-            for (client, server) in [(&near.container, self.exposed.as_str()), (&self.docker, GATEWAY)] {
+            for (client, server) in [
+                (&near.container, self.exposed.as_str()),
+                (&self.docker, GATEWAY),
+            ] {
                 for protocol in ["+notcp", "+tcp"] {
                     wait_for(&format!("names at {server} with {protocol}"), LIMIT, || {
                         let server = format!("@{server}");
-                        let dig = ["dig", &server, protocol, "+tries=1", "+time=1", "+short", NAME];
+                        let dig = [
+                            "dig", &server, protocol, "+tries=1", "+time=1", "+short", NAME,
+                        ];
                         let answer = client.exec(&dig)?;
                         ensure!(answer.stdout.trim() == one.address.to_string(), "{answer}");
                         Ok(Some(()))
@@ -316,8 +328,13 @@ fn doctor_suggests_rules_for_nftables_tables_of_the_administrator() {
         // After `reset`, only the suggested rules (`iifname ...`) remain in addition to the administrator's own.
         host.weave(&["reset"])?.ok()?;
         let after = rules(host)?;
-        let others = after.lines().filter(|line| !line.trim().starts_with("iifname "));
-        ensure!(others.eq(before.lines()), "before: {before}\nafter: {after}");
+        let others = after
+            .lines()
+            .filter(|line| !line.trim().starts_with("iifname "));
+        ensure!(
+            others.eq(before.lines()),
+            "before: {before}\nafter: {after}"
+        );
         Ok(())
     });
 }

@@ -78,7 +78,11 @@ fn launch_says_what_came_of_it() {
         launch_shows(new, &peer, &["does not get through"])?;
         inbound.into_iter().try_for_each(Block::unblock)?;
         let _blocks = (lab.block_vxlan(new, first)?, lab.block_sleeve(new, first)?);
-        launch_shows(new, &peer, &["does not get through", "allow UDP 6783 and 6784"])
+        launch_shows(
+            new,
+            &peer,
+            &["does not get through", "allow UDP 6783 and 6784"],
+        )
     });
 }
 
@@ -89,8 +93,12 @@ fn attach_and_docker_run_end_with_the_reason_for_their_wait() {
         let host = lab.host(1)?;
         let engine = Engine::start(host)?;
         engine.launch(&[NOBODY])?;
-        let proxy = format!("--host=unix://{}", host.run_dir().join("weave.sock").display());
-        let mut proxied = Background::start(host.command("docker")?.args([&proxy, "run", "box", "true"]))?;
+        let proxy = format!(
+            "--host=unix://{}",
+            host.run_dir().join("weave.sock").display()
+        );
+        let mut proxied =
+            Background::start(host.command("docker")?.args([&proxy, "run", "box", "true"]))?;
         let reason = "the address range is not divided yet";
         let container = host.container("c")?.id();
         let shown = host.at_terminal(&format!("weave-ctl attach --timeout 5s {container}"))?;
@@ -101,7 +109,10 @@ fn attach_and_docker_run_end_with_the_reason_for_their_wait() {
         )?;
 
         wait_for("Docker's network", LIMIT, || {
-            engine.docker(&["network", "inspect", "weave"])?.ok().map(Some)
+            engine
+                .docker(&["network", "inspect", "weave"])?
+                .ok()
+                .map(Some)
         })?;
         let refused = engine
             .docker(&["run", "--net=weave", "box", "true"])?
@@ -137,21 +148,29 @@ fn a_terminal_gets_names_and_a_script_gets_the_output_of_weave_net() {
         engine.launch(&[])?;
         other.launch(&[&host.address().to_string()])?;
         wait_for("Docker's network", LIMIT, || {
-            engine.docker(&["network", "inspect", "weave"])?.ok().map(Some)
+            engine
+                .docker(&["network", "inspect", "weave"])?
+                .ok()
+                .map(Some)
         })?;
         engine.run_with("box", &["--net=weave", "--name=web"])?;
         wait_for("the names of container and host", LIMIT, || {
             let shown = other.at_terminal("weave-ctl status dns")?.ok()?;
             contains_all(&shown, &["NAME ADDRESS CONTAINER HOST", " web h1"]).map(Some)
         })?;
-        contains_all(&other.weave(&["status", "dns"])?.ok()?, &[&host.peer_name()])?;
+        contains_all(
+            &other.weave(&["status", "dns"])?.ok()?,
+            &[&host.peer_name()],
+        )?;
         contains_all(
             &host.at_terminal("weave-ctl ps")?.ok()?,
             &["CONTAINER ADDRESSES MAC LIMIT web 10."],
         )?;
         let listed = engine.weave(&["ps"])?.ok()?;
         ensure!(
-            listed.starts_with("weave:expose ") && !listed.contains("web") && !listed.contains("::"),
+            listed.starts_with("weave:expose ")
+                && !listed.contains("web")
+                && !listed.contains("::"),
             "{listed}"
         );
         Ok(())
@@ -164,9 +183,14 @@ fn options_are_changed_and_a_change_that_fails_is_undone() {
     plan(2).test("options", |lab: &Lab| {
         let (host, other) = (lab.host(1)?, lab.host(2)?);
         contains_all(&host.weave(&["restart"])?.fails_with(1)?, &["not running"])?;
-        lab.launch_all(&["--password=kT3vX9qLm2ZpW7rB4yNc", "--no-fastdp", "--conn-limit=7"])?;
+        lab.launch_all(&[
+            "--password=kT3vX9qLm2ZpW7rB4yNc",
+            "--no-fastdp",
+            "--conn-limit=7",
+        ])?;
         other.wait_connections(1, "established encrypted sleeve")?;
-        let limit = || Ok::<_, anyhow::Error>(host.report()?.process.unwrap_or_default().connection_limit);
+        let limit =
+            || Ok::<_, anyhow::Error>(host.report()?.process.unwrap_or_default().connection_limit);
 
         // The password and the peers outlast a change. Sleeve does not, and the command says so.
         let changed = host.weave(&["options", "set", "--conn-limit", "9"])?;
@@ -201,7 +225,9 @@ fn options_are_changed_and_a_change_that_fails_is_undone() {
         ensure!(host.weave(&["options"])?.ok()? == saved && limit()? == 9);
 
         // Two changes at the same time both apply.
-        host.sh("weave-ctl options set --no-discovery & weave-ctl options set --dns-ttl=7; wait $!")?;
+        host.sh(
+            "weave-ctl options set --no-discovery & weave-ctl options set --dns-ttl=7; wait $!",
+        )?;
         contains_all(&values()?, &["no-discovery true", "dns-ttl 7"])?;
 
         host.weave(&["options", "unset", "--conn-limit"])?.ok()?;
@@ -218,7 +244,10 @@ fn a_plain_launch_keeps_the_range_and_names_the_options_that_it_drops() {
     plan(1).test("dropped", |lab: &Lab| {
         let host = lab.host(1)?;
         host.sh("weave-ctl launch --ipalloc-range=10.99.0.0/16 --conn-limit=7; weave-ctl stop")?;
-        contains_all(&host.weave(&["launch"])?.stderr, &["are dropped: --conn-limit=7"])?;
+        contains_all(
+            &host.weave(&["launch"])?.stderr,
+            &["are dropped: --conn-limit=7"],
+        )?;
         contains_all(&host.weave(&["status"])?.ok()?, &["Range: 10.99.0.0/16"])
     });
 }
@@ -275,7 +304,14 @@ fn a_daemon_in_another_pid_namespace_is_not_signalled() {
         let host = lab.host(1)?;
         host.launch(&[])?;
         // The new namespace contains only the command, so that a wrong signal could hit nothing.
-        let refused = host.exec(&["unshare", "--pid", "--fork", "--mount-proc", "weave-ctl", "stop"])?;
+        let refused = host.exec(&[
+            "unshare",
+            "--pid",
+            "--fork",
+            "--mount-proc",
+            "weave-ctl",
+            "stop",
+        ])?;
         contains_all(&refused.fails_with(1)?, &["another PID namespace"])?;
         host.report().map(drop)
     });

@@ -35,7 +35,11 @@ fn set_up(lab: &Lab) -> Result<(&Host, &Host, [Server; 2])> {
     Ok((host, lan, servers))
 }
 
-fn serve(host: &Host, name: &'static str, addresses: &[&str]) -> Result<(Container, Ipv4Addr, Server)> {
+fn serve(
+    host: &Host,
+    name: &'static str,
+    addresses: &[&str],
+) -> Result<(Container, Ipv4Addr, Server)> {
     let container = host.container(name)?;
     let ip = host.attach(&container, addresses)?[0];
     let server = Server::start(container.netns(), PORT, name)?;
@@ -166,7 +170,10 @@ fn an_exported_port_opens_nothing_else() {
         check_status(host, "every machine with a route")?;
         let flow = Client::reach(host.netns(), Protocol::Udp, port_at(db_ip, PORT)[0], "db")?;
         host.weave(&["hide"])?.ok()?;
-        ensure!(flow.request().is_err(), "an established flow of the host goes on");
+        ensure!(
+            flow.request().is_err(),
+            "an established flow of the host goes on"
+        );
         check_only_the_port()?;
 
         // The address goes with the last service.
@@ -245,7 +252,10 @@ fn no_host_routes_between_subnets() {
         let mut members = Vec::new();
         for (name, subnet) in [("shop", "net:10.32.1.0/24"), ("wiki", "net:10.32.2.0/24")] {
             let (container, ip, server) = serve(host, name, &[subnet])?;
-            set_gateway(&container, host.weave(&["expose", subnet])?.ok()?.trim().parse()?)?;
+            set_gateway(
+                &container,
+                host.weave(&["expose", subnet])?.ok()?.trim().parse()?,
+            )?;
             reach(container.netns(), &on_lan(lan, PORT)?, "lan")?;
             reach(lan.netns(), &port_at(ip, PORT), name)?;
             members.push((container, port_at(ip, PORT), server));
@@ -332,31 +342,38 @@ fn no_other_interface_of_a_container_leads_into_another_network() {
 #[test]
 #[ignore = "needs root"]
 fn an_export_serves_only_its_interface_and_only_through_root() {
-    Plan::line(3).underlay(Underlay::Both).test("gw-named", |lab| {
-        let [near, host, far] = lab.hosts() else {
-            unreachable!()
-        };
-        host.sh("sysctl -qw net.ipv4.ip_forward=0")?;
-        host.weave(&["init", "--no-restart"])?.ok()?;
-        let (_web, ip, _server) = serve(host, "web", &[])?;
-        host.sh(&format!("weave-ctl service export eth0:443 {ip}:{PORT}"))?;
-        let exported = [SocketAddr::new(host.ipv4()?.into(), 443)];
-        let towards_far =
-            host.sh("ip -4 -o address show eth1 | awk '{ sub(\"/.*\", \"\", $4); print $4 }'")?;
-        far.sh(&format!("ip route add {} via {towards_far}", host.ipv4()?))?;
-        let _control = Server::start(host.netns(), PORT, "host")?;
-        Client::reach(far.netns(), Protocol::Tcp, (host.ipv4()?, PORT).into(), "host")?;
-        reach(near.netns(), &exported, "web")?;
-        check_closed(&[(far.netns(), &exported)])?;
+    Plan::line(3)
+        .underlay(Underlay::Both)
+        .test("gw-named", |lab| {
+            let [near, host, far] = lab.hosts() else {
+                unreachable!()
+            };
+            host.sh("sysctl -qw net.ipv4.ip_forward=0")?;
+            host.weave(&["init", "--no-restart"])?.ok()?;
+            let (_web, ip, _server) = serve(host, "web", &[])?;
+            host.sh(&format!("weave-ctl service export eth0:443 {ip}:{PORT}"))?;
+            let exported = [SocketAddr::new(host.ipv4()?.into(), 443)];
+            let towards_far =
+                host.sh("ip -4 -o address show eth1 | awk '{ sub(\"/.*\", \"\", $4); print $4 }'")?;
+            far.sh(&format!("ip route add {} via {towards_far}", host.ipv4()?))?;
+            let _control = Server::start(host.netns(), PORT, "host")?;
+            Client::reach(
+                far.netns(),
+                Protocol::Tcp,
+                (host.ipv4()?, PORT).into(),
+                "host",
+            )?;
+            reach(near.netns(), &exported, "web")?;
+            check_closed(&[(far.netns(), &exported)])?;
 
-        // The rules still lead to the relay's port when the daemon is gone.
-        host.kill_daemon()?;
-        let _impostor = wait_for("the relay's port", LIMIT, || {
-            as_nobody(host, || Ok(Some(TcpListener::bind("0.0.0.0:61443")?)))
-        })?;
-        ensure!(Client::connect(near.netns(), Protocol::Tcp, exported[0]).is_err());
-        Ok(())
-    });
+            // The rules still lead to the relay's port when the daemon is gone.
+            host.kill_daemon()?;
+            let _impostor = wait_for("the relay's port", LIMIT, || {
+                as_nobody(host, || Ok(Some(TcpListener::bind("0.0.0.0:61443")?)))
+            })?;
+            ensure!(Client::connect(near.netns(), Protocol::Tcp, exported[0]).is_err());
+            Ok(())
+        });
 }
 
 #[test]
@@ -378,7 +395,9 @@ fn a_local_user_cannot_send_from_the_address_of_a_container() {
             })
         };
         ensure!(send(port_at(bridge_address(host)?, 0)[1])? == Ok(1));
-        ensure!(send(port_at(Ipv4Addr::new(10, 32, 9, 9), 0)[1])? == Err(ErrorKind::PermissionDenied));
+        ensure!(
+            send(port_at(Ipv4Addr::new(10, 32, 9, 9), 0)[1])? == Err(ErrorKind::PermissionDenied)
+        );
         Ok(())
     });
 }

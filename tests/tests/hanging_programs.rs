@@ -39,11 +39,20 @@ fn the_watchdog_spares_a_start_that_waits_for_a_hanging_program() -> Result<()> 
         fs::write(dir.join("hang"), "")?;
         host.sh("kill -KILL $(cat $WEAVE_RUN_DIR/weave.lock)")?;
         wait_for("the new daemon to give up on the program", LIMIT, || {
-            Ok(host.log().contains("has not answered within 30 s").then_some(()))
+            Ok(host
+                .log()
+                .contains("has not answered within 30 s")
+                .then_some(()))
         })?;
         fs::remove_file(dir.join("hang"))?;
-        wait_for("the new daemon to answer", LIMIT, || host.report().map(Some))?;
-        ensure!(!host.log().contains("the watchdog killed"), "{}", host.log());
+        wait_for("the new daemon to answer", LIMIT, || {
+            host.report().map(Some)
+        })?;
+        ensure!(
+            !host.log().contains("the watchdog killed"),
+            "{}",
+            host.log()
+        );
         Ok(())
     })
 }
@@ -124,7 +133,10 @@ fn the_status_names_a_docker_that_hangs() {
         };
         let wait_status = |is_named| {
             wait_for("the status", LIMIT, || {
-                Ok((host.page("/status")?.contains("Docker has not answered") == is_named).then_some(()))
+                Ok(
+                    (host.page("/status")?.contains("Docker has not answered") == is_named)
+                        .then_some(()),
+                )
             })
         };
         wait_for("the daemon follows Docker", LIMIT, || {
@@ -183,13 +195,17 @@ fn hang(lab: &Lab, dir: &Path) -> Result<()> {
 
     wait_for("the status names the program", LIMIT, || {
         let status = host.weave(&["status"])?.stdout;
-        let is_named =
-            |line: &str| line.contains("Problem: ") && line.ends_with("has not answered within 30 s");
+        let is_named = |line: &str| {
+            line.contains("Problem: ") && line.ends_with("has not answered within 30 s")
+        };
         ensure!(status.lines().any(is_named), "{status}");
         Ok(Some(()))
     })?;
     let findings = host.sh(&format!("! PATH={}:$PATH weave-ctl doctor", dir.display()))?;
-    ensure!(findings.contains("the firewall was not checked"), "{findings}");
+    ensure!(
+        findings.contains("the firewall was not checked"),
+        "{findings}"
+    );
     let json = host.page("/status")?;
     ensure!(json.contains("has not answered within 30 s"), "{json}");
     wait_for("further programs get less time", LIMIT, || {

@@ -48,7 +48,11 @@ fn invite(admin: &Host, options: &[&str]) -> Result<String> {
 /// Runs the line that `invite` prints.
 fn join(host: &Host, admin: &Host, options: &[&str]) -> Result<()> {
     let line = admin.weave(&[&["invite"], options].concat())?.ok()?;
-    join_with(host, admin, &Vec::from_iter(line.split_whitespace().skip(2)))
+    join_with(
+        host,
+        admin,
+        &Vec::from_iter(line.split_whitespace().skip(2)),
+    )
 }
 
 /// Runs `join` with these arguments, and waits for the connection.
@@ -64,10 +68,12 @@ fn revoke_host(admin: &Host, name: &str) -> Result<()> {
 
 /// Returns the nicknames of the hosts that, by the output of `revoke`, joined with the same token.
 fn joined_with_same_token(printed: &str) -> Vec<&str> {
-    let heading = "These hosts joined with the same token, and stay members. Revoke any that you don't know:";
+    let heading =
+        "These hosts joined with the same token, and stay members. Revoke any that you don't know:";
     let rest = printed.lines().skip_while(|line| *line != heading).skip(1);
     let rows = rest.take_while(|line| line.starts_with("  "));
-    rows.filter_map(|row| row.split_whitespace().nth(1)).collect()
+    rows.filter_map(|row| row.split_whitespace().nth(1))
+        .collect()
 }
 
 /// Waits until a command prints all these texts. Columns are separated by one space.
@@ -94,7 +100,11 @@ fn wait_output(host: &Host, command: &str, texts: &[&str]) -> Result<()> {
 fn wait_roles(host: &Host, expected: &str) -> Result<()> {
     wait_for(&format!("{expected} on {}", host.name()), LIMIT, || {
         let hosts = host.report()?.cluster.context("no host keys")?.hosts;
-        let mut roles = Vec::from_iter(hosts.iter().map(|one| format!("{}:{}", one.nick_name, one.role)));
+        let mut roles = Vec::from_iter(
+            hosts
+                .iter()
+                .map(|one| format!("{}:{}", one.nick_name, one.role)),
+        );
         roles.sort();
         ensure!(roles.join(" ") == expected, "{roles:?}");
         Ok(Some(()))
@@ -231,7 +241,9 @@ fn a_token_admits_one_host_and_a_bad_one_changes_nothing() {
         for host in [admin, member] {
             ensure!(
                 !host.log().contains(&used[20..])
-                    && !host.log().contains(&used.parse::<Token>()?.proof().to_string())
+                    && !host
+                        .log()
+                        .contains(&used.parse::<Token>()?.proof().to_string())
             );
         }
         Ok(())
@@ -305,16 +317,21 @@ fn a_cluster_moves_from_its_password_to_keys_without_a_lost_packet() {
             lab.hosts()
                 .iter()
                 .try_for_each(|host| host.wait_connections(3, ENCRYPTED))?;
-            let ends = [second.endpoint("a")?, third.endpoint("b")?, left.endpoint("c")?];
+            let ends = [
+                second.endpoint("a")?,
+                third.endpoint("b")?,
+                left.endpoint("c")?,
+            ];
             third.sh(&apply("earlier"))?;
             left.weave(&["stop"])?.ok()?;
             left.launch(&["--host-key=false", &first.address().to_string()])?;
             ends[1..]
                 .iter()
                 .try_for_each(|end| ends[0].container.wait_ping(end.ip))?;
-            let pings = ends[0]
-                .container
-                .spawn(&["ping", "-n", "-i", "0.02", &ends[1].ip.to_string()])?;
+            let pings =
+                ends[0]
+                    .container
+                    .spawn(&["ping", "-n", "-i", "0.02", &ends[1].ip.to_string()])?;
 
             ensure!(first.weave(&["init"])?.ok()?.contains("WEAVE-RECOVERY-"));
             wait_roles(first, "h1:admin h2:member h3:member h4:not enrolled")?;
@@ -376,7 +393,11 @@ fn a_clone_is_told_to_join_anew_and_the_original_stays() {
             original.data_dir().display()
         ))?;
         clone.weave(&["launch", "--resume"])?.ok()?;
-        wait_output(clone, "weave-ctl hosts", &["this host is a clone", "weave join"])?;
+        wait_output(
+            clone,
+            "weave-ctl hosts",
+            &["this host is a clone", "weave join"],
+        )?;
         admin.wait_connection_to(original, &[ENCRYPTED])?;
         clone.weave(&["reset"])?.ok()?;
         join(clone, admin, &[])?;
@@ -460,13 +481,16 @@ fn losses_are_named_before_a_reset_and_after_damage() {
         init(admin, &[])?;
         join(member, admin, &[])?;
         let ends = [admin.endpoint("web")?, member.endpoint("client")?];
-        let set_up = "weave-ctl dns-add 192.0.2.7 -h db && weave-ctl service import 5432 192.0.2.7:5432";
+        let set_up =
+            "weave-ctl dns-add 192.0.2.7 -h db && weave-ctl service import 5432 192.0.2.7:5432";
         let items = [
             "the name db.weave.local (192.0.2.7)",
             "the service 'import 5432 192.0.2.7:5432'",
         ];
         admin.sh(set_up)?;
-        let reset = |answer: &str| format!("echo {answer} | script -qec 'weave-ctl reset --force' /dev/null");
+        let reset = |answer: &str| {
+            format!("echo {answer} | script -qec 'weave-ctl reset --force' /dev/null")
+        };
         let warnings = ["running container", "the only admin", "Nothing was changed"];
         wait_output(admin, &reset("n"), &[&items[..], &warnings].concat())?;
 
@@ -530,7 +554,8 @@ fn an_ephemeral_host_is_cut_off_without_its_daemon_and_joins_again() {
         guest.weave(&["launch", "--resume", "--no-restart"])?.ok()?;
         wait_roles(admin, &both)?;
         client.wait_ping(remote)?;
-        let names = "echo names: $(weave-ctl status dns | cut -d' ' -f1 | grep -x -e client -e next).";
+        let names =
+            "echo names: $(weave-ctl status dns | cut -d' ' -f1 | grep -x -e client -e next).";
         wait_output(admin, names, &["names: client."])?;
         wait_output(
             guest,
@@ -538,9 +563,15 @@ fn an_ephemeral_host_is_cut_off_without_its_daemon_and_joins_again() {
             &[&format!("is disconnected: its address {local}")],
         )?;
         wait_output(admin, "weave-ctl ls", &["disconnected"])?;
-        let has_exposed = format!("echo $(ip -o address show dev weave | grep -c ' {exposed}/') addresses");
+        let has_exposed =
+            format!("echo $(ip -o address show dev weave | grep -c ' {exposed}/') addresses");
         wait_output(guest, &has_exposed, &["0 addresses"])?;
-        ensure!(!admin.weave(&["doctor"])?.findings()?.contains("in use twice"));
+        ensure!(
+            !admin
+                .weave(&["doctor"])?
+                .findings()?
+                .contains("in use twice")
+        );
 
         // Once they are free, the guest uses them again.
         for stranger in &strangers {

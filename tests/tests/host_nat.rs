@@ -119,16 +119,22 @@ fn the_bridge_floods_no_unicast_to_containers_with_known_addresses() {
         host.attach(&router, &["--allow-source", "any"])?;
         let socket = server.udp(53)?;
         let send = |to: &str| {
-            let sender = netns::inside(host.netns(), || Ok(std::net::UdpSocket::bind("0.0.0.0:0")?))?;
-            anyhow::Ok(
-                (0..100).try_for_each(|_| sender.send_to(&[0; SENT as usize / 100], (to, 53)).map(drop))?,
-            )
+            let sender =
+                netns::inside(host.netns(), || Ok(std::net::UdpSocket::bind("0.0.0.0:0")?))?;
+            anyhow::Ok((0..100).try_for_each(|_| {
+                sender
+                    .send_to(&[0; SENT as usize / 100], (to, 53))
+                    .map(drop)
+            })?)
         };
         // The bridge forgets at once what it has learnt.
         host.sh("ip link set weave type bridge ageing_time 0
                  ip neighbour add 10.47.0.1 lladdr 02:00:00:00:00:99 dev weave")?;
         host.sh(&format!("ping -c1 -w60 {}", server.ip))?;
-        let (sniffed, routed) = (received_bytes(&sniffer.container)?, received_bytes(&router)?);
+        let (sniffed, routed) = (
+            received_bytes(&sniffer.container)?,
+            received_bytes(&router)?,
+        );
         send(&server.ip.to_string())?;
         socket.recv(&mut [0])?;
         ensure!(

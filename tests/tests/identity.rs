@@ -167,7 +167,10 @@ fn a_peer_given_by_name_is_found_at_its_new_address() {
         set(second.ipv4()?)?;
         first.wait_connections(1, "established unencrypted fastdp")?;
         let page = first.weave(&["status", "connections"])?.ok()?;
-        ensure!(!page.contains(&target), "the old address is still tried\n{page}");
+        ensure!(
+            !page.contains(&target),
+            "the old address is still tried\n{page}"
+        );
         let targets = first.weave(&["status", "targets"])?.ok()?;
         ensure!(targets.trim() == "second.weave.test", "{targets}");
         Ok(())

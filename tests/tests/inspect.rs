@@ -78,7 +78,11 @@ fn ping_names_faults_of_containers() {
             "answers on 80/tcp in",
         ];
         wait_text(host, "ping client server:80", &hops)?;
-        wait_text(host, "ping client server:53/udp", &["OK", "listens on 53/udp"])?;
+        wait_text(
+            host,
+            "ping client server:53/udp",
+            &["OK", "listens on 53/udp"],
+        )?;
         wait_text(
             host,
             "ls",
@@ -103,7 +107,10 @@ fn ping_names_faults_of_containers() {
             .ok()?;
         let unknown = host.weave(&["policy", "check", "nobody", "server:80", "--json"])?;
         let printed: Value = serde_json::from_str(&unknown.stdout)?;
-        ensure!(unknown.code == 1 && printed["error"].is_string(), "{unknown}");
+        ensure!(
+            unknown.code == 1 && printed["error"].is_string(),
+            "{unknown}"
+        );
         wait_cause(host, "client nobody:80", "unknown-name", "nobody")?;
         wait_cause(host, "client server:82", "nothing-listens", "listens: 80")?;
         wait_cause(
@@ -113,7 +120,8 @@ fn ping_names_faults_of_containers() {
             "only on 127.0.0.1:81",
         )?;
         wait_cause(host, "client server:54/udp", "nothing-listens", "54/udp")?;
-        host.weave(&["ping", "client", "server:82"])?.fails_with(2)?;
+        host.weave(&["ping", "client", "server:82"])?
+            .fails_with(2)?;
 
         let apart = host.container("apart")?;
         host.attach(&apart, &["--label=app=apart", "10.99.0.1/24"])?;
@@ -126,7 +134,8 @@ fn ping_names_faults_of_containers() {
         stranger.container.exec(&["sh", "-c", &forge])?.ok()?;
         wait_cause(host, "stranger server:80", "forged-source", "10.47.9.9")?;
 
-        let ingress = json!({"ingress": [{"from": [{"podSelector": {}}], "ports": [{"port": 8080}]}]});
+        let ingress =
+            json!({"ingress": [{"from": [{"podSelector": {}}], "ports": [{"port": 8080}]}]});
         apply(lab.admin()?, &[network_policy("only", "server", ingress)])?;
         wait_cause(
             host,
@@ -160,7 +169,8 @@ fn ping_and_doctor_name_faults_of_hosts() {
         .without_keys()
         .options(closed())
         .test("faults", |lab: &Lab| {
-            let ([_client, _, _server], first, second) = (App::launch_trio(lab)?, lab.host(1)?, lab.host(2)?);
+            let ([_client, _, _server], first, second) =
+                (App::launch_trio(lab)?, lab.host(1)?, lab.host(2)?);
             wait_text(
                 first,
                 "doctor --all",
@@ -169,10 +179,14 @@ fn ping_and_doctor_name_faults_of_hosts() {
             let one = first.endpoint("busy")?;
             let two = second.endpoint("busy")?;
             let _traffic = keep_busy(&one, &two)?;
-            let (_streams, blocked) = (lab.block_streams()?, second.drop_incoming("udp dport 6783-6784")?);
+            let (_streams, blocked) = (
+                lab.block_streams()?,
+                second.drop_incoming("udp dport 6783-6784")?,
+            );
             wait_cause(first, "client server", "udp-blocked", "allow UDP")?;
             wait_json(first, "doctor --all", |found| {
-                found["paths"]["h1"]["h2"] == "down" && found["findings"].to_string().contains("path-broken")
+                found["paths"]["h1"]["h2"] == "down"
+                    && found["findings"].to_string().contains("path-broken")
             })?;
             blocked.unblock()?;
             wait_text(first, "ping client server", &["OK"])?;
@@ -253,7 +267,8 @@ fn check_counts(lab: &Lab, overlay: &str) -> Result<()> {
         )],
     )?;
     stranger.inside(|| {
-        (1..=3000).try_for_each(|port| begin_connection(stranger.ip, (server.ip, port).into()).map(drop))
+        (1..=3000)
+            .try_for_each(|port| begin_connection(stranger.ip, (server.ip, port).into()).map(drop))
     })?;
     wait_json(last, "flows", |flows| {
         let counted = |port: u16| {
@@ -315,15 +330,20 @@ fn connections_on_sleeve_are_counted_exactly() {
 #[ignore = "needs root"]
 fn flows_and_probes_need_a_password_or_consent_and_root() {
     Plan::mesh(2).without_keys().test("consent", |lab: &Lab| {
-        let ([_client, _, _server], first, second) = (App::launch_trio(lab)?, lab.host(1)?, lab.host(2)?);
+        let ([_client, _, _server], first, second) =
+            (App::launch_trio(lab)?, lab.host(1)?, lab.host(2)?);
         wait_json(second, "flows", |flows| {
-            flows["gaps"].to_string().contains("h1: it answers this only")
+            flows["gaps"]
+                .to_string()
+                .contains("h1: it answers this only")
                 && flows["flows"]
                     .as_array()
                     .is_some_and(|all| all.iter().all(|aggregate| aggregate["at_client"] == false))
         })?;
         wait_cause(second, "client server", "not-tried", "--allow-inspection")?;
-        first.weave(&["options", "set", "--allow-inspection"])?.ok()?;
+        first
+            .weave(&["options", "set", "--allow-inspection"])?
+            .ok()?;
         wait_text(second, "ping client server", &["OK"])?;
         let user = first.exec(&[
             "setpriv",
@@ -372,10 +392,14 @@ fn a_suggested_policy_allows_what_was_seen_and_nothing_else() {
                 "22/tcp allowed",
             ],
         )?;
-        let text = wait_for("a suggestion for which all hosts have answered", LIMIT, || {
-            let text = host.weave(&["policy", "suggest", "default"])?.ok()?;
-            Ok((!text.contains("may be missing")).then_some(text))
-        })?;
+        let text = wait_for(
+            "a suggestion for which all hosts have answered",
+            LIMIT,
+            || {
+                let text = host.weave(&["policy", "suggest", "default"])?.ok()?;
+                Ok((!text.contains("may be missing")).then_some(text))
+            },
+        )?;
         ensure!(
             text.matches("kind: NetworkPolicy").count() == 3
                 && text.contains("port: 5432")
@@ -388,7 +412,8 @@ fn a_suggested_policy_allows_what_was_seen_and_nothing_else() {
         run_with_file(host, &["apply", "--audit"], &text)?.ok()?;
         stranger.connect(&used)?;
         wait_text(host, "flows stranger", &["5432/tcp audit", "seen-"])?;
-        let map = host.sh("weave-ctl map --output $WEAVE_RUN_DIR/map.html; cat $WEAVE_RUN_DIR/map.html")?;
+        let map =
+            host.sh("weave-ctl map --output $WEAVE_RUN_DIR/map.html; cat $WEAVE_RUN_DIR/map.html")?;
         ensure!(
             map.contains("stranger") && map.contains("5432"),
             "the map lacks a flow"
@@ -410,7 +435,9 @@ fn render(host: &Host, page: &str) -> Result<String> {
         --disable-component-update --window-size=1600,1000 --virtual-time-budget=1500 --dump-dom";
     let directory = tempfile::tempdir()?;
     let profile = directory.path().display();
-    host.sh(&format!("chromium {options} --user-data-dir={profile} '{page}'"))
+    host.sh(&format!(
+        "chromium {options} --user-data-dir={profile} '{page}'"
+    ))
 }
 
 #[test]
@@ -439,7 +466,11 @@ fn a_browser_shows_the_map_and_takes_names_for_text() {
                 .trim_end_matches('/')
                 .rsplit_once('/')
                 .context("no token")?;
-            ensure!(!host.exec(&["curl", "-sf", &format!("{root}/data")])?.success());
+            ensure!(
+                !host
+                    .exec(&["curl", "-sf", &format!("{root}/data")])?
+                    .success()
+            );
             let file = directory.path().join("map.html").display().to_string();
             let shows = |page: &str, parts: &[&str]| {
                 wait_for(page, 4 * LIMIT, || {
@@ -447,7 +478,8 @@ fn a_browser_shows_the_map_and_takes_names_for_text() {
                     let document = render(host, page)?;
                     let (shown, _scripts) = document.split_once("</main>").context("no page")?;
                     ensure!(
-                        parts.iter().all(|part| shown.contains(part)) && !shown.contains("><img src=\"x\""),
+                        parts.iter().all(|part| shown.contains(part))
+                            && !shown.contains("><img src=\"x\""),
                         "{shown}"
                     );
                     Ok(Some(()))
@@ -455,7 +487,12 @@ fn a_browser_shows_the_map_and_takes_names_for_text() {
             };
             shows(
                 &address,
-                &["class=\"edge denied\"", ">80/tcp<", ">stranger<", "live, from h1"],
+                &[
+                    "class=\"edge denied\"",
+                    ">80/tcp<",
+                    ">stranger<",
+                    "live, from h1",
+                ],
             )?;
             shows(
                 &format!("file://{file}#hosts"),
@@ -484,7 +521,10 @@ fn a_browser_draws_four_projects_without_overlaps_and_marks_ended_containers() {
         // The page's Content Security Policy allows no second script.
         let page = std::fs::read_to_string(&file)?;
         let (head, tail) = page.rsplit_once("</script>").context("no script")?;
-        std::fs::write(&file, format!("{head}{CHECK}check({PROJECTS});</script>{tail}"))?;
+        std::fs::write(
+            &file,
+            format!("{head}{CHECK}check({PROJECTS});</script>{tail}"),
+        )?;
         let document = render(host, &format!("file://{file}"))?;
         let (_style, body) = document.split_once("</head>").context("no page")?;
         ensure!(body.contains("Found 0 faults"), "{body}");

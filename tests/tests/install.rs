@@ -31,9 +31,19 @@ fn daemon(host: &Systemd<'_>) -> Result<String> {
 fn init_and_invite(admin: &Host) -> Result<String> {
     let trusted = format!("--trusted-subnets={UNDERLAY_SUBNETS}");
     admin
-        .weave(&["init", "--no-restart", "--name", &admin.peer_name(), &trusted])?
+        .weave(&[
+            "init",
+            "--no-restart",
+            "--name",
+            &admin.peer_name(),
+            &trusted,
+        ])?
         .ok()?;
-    Ok(admin.weave(&["invite", "--token-only"])?.ok()?.trim().to_owned())
+    Ok(admin
+        .weave(&["invite", "--token-only"])?
+        .ok()?
+        .trim()
+        .to_owned())
 }
 
 #[test]
@@ -136,8 +146,18 @@ fn the_script_installs_a_download_and_refuses_a_changed_one() {
             release.directory().display().to_string(),
             elsewhere.path().join("prefix"),
         );
-        host.sh(&format!("cd {directory}; sha256sum --check --strict SHA256SUMS"))?;
-        let server = host.spawn(&["busybox", "httpd", "-f", "-p", "127.0.0.1:8080", "-h", &directory])?;
+        host.sh(&format!(
+            "cd {directory}; sha256sum --check --strict SHA256SUMS"
+        ))?;
+        let server = host.spawn(&[
+            "busybox",
+            "httpd",
+            "-f",
+            "-p",
+            "127.0.0.1:8080",
+            "-h",
+            &directory,
+        ])?;
         wait_for("the server", LIMIT, || {
             Ok(netns::listens(server.pid(), 8080).then_some(()))
         })?;
@@ -243,7 +263,11 @@ fn check_sbom(release: &Release, program: &std::path::Path) -> Result<()> {
 
 /// Copies `weave-ctl` alone into a directory of the host, and returns its path.
 fn copy_program(host: &Host) -> Result<String> {
-    let path = host.run_dir().with_file_name("weave-ctl").display().to_string();
+    let path = host
+        .run_dir()
+        .with_file_name("weave-ctl")
+        .display()
+        .to_string();
     host.exec(&["strip", "-o", &path, &host.binary().display().to_string()])?
         .ok()?;
     Ok(path)
@@ -263,7 +287,11 @@ fn a_replaced_program_is_used_after_a_restart_and_after_a_crash() {
         let is_current = || {
             let pid = host.reported_pid()?;
             let running = fs::read_link(format!("/proc/{pid}/exe"))?;
-            ensure!(running.as_os_str() == program.as_str(), "{}", running.display());
+            ensure!(
+                running.as_os_str() == program.as_str(),
+                "{}",
+                running.display()
+            );
             Ok(Some(()))
         };
 
@@ -276,7 +304,9 @@ fn a_replaced_program_is_used_after_a_restart_and_after_a_crash() {
         stream.finish()?;
         other.wait_connections(1, "established unencrypted fastdp")?;
 
-        host.sh(&format!("{replace}; kill -KILL $(cat $WEAVE_RUN_DIR/weave.lock)"))?;
+        host.sh(&format!(
+            "{replace}; kill -KILL $(cat $WEAVE_RUN_DIR/weave.lock)"
+        ))?;
         wait_for("the supervisor to start the new program", LIMIT, is_current)
     });
 }

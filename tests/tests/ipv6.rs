@@ -63,7 +63,17 @@ fn containers_have_both_families() {
         );
         a.wait_ping(b6)?;
         b.wait_ping(a6)?;
-        let large = ["ping", "-n", "-c", "2", "-W", "5", "-s", "20000", &b6.to_string()];
+        let large = [
+            "ping",
+            "-n",
+            "-c",
+            "2",
+            "-W",
+            "5",
+            "-s",
+            "20000",
+            &b6.to_string(),
+        ];
         // A new connection may still use sleeve, which refuses long packets until it has measured the path.
         wait_for("an answer to a fragmented ping", LIMIT, || {
             a.exec(&large)?.ok().map(Some)
@@ -207,8 +217,16 @@ fn hosts_reach_containers_of_both_families() {
         // `expose` also gives the host the derived IPv6 address, and adds a masquerading rule for the prefix.
         let exposed: Ipv4Addr = weave(one, "expose")?.trim().parse()?;
         a.wait_ping(implied_ipv6(exposed))?;
-        one.exec(&["ping", "-n", "-c", "1", "-W", "60", &implied_ipv6(a4).to_string()])?
-            .ok()?;
+        one.exec(&[
+            "ping",
+            "-n",
+            "-c",
+            "1",
+            "-W",
+            "60",
+            &implied_ipv6(a4).to_string(),
+        ])?
+        .ok()?;
         let rules = one.exec(&["nft", "list", "table", "ip6", "weave"])?.ok()?;
         ensure!(
             rules.contains("fd77:6561:7665::/64") && rules.contains("masquerade"),
@@ -266,7 +284,10 @@ fn containers_can_have_explicit_ipv6_addresses() {
         b.wait_ping(a6)?;
 
         // Names with such addresses are known on all hosts.
-        weave(one, &format!("dns-add fd00:1::5 {} -h a.weave.local", a.id()))?;
+        weave(
+            one,
+            &format!("dns-add fd00:1::5 {} -h a.weave.local", a.id()),
+        )?;
         for host in [one, two] {
             wait_answer(host, "a.weave.local AAAA", &["fd00:1::5"])?;
             wait_answer(host, "a.weave.local", &[])?;
@@ -340,7 +361,10 @@ fn docker_containers_have_both_families() {
         ensure!(shown.contains("fd77:6561:7665::"), "{shown}");
 
         // `WEAVE_CIDR` may mix both families. IPv6 addresses appear in `ps`, `docker inspect` and /etc/hosts.
-        world.run_detached("c1", &["--env=WEAVE_CIDR=10.2.1.3/24 fd00:1::3/64 net:default"])?;
+        world.run_detached(
+            "c1",
+            &["--env=WEAVE_CIDR=10.2.1.3/24 fd00:1::3/64 net:default"],
+        )?;
         let line = world.engine.weave(&["ps", "c1"])?.ok()?;
         ensure!(
             line.contains(" fd00:1::3/64") && line.contains(" fd77:6561:7665::"),
@@ -373,13 +397,21 @@ fn docker_containers_lose_their_aaaa_records_with_their_addresses() {
             .run_with("box", &["--net=weave", "--name=networked"])?;
         let names = || {
             let page = weave(host, "status dns")?;
-            ensure!(page.contains("proxied") && page.contains("networked"), "{page}");
+            ensure!(
+                page.contains("proxied") && page.contains("networked"),
+                "{page}"
+            );
             Ok(Some(page))
         };
         wait_for("both names", LIMIT, names)?;
-        world.engine.weave(&["options", "set", "--ipv6=false"])?.ok()?;
+        world
+            .engine
+            .weave(&["options", "set", "--ipv6=false"])?
+            .ok()?;
         // Containers that ran before are set up first, so their names are complete when a new one has its own.
-        world.engine.run_with("box", &["--net=weave", "--name=later"])?;
+        world
+            .engine
+            .run_with("box", &["--net=weave", "--name=later"])?;
         let page = wait_for("all names", LIMIT, || {
             Ok(names()?.filter(|page| page.contains("later")))
         })?;

@@ -28,7 +28,11 @@ fn run_ip(container: &Container, args: &[&str]) -> Result<()> {
 /// Returns the value of a drop counter of the fast path.
 fn dropped(host: &Host, counter: &str) -> Result<u64> {
     let format = format!("{{{{.FastDatapath.Counters.{counter}}}}}");
-    Ok(host.weave(&["report", "-f", &format])?.ok()?.trim().parse()?)
+    Ok(host
+        .weave(&["report", "-f", &format])?
+        .ok()?
+        .trim()
+        .parse()?)
 }
 
 #[test]
@@ -57,7 +61,8 @@ fn the_debug_log_contains_dropped_frames_with_a_reason() {
         );
         wait_for("the dropped frame in the log", LIMIT, || {
             let log = host.log();
-            let line = |line: &&str| line.contains(&frame) && line.contains("source IP address is forged");
+            let line =
+                |line: &&str| line.contains(&frame) && line.contains("source IP address is forged");
             Ok(log.lines().find(line).map(drop))
         })
     });
@@ -257,9 +262,16 @@ fn vlan_tags_do_not_hide_forged_addresses() {
                 let text = format!("{tags:?}");
                 send(tags, IPV4, &packets::udp(own, same_subnet, PORT, &text))?;
                 let got = target.next().with_context(|| format!("tags {text}"))?;
-                ensure!(got == (SocketAddr::from((own, PORT)), text), "{got:?} arrived");
+                ensure!(
+                    got == (SocketAddr::from((own, PORT)), text),
+                    "{got:?} arrived"
+                );
                 run_ip(&target.container, &["neigh", "flush", "dev", "ethwe"])?;
-                send(tags, ARP, &packets::arp_request(sender.mac, own, same_subnet))?;
+                send(
+                    tags,
+                    ARP,
+                    &packets::arp_request(sender.mac, own, same_subnet),
+                )?;
                 wait_for("the receiver to accept an ARP request", LIMIT, || {
                     Ok(target.knows(own, sender.mac)?.then_some(()))
                 })?;
@@ -283,7 +295,9 @@ fn frames_with_forged_addresses_are_dropped_in_docker_networks() {
         engine.run_with("box", &["--net=weave", "--name=target"])?;
         engine.run_with("box", &["--net=weave", "--name=red", "--cap-add=NET_ADMIN"])?;
         let format = "{{.NetworkSettings.Networks.weave.IPAddress}}";
-        let target = engine.docker(&["inspect", "--format", format, "target"])?.ok()?;
+        let target = engine
+            .docker(&["inspect", "--format", format, "target"])?
+            .ok()?;
         let red = |args: &[&str]| engine.docker(&[&["exec", "red"], args].concat());
         let ping = ["ping", "-c", "2", "-W", "1", target.trim()];
         wait_for("a ping response", LIMIT, || red(&ping)?.ok().map(Some))?;
@@ -291,7 +305,16 @@ fn frames_with_forged_addresses_are_dropped_in_docker_networks() {
         // Packets with a forged IP address are dropped, and the valid address keeps working.
         let before = dropped(host, "drop_spoofed_ip")?;
         red(&["ip", "address", "add", "10.33.0.99/12", "dev", "ethwe0"])?.ok()?;
-        let from = ["ping", "-c", "2", "-W", "1", "-I", "10.33.0.99", target.trim()];
+        let from = [
+            "ping",
+            "-c",
+            "2",
+            "-W",
+            "1",
+            "-I",
+            "10.33.0.99",
+            target.trim(),
+        ];
         let pinged = red(&from)?;
         ensure!(!pinged.success(), "unexpected ping response: {pinged}");
         ensure!(
@@ -303,7 +326,15 @@ fn frames_with_forged_addresses_are_dropped_in_docker_networks() {
         })?;
 
         // Frames with a forged MAC address are dropped.
-        red(&["ip", "link", "set", "ethwe0", "address", "02:00:00:00:00:99"])?.ok()?;
+        red(&[
+            "ip",
+            "link",
+            "set",
+            "ethwe0",
+            "address",
+            "02:00:00:00:00:99",
+        ])?
+        .ok()?;
         let pinged = red(&ping)?;
         ensure!(!pinged.success(), "unexpected ping response: {pinged}");
         ensure!(

@@ -33,55 +33,63 @@ fn each_program_is_cheap_to_verify() -> Result<()> {
 #[test]
 #[ignore = "needs root"]
 fn the_programs_load_and_carry_traffic() {
-    Plan::mesh(2).trusted().dual_stack().test("kernel", |lab: &Lab| {
-        lab.launch_all(&[])?;
-        let (first, second) = (lab.host(1)?, lab.host(2)?);
-        for log in [second.log(), first.log()] {
-            ensure!(!log.contains("cannot load"), "{log}");
-        }
-        first.wait_connection_to(second, &["established unencrypted fastdp"])?;
-        second.wait_connection_to(first, &["established unencrypted fastdp"])?;
+    Plan::mesh(2)
+        .trusted()
+        .dual_stack()
+        .test("kernel", |lab: &Lab| {
+            lab.launch_all(&[])?;
+            let (first, second) = (lab.host(1)?, lab.host(2)?);
+            for log in [second.log(), first.log()] {
+                ensure!(!log.contains("cannot load"), "{log}");
+            }
+            first.wait_connection_to(second, &["established unencrypted fastdp"])?;
+            second.wait_connection_to(first, &["established unencrypted fastdp"])?;
 
-        // The BPF programs carry TCP traffic, as their counters show.
-        let ends = attach_all(lab)?;
-        let (one, two) = first_and_last(&ends)?;
-        one.container.wait_ping(two.ip)?;
-        let maps = Maps::open(first.bpf_dir())?;
-        // On a slow machine, late heartbeats can move a whole transfer to sleeve (the userspace overlay), so transfers
-        // are repeated until the counters rise. A failed transfer ends the test at once.
-        wait_for("a transfer on the fast path", LIMIT, || {
-            let transfer = bulk_tcp_both_ways(one, two, 200_000);
-            let counters = maps.counters()?;
-            let is_counted = counters.encap > 0 && counters.decap > 0;
-            ensure!(is_counted || transfer.is_err(), "{counters:?}");
-            Ok(Some(transfer))
-        })??;
-        println!("FEATURE redirect_peer: yes");
+            // The BPF programs carry TCP traffic, as their counters show.
+            let ends = attach_all(lab)?;
+            let (one, two) = first_and_last(&ends)?;
+            one.container.wait_ping(two.ip)?;
+            let maps = Maps::open(first.bpf_dir())?;
+            // On a slow machine, late heartbeats can move a whole transfer to sleeve (the userspace overlay), so transfers
+            // are repeated until the counters rise. A failed transfer ends the test at once.
+            wait_for("a transfer on the fast path", LIMIT, || {
+                let transfer = bulk_tcp_both_ways(one, two, 200_000);
+                let counters = maps.counters()?;
+                let is_counted = counters.encap > 0 && counters.decap > 0;
+                ensure!(is_counted || transfer.is_err(), "{counters:?}");
+                Ok(Some(transfer))
+            })??;
+            println!("FEATURE redirect_peer: yes");
 
-        one.container.wait_ping(implied_ipv6(two.ip))?;
+            one.container.wait_ping(implied_ipv6(two.ip))?;
 
-        // The VXLAN packet keeps the user ID of a local sender, and must pass although that user is not root.
-        first.weave(&["expose"])?.ok()?;
-        // ping gives up at once if ARP gets no answer within three seconds.
-        wait_for("a ping response for an unprivileged user", LIMIT, || {
-            first.ping_as_nobody(two.ip).map(Some)
-        })?;
+            // The VXLAN packet keeps the user ID of a local sender, and must pass although that user is not root.
+            first.weave(&["expose"])?.ok()?;
+            // ping gives up at once if ARP gets no answer within three seconds.
+            wait_for("a ping response for an unprivileged user", LIMIT, || {
+                first.ping_as_nobody(two.ip).map(Some)
+            })?;
 
-        // The remaining features are optional, and are only reported.
-        let status = first.weave(&["status"])?.ok()?;
-        let attach = if status.contains("Attach: tcx") {
-            "TCX"
-        } else {
-            "clsact"
-        };
-        println!("FEATURE attached by: {attach}");
-        let probe = |name: &str, command: &str| -> Result<()> {
-            let works = first.exec(&command.split(' ').collect::<Vec<_>>())?.success();
-            println!("FEATURE {name}: {}", if works { "yes" } else { "no" });
-            Ok(())
-        };
-        println!("FEATURE ESP: {}", if first.has_esp()? { "yes" } else { "no" });
-        probe("netkit", "ip link add probe type netkit")?;
-        probe("Open vSwitch", "genl ctrl get name ovs_datapath")
-    });
+            // The remaining features are optional, and are only reported.
+            let status = first.weave(&["status"])?.ok()?;
+            let attach = if status.contains("Attach: tcx") {
+                "TCX"
+            } else {
+                "clsact"
+            };
+            println!("FEATURE attached by: {attach}");
+            let probe = |name: &str, command: &str| -> Result<()> {
+                let works = first
+                    .exec(&command.split(' ').collect::<Vec<_>>())?
+                    .success();
+                println!("FEATURE {name}: {}", if works { "yes" } else { "no" });
+                Ok(())
+            };
+            println!(
+                "FEATURE ESP: {}",
+                if first.has_esp()? { "yes" } else { "no" }
+            );
+            probe("netkit", "ip link add probe type netkit")?;
+            probe("Open vSwitch", "genl ctrl get name ovs_datapath")
+        });
 }

@@ -34,13 +34,20 @@ fn with_cluster(name: &str, nodes: u8, body: impl FnOnce(&Cluster) -> Result<()>
 }
 
 /// As [`with_cluster`], with kube-proxy in this mode.
-fn with_proxy_mode(name: &str, nodes: u8, mode: ProxyMode, body: impl FnOnce(&Cluster) -> Result<()>) {
-    Plan::mesh(nodes).underlay(Underlay::Ipv4).test(name, |lab| {
-        let cluster = step("start the cluster", || {
-            Cluster::start_with(lab, &programs()?, mode)
-        })?;
-        body(&cluster).inspect_err(|_| eprintln!("{}", cluster.diagnose()))
-    });
+fn with_proxy_mode(
+    name: &str,
+    nodes: u8,
+    mode: ProxyMode,
+    body: impl FnOnce(&Cluster) -> Result<()>,
+) {
+    Plan::mesh(nodes)
+        .underlay(Underlay::Ipv4)
+        .test(name, |lab| {
+            let cluster = step("start the cluster", || {
+                Cluster::start_with(lab, &programs()?, mode)
+            })?;
+            body(&cluster).inspect_err(|_| eprintln!("{}", cluster.diagnose()))
+        });
 }
 
 /// Runs one part of a test, and names it in the output.
@@ -56,8 +63,9 @@ fn service(cluster: &Cluster, name: &str, mut spec: Value) -> Result<SocketAddr>
     let port = |protocol: &str| json!({"name": protocol.to_lowercase(), "protocol": protocol, "port": 80, "targetPort": PORT});
     spec["selector"] = json!({"name": name});
     spec["ports"] = json!([port("TCP"), port("UDP")]);
-    cluster
-        .apply(&[json!({"apiVersion": "v1", "kind": "Service", "metadata": {"name": name}, "spec": spec})])?;
+    cluster.apply(&[
+        json!({"apiVersion": "v1", "kind": "Service", "metadata": {"name": name}, "spec": spec}),
+    ])?;
     let ip: IpAddr = cluster
         .kubectl(&format!(
             "get service/{name} --output=jsonpath={{.spec.clusterIP}}"
@@ -69,7 +77,13 @@ fn service(cluster: &Cluster, name: &str, mut spec: Value) -> Result<SocketAddr>
 /// Waits until `server` answers a connection from a network namespace. Returns the source address that the server saw.
 fn reach(from: &str, to: SocketAddr, server: &Pod) -> Result<IpAddr> {
     let what = format!("{} to answer {from} at {to}", server.name);
-    let (Reply { server: name, client }, _) = eventually(&what, || request_tcp(from, to, ATTEMPT))?;
+    let (
+        Reply {
+            server: name,
+            client,
+        },
+        _,
+    ) = eventually(&what, || request_tcp(from, to, ATTEMPT))?;
     ensure!(name == server.name, "{name} has answered at {to}");
     Ok(client)
 }

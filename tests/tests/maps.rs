@@ -14,15 +14,23 @@ use weave_tests::process::{LIMIT, wait_for};
 /// Returns the number of repaired entries in a map.
 fn repaired(host: &Host, map: &str) -> Result<u64> {
     let report: Value = serde_json::from_str(&host.weave(&["report"])?.ok()?)?;
-    let repairs = report.pointer("/FastDatapath/Repairs").and_then(Value::as_array);
-    let map = repairs.and_then(|all| all.iter().find(|one| one.get("Name") == Some(&Value::from(map))));
+    let repairs = report
+        .pointer("/FastDatapath/Repairs")
+        .and_then(Value::as_array);
+    let map = repairs.and_then(|all| {
+        all.iter()
+            .find(|one| one.get("Name") == Some(&Value::from(map)))
+    });
     map.and_then(|map| map.get("Entries")?.as_u64())
         .with_context(|| format!("the report contains no repairs of this map: {report}"))
 }
 
 /// Deletes, changes and adds entries of a map, and waits each time until the daemon has repaired them. `KEY` and
 /// `VALUE` are sizes in bytes.
-fn check_repairs<const KEY: usize, const VALUE: usize>(host: &Host, name: &'static str) -> Result<()> {
+fn check_repairs<const KEY: usize, const VALUE: usize>(
+    host: &Host,
+    name: &'static str,
+) -> Result<()> {
     let mut map = Hash::<[u8; KEY], [u8; VALUE]>::open(host.bpf_dir(), name)?;
     let read = |map: &Hash<[u8; KEY], [u8; VALUE]>| -> Result<BTreeMap<[u8; KEY], [u8; VALUE]>> {
         Ok(map.entries()?.into_iter().collect())
@@ -46,7 +54,9 @@ fn check_repairs<const KEY: usize, const VALUE: usize>(host: &Host, name: &'stat
         map.set([0x5a; KEY], Some([1; VALUE]))?;
         wait_for(&format!("repairs of {name}"), LIMIT, || {
             let now = read(&map)?;
-            let good = expected.iter().all(|(key, value)| now.get(key) == Some(value));
+            let good = expected
+                .iter()
+                .all(|(key, value)| now.get(key) == Some(value));
             ensure!(
                 good && !now.contains_key(&[0x5a; KEY]),
                 "{now:?} instead of {expected:?}"

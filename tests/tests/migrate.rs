@@ -33,7 +33,9 @@ fn create_weave_net_interfaces(host: &Host, container: &str) -> Result<()> {
         "link add vethwe-bridge type veth peer name vethwe-pcap",
         "link set vethwe-bridge master weave up",
         "link set vethwe-pcap up",
-        &format!("link add vethwepl77 mtu 65535 type veth peer name ethwe mtu 65535 netns {container}"),
+        &format!(
+            "link add vethwepl77 mtu 65535 type veth peer name ethwe mtu 65535 netns {container}"
+        ),
         "link set vethwepl77 master weave up",
         "link set vethwepl77 type bridge_slave hairpin on",
         "link set weave mtu 65535",
@@ -50,7 +52,9 @@ fn create_weave_net_interfaces(host: &Host, container: &str) -> Result<()> {
 
 /// Returns the MAC address of a container's interface.
 fn mac(container: &Container) -> Result<String> {
-    let link = container.exec(&["ip", "-o", "link", "show", "ethwe"])?.ok()?;
+    let link = container
+        .exec(&["ip", "-o", "link", "show", "ethwe"])?
+        .ok()?;
     let mac = link
         .split("link/ether ")
         .nth(1)
@@ -74,8 +78,10 @@ fn add_outdated_entries(host: &Host, old: &Container, far: &Container, there: &s
         (mac.as_str(), "vethwe-bridge"),
         ("02:00:00:00:77:77", "vethwepl77"),
     ] {
-        host.exec(&["bridge", "fdb", "replace", mac, "dev", port, "master", "dynamic"])?
-            .ok()?;
+        host.exec(&[
+            "bridge", "fdb", "replace", mac, "dev", port, "master", "dynamic",
+        ])?
+        .ok()?;
         ensure!(
             forwarding_table(host)?.contains(&format!("{mac} dev {port}")),
             "the forwarding table does not contain the new entry"
@@ -225,7 +231,10 @@ fn launch_refuses_an_unusable_state_file_of_weave_net() {
 
             // A state file of another peer is refused, and the error names that peer.
             let other = host.weave(&["launch", "--name", "::9"])?.fails_with(1)?;
-            ensure!(other.contains("launch with --name 7a:00:00:00:00:01"), "{other}");
+            ensure!(
+                other.contains("launch with --name 7a:00:00:00:00:01"),
+                "{other}"
+            );
 
             // A damaged state file is refused.
             fs::write(&file, b"half of it")?;
@@ -260,13 +269,15 @@ fn stop_for_weave_net_prepares_the_host_for_weave_net() {
             // `WEAVE_NO_FASTDP` says that Weave Net will run without its fast datapath.
             let stop_for_weave_net = || {
                 let mut stop = host.command("weave-ctl")?;
-                stop.env("WEAVE_NO_FASTDP", "1").args(["stop", "--for-weave-net"]);
+                stop.env("WEAVE_NO_FASTDP", "1")
+                    .args(["stop", "--for-weave-net"]);
                 let done = process::run(&mut stop, LIMIT)?;
                 ensure!(done.success(), "{done}");
                 // Without Docker, the state is left in the data directory.
                 let file = host.data_dir().join("weavedata.db");
                 ensure!(
-                    done.stderr.contains(&file.display().to_string()) && done.stderr.contains("Ready"),
+                    done.stderr.contains(&file.display().to_string())
+                        && done.stderr.contains("Ready"),
                     "{done}"
                 );
                 ensure!(
@@ -281,13 +292,18 @@ fn stop_for_weave_net_prepares_the_host_for_weave_net() {
                     "{links}"
                 );
                 ensure!(links.contains("vethwe-bridge"), "{links}");
-                ensure!(!host.bpf_dir().exists(), "the directory of BPF pins still exists");
+                ensure!(
+                    !host.bpf_dir().exists(),
+                    "the directory of BPF pins still exists"
+                );
                 let rules = host.exec(&["nft", "list", "ruleset"])?.ok()?;
                 ensure!(
                     !rules.contains("table inet weave") && !rules.contains("table ip weave"),
                     "{rules}"
                 );
-                netns::inside(host.netns(), || Ok(UdpSocket::bind("0.0.0.0:6784").map(drop)?))?;
+                netns::inside(host.netns(), || {
+                    Ok(UdpSocket::bind("0.0.0.0:6784").map(drop)?)
+                })?;
                 // Containers keep their addresses and reach each other. The host reaches them, too.
                 one.wait_ping(there)?;
                 two.wait_ping(here)?;
@@ -426,7 +442,9 @@ fn going_back_puts_the_current_state_into_weavedb() {
             first.weave(&["status"])?.ok()?;
 
             engine
-                .docker(&["create", "--name", "weavedb", "-v", "/weavedb", "box", "true"])?
+                .docker(&[
+                    "create", "--name", "weavedb", "-v", "/weavedb", "box", "true",
+                ])?
                 .ok()?;
             let (file, inside) = (
                 first.data_dir().join("weavedata.db"),
@@ -442,14 +460,18 @@ fn going_back_puts_the_current_state_into_weavedb() {
             let written = stop_and_fetch()?;
             let text = String::from_utf8_lossy(&written);
             // Weave Net's CNI plugin releases addresses by the container's ID.
-            ensure!(text.contains(&kept.id()) && text.contains(pod.netns()) && !text.contains("cni:"));
+            ensure!(
+                text.contains(&kept.id()) && text.contains(pod.netns()) && !text.contains("cni:")
+            );
 
             // Weave Net runs: it changes its file, detaches a container, and hides the host. Another `stop` keeps its file.
             let newer = [written, vec![0; 4096]].concat();
             fs::write(&file, &newer)?;
             engine.docker(&["cp", &path, inside])?.ok()?;
             ended.exec(&["ip", "link", "delete", "ethwe"])?.ok()?;
-            first.exec(&["ip", "address", "flush", "dev", "weave"])?.ok()?;
+            first
+                .exec(&["ip", "address", "flush", "dev", "weave"])?
+                .ok()?;
             ensure!(
                 stop_and_fetch()? == newer,
                 "the newer state of Weave Net was overwritten"
@@ -469,14 +491,20 @@ fn going_back_puts_the_current_state_into_weavedb() {
                     .contains(&format!("cni:weave:{}:eth0", pod.netns()))
             );
             kept.exec(&["ip", "link", "delete", "ethwe"])?.ok()?;
-            let has_interface =
-                |container: &Container| Ok(container.exec(&["ip", "link", "show", "ethwe"])?.success());
+            let has_interface = |container: &Container| {
+                Ok(container.exec(&["ip", "link", "show", "ethwe"])?.success())
+            };
             wait_for("the repair of a recorded interface", LIMIT, || {
                 has_interface(&kept).map(|has| has.then_some(()))
             })?;
-            ensure!(!has_interface(&ended)?, "a detached container was attached again");
+            ensure!(
+                !has_interface(&ended)?,
+                "a detached container was attached again"
+            );
             ensure!(first.weave(&["dns-lookup", "ended"])?.ok()?.is_empty());
-            let addresses = first.exec(&["ip", "-4", "address", "show", "weave"])?.ok()?;
+            let addresses = first
+                .exec(&["ip", "-4", "address", "show", "weave"])?
+                .ok()?;
             ensure!(!addresses.contains("inet"), "{addresses}");
             Ok(())
         });
@@ -498,7 +526,10 @@ fn labels_end_when_their_host_runs_weave_net_again_or_leaves() {
             for (number, host) in (1..).zip([returning, leaving, removed]) {
                 host.launch(&["--ipalloc-range=", &peer])?;
                 let client = host.container("client")?;
-                host.attach(&client, &["--label=app=client", &format!("10.2.0.{number}/24")])?;
+                host.attach(
+                    &client,
+                    &["--label=app=client", &format!("10.2.0.{number}/24")],
+                )?;
                 clients.push(client);
             }
             policy::apply(first, &policy::only_between("client", "server", 80))?;

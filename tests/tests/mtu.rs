@@ -2,7 +2,9 @@
 //! their size.
 
 use anyhow::{Result, ensure};
-use weave_tests::endpoints::{Endpoint, attach_all, first_and_last, keep_busy, ping_size, wait_all_pings};
+use weave_tests::endpoints::{
+    Endpoint, attach_all, first_and_last, keep_busy, ping_size, wait_all_pings,
+};
 use weave_tests::lab::{Container, Host, Lab, Plan};
 use weave_tests::process::{LIMIT, wait_for};
 use weave_tests::traffic::bulk_tcp;
@@ -17,7 +19,9 @@ fn check_all_sizes(from: &Container, to: &Endpoint) -> Result<()> {
             from.netns(),
             to.ip
         );
-        wait_for(&what, LIMIT, || ping_size(from, to.ip, 3000, df)?.ok().map(Some))?;
+        wait_for(&what, LIMIT, || {
+            ping_size(from, to.ip, 3000, df)?.ok().map(Some)
+        })?;
     }
     bulk_tcp(from.netns(), to.container.netns(), to.ip, 1 << 20)
 }
@@ -109,41 +113,47 @@ fn packets_are_relayed_to_a_host_with_a_smaller_mtu() {
 #[test]
 #[ignore = "needs root"]
 fn the_fast_path_adapts_to_a_smaller_path_mtu() {
-    Plan::mesh(2).trusted().dual_stack().test("lowmtu", |lab: &Lab| {
-        let (first, second) = (lab.host(1)?, lab.host(2)?);
-        lab.launch_all(&[])?;
-        let ends = attach_all(lab)?;
-        wait_all_pings(&ends)?;
-        let (one, two) = first_and_last(&ends)?;
-        for (host, other) in [(first, second), (second, first)] {
-            host.wait_connection_to(other, &[FAST, "mtu=1412"])?;
-        }
+    Plan::mesh(2)
+        .trusted()
+        .dual_stack()
+        .test("lowmtu", |lab: &Lab| {
+            let (first, second) = (lab.host(1)?, lab.host(2)?);
+            lab.launch_all(&[])?;
+            let ends = attach_all(lab)?;
+            wait_all_pings(&ends)?;
+            let (one, two) = first_and_last(&ends)?;
+            for (host, other) in [(first, second), (second, first)] {
+                host.wait_connection_to(other, &[FAST, "mtu=1412"])?;
+            }
 
-        // The path starts to drop packets above 1400 bytes silently, and both hosts detect this. VXLAN needs 50 of
-        // these bytes over IPv4, and 70 over IPv6.
-        let mtu = if first.address().is_ipv4() {
-            "mtu=1350"
-        } else {
-            "mtu=1330"
-        };
-        let _traffic = keep_busy(one, two)?;
-        let block = lab.drop_longer_than(1400)?;
-        for (host, other) in [(first, second), (second, first)] {
-            host.wait_connection_to(other, &[FAST, mtu, "mtu-limited=\"the path's MTU is 1400\""])?;
-            no_firewall_finding(host)?;
-        }
-        ensure!(block.dropped()? > 0, "the firewall dropped nothing");
-        check_all_sizes(&one.container, two)?;
-        check_all_sizes(&two.container, one)?;
-        // The check is repeated, because a late heartbeat moves the connection to sleeve for a while, and `doctor` does
-        // not report the path MTU meanwhile.
-        wait_for("doctor to report the path MTU", LIMIT, || {
-            let printed = first.weave(&["doctor"])?.findings()?;
-            ensure!(printed.contains("path MTU of 1400 to h2"), "{printed}");
-            Ok(Some(()))
-        })?;
-        Ok(())
-    });
+            // The path starts to drop packets above 1400 bytes silently, and both hosts detect this. VXLAN needs 50 of
+            // these bytes over IPv4, and 70 over IPv6.
+            let mtu = if first.address().is_ipv4() {
+                "mtu=1350"
+            } else {
+                "mtu=1330"
+            };
+            let _traffic = keep_busy(one, two)?;
+            let block = lab.drop_longer_than(1400)?;
+            for (host, other) in [(first, second), (second, first)] {
+                host.wait_connection_to(
+                    other,
+                    &[FAST, mtu, "mtu-limited=\"the path's MTU is 1400\""],
+                )?;
+                no_firewall_finding(host)?;
+            }
+            ensure!(block.dropped()? > 0, "the firewall dropped nothing");
+            check_all_sizes(&one.container, two)?;
+            check_all_sizes(&two.container, one)?;
+            // The check is repeated, because a late heartbeat moves the connection to sleeve for a while, and `doctor` does
+            // not report the path MTU meanwhile.
+            wait_for("doctor to report the path MTU", LIMIT, || {
+                let printed = first.weave(&["doctor"])?.findings()?;
+                ensure!(printed.contains("path MTU of 1400 to h2"), "{printed}");
+                Ok(Some(()))
+            })?;
+            Ok(())
+        });
 }
 
 #[test]

@@ -7,17 +7,25 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use socket2::{Domain, Protocol, Socket, Type};
 use weave_tests::endpoints::{
-    Endpoint, attach_all, both_families, first_and_last, implied_ipv6, keep_busy, ping_size, wait_all_pings,
+    Endpoint, attach_all, both_families, first_and_last, implied_ipv6, keep_busy, ping_size,
+    wait_all_pings,
 };
-use weave_tests::lab::{Container, Host, Lab, Link, MtuLimit, Options, Plan, Underlay, Wiring, netns};
+use weave_tests::lab::{
+    Container, Host, Lab, Link, MtuLimit, Options, Plan, Underlay, Wiring, netns,
+};
 use weave_tests::process::{LIMIT, wait_for};
 use weave_tests::traffic::bulk_tcp;
 
 const FAST: &str = "established unencrypted fastdp";
 
 fn mtu_of(container: &Container) -> Result<u32> {
-    let link = container.exec(&["ip", "-o", "link", "show", "ethwe"])?.ok()?;
-    let mtu = link.split(" mtu ").nth(1).and_then(|rest| rest.split(' ').next());
+    let link = container
+        .exec(&["ip", "-o", "link", "show", "ethwe"])?
+        .ok()?;
+    let mtu = link
+        .split(" mtu ")
+        .nth(1)
+        .and_then(|rest| rest.split(' ').next());
     Ok(mtu.context("ethwe has no MTU")?.parse()?)
 }
 
@@ -65,12 +73,18 @@ fn a_peer_behind_an_mtu_limited_vpn_changes_no_container() {
 
             let _site = lab.site(&[third], Wiring::default().link(Link::Tun).mtu(1280))?;
             for host in [first, second] {
-                host.sh(&format!("ip route add {} dev eth0 mtu 1280", third.address()))?;
+                host.sh(&format!(
+                    "ip route add {} dev eth0 mtu 1280",
+                    third.address()
+                ))?;
             }
             third.launch(&[&seed, &first.address().to_string()])?;
             let three = third.endpoint("c")?;
             first.wait_connection_to(third, &[FAST, "mtu-limited="])?;
-            ensure!(mtu_of(&one.container)? == 1412, "a running container was changed");
+            ensure!(
+                mtu_of(&one.container)? == 1412,
+                "a running container was changed"
+            );
             first.wait_connection_to(third, &[FAST, "mtu=1230"])?;
             first.wait_connection_to(second, &[FAST, "mtu=1412"])?;
             check_traffic(&one, &three)?;
@@ -89,7 +103,10 @@ fn silent_path(name: &str, plan: Plan, state: &[&str]) {
     let plan = plan.dual_stack().underlay(Underlay::Ipv4);
     plan.test(name, |lab: &Lab| {
         let (first, second) = (lab.host(1)?, lab.host(2)?);
-        let _site = lab.site(&[second], Wiring::default().mtu_limit(MtuLimit::Silent(1300)))?;
+        let _site = lab.site(
+            &[second],
+            Wiring::default().mtu_limit(MtuLimit::Silent(1300)),
+        )?;
         let _block = lab.drop_fragments()?;
         lab.launch_all(&[])?;
         let ends = attach_all(lab)?;
@@ -132,7 +149,10 @@ fn a_path_that_sends_icmp_errors_is_followed() {
             site.rewire(site.wiring().mtu_limit(MtuLimit::WithIcmp(1300)))?;
             first.wait_connection_to(second, &[FAST, "mtu=1250"])?;
             second.wait_connection_to(first, &[FAST, "mtu=1250"])?;
-            ensure!(mtu_of(&one.container)? == 1412, "a running container was changed");
+            ensure!(
+                mtu_of(&one.container)? == 1412,
+                "a running container was changed"
+            );
             check_traffic(one, two)
         });
 }
@@ -153,7 +173,11 @@ fn forge_too_big(forger: &Host, victim: Ipv4Addr, peer: Ipv4Addr) -> Result<()> 
     let checksum = u16::try_from(0xffff - words.sum::<u32>() % 0xffff)?;
     icmp.splice(2..4, checksum.to_be_bytes());
     netns::inside(forger.netns(), || {
-        let socket = Socket::new(Domain::IPV4, Type::from(libc::SOCK_RAW), Some(Protocol::ICMPV4))?;
+        let socket = Socket::new(
+            Domain::IPV4,
+            Type::from(libc::SOCK_RAW),
+            Some(Protocol::ICMPV4),
+        )?;
         socket.send_to(&icmp, &SocketAddr::new(IpAddr::V4(victim), 0).into())?;
         Ok(())
     })
@@ -190,10 +214,17 @@ fn a_forged_icmp_error_changes_no_mtu() {
             let check = || {
                 first.wait_connection_to(second, &state)?;
                 wait_for("a response to a ping of full size", LIMIT, || {
-                    ping_size(&one.container, two.ip, 1412, "do")?.ok().map(Some)
+                    ping_size(&one.container, two.ip, 1412, "do")?
+                        .ok()
+                        .map(Some)
                 })
             };
-            bulk_tcp(one.container.netns(), two.container.netns(), two.ip, 1 << 20)?;
+            bulk_tcp(
+                one.container.netns(),
+                two.container.netns(),
+                two.ip,
+                1 << 20,
+            )?;
             check()?;
             // A new connection starts while the kernel still believes it.
             first.kill_daemon()?;
@@ -211,7 +242,10 @@ fn running_containers_keep_their_mtu_until_the_operator_sets_one() {
         let _site = lab.site(&[host], Wiring::default().bridged().mtu(9000))?;
         host.launch(&[])?;
         let old = host.endpoint("old")?.container;
-        ensure!(mtu_of(&old)? == 8912, "the bridge over the card was not noticed");
+        ensure!(
+            mtu_of(&old)? == 8912,
+            "the bridge over the card was not noticed"
+        );
 
         host.sh("ip link set eth1 mtu 1500")?;
         host.kill_daemon()?;

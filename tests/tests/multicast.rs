@@ -60,11 +60,21 @@ fn received_bytes(container: &Container) -> Result<u64> {
 
 /// Waits until the datagrams of the first container for a group take exactly the links between successive hosts, and
 /// reach exactly the other containers, for which `links` and `containers` have an `x`.
-fn wait_spread(lab: &Lab, ends: &[Endpoint], group: IpAddr, links: &str, containers: &str) -> Result<()> {
+fn wait_spread(
+    lab: &Lab,
+    ends: &[Endpoint],
+    group: IpAddr,
+    links: &str,
+    containers: &str,
+) -> Result<()> {
     let (first, others) = ends.split_first().context("no container")?;
     let sender = open(first.container.netns(), group, 0)?;
     let count = |link: &[_]| lab.change_packets(&link[0], &link[1], "meta length 800-1000");
-    let counters = lab.hosts().windows(2).map(count).collect::<Result<Vec<_>>>()?;
+    let counters = lab
+        .hosts()
+        .windows(2)
+        .map(count)
+        .collect::<Result<Vec<_>>>()?;
     let datagrams = || -> Result<Vec<u64>> {
         let at_ports = others
             .iter()
@@ -93,7 +103,10 @@ fn wait_spread(lab: &Lab, ends: &[Endpoint], group: IpAddr, links: &str, contain
                 _ => '?',
             };
             let seen: String = datagrams()?.into_iter().zip(before).map(sign).collect();
-            ensure!(seen == format!("{links}{containers}"), "it spreads as {seen}");
+            ensure!(
+                seen == format!("{links}{containers}"),
+                "it spreads as {seen}"
+            );
             Ok(Some(()))
         },
     )
@@ -308,11 +321,17 @@ fn a_datagram_of_the_host_arrives_once() {
             let (ends, host, group) = (launch(lab)?, lab.host(1)?, GROUPS[0]);
             host.weave(&["expose"])?.ok()?;
             host.sh("ip route add 224.0.0.0/4 dev weave")?;
-            let (sender, listener) = (open(host.netns(), group, 0)?, join(&ends[1].container, group)?);
+            let (sender, listener) = (
+                open(host.netns(), group, 0)?,
+                join(&ends[1].container, group)?,
+            );
             let mut seen = BTreeSet::new();
             let mut numbers = 0u64..;
             wait_for_without_backoff("twenty datagrams", LIMIT, || {
-                sender.send_to(&numbers.next().unwrap_or_default().to_be_bytes(), (group, PORT))?;
+                sender.send_to(
+                    &numbers.next().unwrap_or_default().to_be_bytes(),
+                    (group, PORT),
+                )?;
                 let mut number = [0; 8];
                 while listener.recv(&mut number).is_ok() {
                     if !seen.insert(number) {
@@ -331,7 +350,24 @@ fn send_group_messages(end: &Endpoint, text: &str) -> Result<BTreeSet<String>> {
     const MLD_TYPES: [u8; 3] = [130, 132, 143];
     let sender = Sender::open(end.container.netns(), "ethwe")?;
     let [a, b, c, d, e, f] = sender.mac;
-    let link_local = Ipv6Addr::from([0xfe, 0x80, 0, 0, 0, 0, 0, 0, a ^ 2, b, c, 0xff, 0xfe, d, e, f]);
+    let link_local = Ipv6Addr::from([
+        0xfe,
+        0x80,
+        0,
+        0,
+        0,
+        0,
+        0,
+        0,
+        a ^ 2,
+        b,
+        c,
+        0xff,
+        0xfe,
+        d,
+        e,
+        f,
+    ]);
     let mut marks = BTreeSet::new();
     let mut message = |kind: u8| {
         let mark = format!("{text}:{kind};");
@@ -408,7 +444,8 @@ fn a_sandbox_joins_groups_but_no_container_hears_its_igmp_and_mld() {
                 let sentinels = send_group_messages(&ordinary, "sentinel")?;
                 for (end, is_ordinary, tap, heard) in &mut taps {
                     *heard += &String::from_utf8_lossy(&tap.drain()?.concat());
-                    let missing = Vec::from_iter(sentinels.iter().filter(|mark| !heard.contains(*mark)));
+                    let missing =
+                        Vec::from_iter(sentinels.iter().filter(|mark| !heard.contains(*mark)));
                     ensure!(
                         !*is_ordinary || missing.is_empty(),
                         "{} lacks {missing:?}",
@@ -419,7 +456,11 @@ fn a_sandbox_joins_groups_but_no_container_hears_its_igmp_and_mld() {
             })?;
             for (end, _, _, heard) in &taps {
                 let leaked = Vec::from_iter(secrets.iter().filter(|mark| heard.contains(*mark)));
-                ensure!(leaked.is_empty(), "{} has heard {leaked:?}", end.container.id());
+                ensure!(
+                    leaked.is_empty(),
+                    "{} has heard {leaked:?}",
+                    end.container.id()
+                );
             }
             Ok(())
         });

@@ -19,12 +19,20 @@ const OVER_TCP: &str = "frames go over TCP";
 /// Returns the number of frames and fragments that a host's sleeve has passed on.
 fn relayed(host: &Host) -> Result<u64> {
     let sleeve = host.report()?.sleeve.context("no sleeve")?;
-    sleeve.counters.get("relayed").copied().context("no counter")
+    sleeve
+        .counters
+        .get("relayed")
+        .copied()
+        .context("no counter")
 }
 
 /// Waits until a datagram with [`SECRET`] from one container arrives in another, at its address or a group's.
 fn wait_datagram(from: &Endpoint, to: &Endpoint, address: Ipv4Addr) -> Result<()> {
-    let open = |end: &Endpoint| netns::inside(end.container.netns(), || Ok(UdpSocket::bind("0.0.0.0:9000")?));
+    let open = |end: &Endpoint| {
+        netns::inside(end.container.netns(), || {
+            Ok(UdpSocket::bind("0.0.0.0:9000")?)
+        })
+    };
     let (sender, receiver) = (open(from)?, open(to)?);
     receiver.join_multicast_v4(&GROUP, &Ipv4Addr::UNSPECIFIED)?;
     receiver.set_read_timeout(Some(Duration::from_millis(50)))?;
@@ -107,7 +115,11 @@ fn every_pair_passes_traffic_and_is_direct_where_that_is_possible() {
         )?;
         says(&hosts[6], &["doctor"], "so traffic goes over TCP")?;
         says(&hosts[6], &["doctor"], "same ports as TCP: 198.51.1.2:6783")?;
-        says(&hosts[4], &["status", "paths", "h6"], "h6 * relay via h1 working")?;
+        says(
+            &hosts[4],
+            &["status", "paths", "h6"],
+            "h6 * relay via h1 working",
+        )?;
         let target = format!("{}", ends[5].ip);
         says(
             &hosts[4],
@@ -222,8 +234,13 @@ fn hosts_on_one_lan_and_beyond_the_limit_of_connections_use_their_own_addresses(
         .host_options(2, limited())
         .host_options(3, limited())
         .test("nat-lan", |lab: &Lab| {
-            lab.internet(&[Place::Public, Place::Filtering, Place::SameLan, Place::Public])?
-                .launch_all(&[])?;
+            lab.internet(&[
+                Place::Public,
+                Place::Filtering,
+                Place::SameLan,
+                Place::Public,
+            ])?
+            .launch_all(&[])?;
             let (ends, hosts) = (attach_all(lab)?, lab.hosts());
             for (other, address) in [(2, "192.168.2.4:6783"), (3, "198.51.4.2:6783")] {
                 let _pings = secret_pings(&ends[1].container, ends[other].ip)?;
@@ -256,7 +273,10 @@ fn another_relay_stands_in_for_one_that_hangs() {
         wait_answers(&pings, 25)?;
         // Either relay may have the shorter round trip.
         let mut relays = [first, second];
-        if left.wait_connection_to(right, &["relayed"])?.contains("via h4") {
+        if left
+            .wait_connection_to(right, &["relayed"])?
+            .contains("via h4")
+        {
             relays.reverse();
         }
         let [first, second] = relays;
@@ -269,7 +289,10 @@ fn another_relay_stands_in_for_one_that_hangs() {
             Ok((relayed(second)? > before + 50).then_some(()))
         })?;
         left.wait_connection_to(right, &[&format!("via {}", second.name())])?;
-        ensure!(left.connection_to(first)?.is_some(), "the mesh has noticed first");
+        ensure!(
+            left.connection_to(first)?.is_some(),
+            "the mesh has noticed first"
+        );
         wait_answers(&pings, 5)
     });
 }
@@ -288,8 +311,14 @@ fn a_relay_never_has_the_plain_text() {
             .ok()?;
         for host in [left, right] {
             let token = relay.weave(&["invite", "--token-only"])?.ok()?;
-            host.weave(&["join", "--no-restart", "--nickname", &host.name(), token.trim()])?
-                .ok()?;
+            host.weave(&[
+                "join",
+                "--no-restart",
+                "--nickname",
+                &host.name(),
+                token.trim(),
+            ])?
+            .ok()?;
             host.wait_connection_to(relay, &["established"])?;
         }
         let (one, two) = (left.endpoint("c")?, right.endpoint("c")?);
@@ -302,7 +331,12 @@ fn a_relay_never_has_the_plain_text() {
 
         relay.weave(&["revoke", &left.name()])?.ok()?;
         wait_for("the end of the session", LIMIT, || {
-            Ok(right.report()?.router.indirect_peers.is_empty().then_some(()))
+            Ok(right
+                .report()?
+                .router
+                .indirect_peers
+                .is_empty()
+                .then_some(()))
         })?;
         one.container.no_ping(two.ip)
     });
@@ -322,7 +356,10 @@ fn has_in_memory(host: &Host) -> Result<bool> {
             .next()
             .and_then(|range| range.split_once('-'))
             .context("no range")?;
-        let (start, end) = (u64::from_str_radix(start, 16)?, u64::from_str_radix(end, 16)?);
+        let (start, end) = (
+            u64::from_str_radix(start, 16)?,
+            u64::from_str_radix(end, 16)?,
+        );
         let mut bytes = vec![0; usize::try_from(end - start)?];
         // SAFETY: both pointers are valid for their lengths.
         let find = |bytes: &[u8]| unsafe {

@@ -8,7 +8,9 @@ use weave_tests::process::{LIMIT, wait_for};
 /// Returns three hosts of which the outer two have these options, and are connected only to the one in the middle.
 pub(crate) fn star(options: impl Fn() -> Options) -> Plan {
     let outer = || options().arg("--conn-limit=1");
-    Plan::mesh(3).host_options(1, outer()).host_options(3, outer())
+    Plan::mesh(3)
+        .host_options(1, outer())
+        .host_options(3, outer())
 }
 
 fn counter(host: &Host, name: &str) -> Result<u64> {

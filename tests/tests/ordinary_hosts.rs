@@ -37,7 +37,9 @@ fn a_host_with_a_vpn_joins_and_keeps_its_signed_name() {
 
 /// Returns a project whose thirty auxiliary addresses leave only the two ends of the range.
 fn project_with_full_range() -> String {
-    let reserved: Vec<String> = (33..63).map(|last| format!("a{last}: 172.22.1.{last}")).collect();
+    let reserved: Vec<String> = (33..63)
+        .map(|last| format!("a{last}: 172.22.1.{last}"))
+        .collect();
 
     format!(
         "services: {{web: {{image: box, command: sleep 1000, stop_signal: SIGKILL}}}}
@@ -86,7 +88,14 @@ fn an_address_that_docker_has_not_released_becomes_free() {
         wait_for("the release of only that address", LIMIT, || {
             Ok((allocated(engine)? == before).then_some(()))
         })?;
-        ensure!(engine.host().log().matches("that Docker no longer uses").count() == 1);
+        ensure!(
+            engine
+                .host()
+                .log()
+                .matches("that Docker no longer uses")
+                .count()
+                == 1
+        );
         Ok(())
     });
 }

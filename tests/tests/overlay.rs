@@ -6,7 +6,8 @@ use std::net::Ipv4Addr;
 
 use anyhow::{Context, Result, ensure};
 use weave_tests::endpoints::{
-    attach_all, bulk_tcp_both_ways, first_and_last, ping_size, wait_all_pings, wait_broadcast_answers,
+    attach_all, bulk_tcp_both_ways, first_and_last, ping_size, wait_all_pings,
+    wait_broadcast_answers,
 };
 use weave_tests::lab::{Container, Host, Lab, Plan, netns};
 use weave_tests::process::{LIMIT, wait_for};
@@ -34,7 +35,10 @@ fn containers_on_two_hosts_reach_each_other() {
         let peers = lab.host(1)?.weave(&["status", "peers"])?.ok()?;
         for host in lab.hosts() {
             let expected = format!("{}({})", host.peer_name(), host.name());
-            ensure!(peers.contains(&expected), "{expected} is missing in\n{peers}");
+            ensure!(
+                peers.contains(&expected),
+                "{expected} is missing in\n{peers}"
+            );
         }
         Ok(())
     });
@@ -78,7 +82,11 @@ fn containers_on_one_host_reach_each_other() {
         let host = lab.host(1)?;
         host.launch(&[])?;
         let (one, two) = (host.endpoint("c1")?, host.endpoint("c2")?);
-        ensure!(one.ip != two.ip, "both containers got the address {}", one.ip);
+        ensure!(
+            one.ip != two.ip,
+            "both containers got the address {}",
+            one.ip
+        );
         one.container.wait_ping(two.ip)?;
         bulk_tcp_both_ways(&one, &two, TCP_BYTES)
     });
@@ -92,7 +100,10 @@ fn five_hosts_connect_and_allocate_distinct_addresses() {
         lab.launch_all(&[])?;
         let ends = attach_all(lab)?;
         let distinct: BTreeSet<Ipv4Addr> = ends.iter().map(|end| end.ip).collect();
-        ensure!(distinct.len() == 5, "an address was allocated twice: {ends:?}");
+        ensure!(
+            distinct.len() == 5,
+            "an address was allocated twice: {ends:?}"
+        );
         for host in lab.hosts() {
             host.wait_connections(4, "established unencrypted fastdp")?;
         }
@@ -123,22 +134,29 @@ fn packets_between_the_ends_of_a_line_are_relayed() {
 #[ignore = "needs root"]
 fn traffic_passes_with_xdp() {
     for mode in ["generic", "native"] {
-        Plan::line(3).trusted().test(&format!("xdp-{mode}"), |lab: &Lab| {
-            lab.launch_all(&[&format!("--xdp={mode}")])?;
-            let ends = attach_all(lab)?;
-            wait_all_pings(&ends)?;
-            lab.host(2)?.sh("ip link show eth0 | grep xdp")?;
-            let [first, middle, last] = ends.as_slice() else {
-                anyhow::bail!("the lab does not have three hosts")
-            };
-            bulk_tcp(
-                first.container.netns(),
-                middle.container.netns(),
-                middle.ip,
-                8 << 20,
-            )?;
-            bulk_tcp(first.container.netns(), last.container.netns(), last.ip, 8 << 20)
-        });
+        Plan::line(3)
+            .trusted()
+            .test(&format!("xdp-{mode}"), |lab: &Lab| {
+                lab.launch_all(&[&format!("--xdp={mode}")])?;
+                let ends = attach_all(lab)?;
+                wait_all_pings(&ends)?;
+                lab.host(2)?.sh("ip link show eth0 | grep xdp")?;
+                let [first, middle, last] = ends.as_slice() else {
+                    anyhow::bail!("the lab does not have three hosts")
+                };
+                bulk_tcp(
+                    first.container.netns(),
+                    middle.container.netns(),
+                    middle.ip,
+                    8 << 20,
+                )?;
+                bulk_tcp(
+                    first.container.netns(),
+                    last.container.netns(),
+                    last.ip,
+                    8 << 20,
+                )
+            });
     }
 }
 
@@ -161,7 +179,10 @@ fn traffic_resumes_when_a_link_is_up_again() {
 
 fn mtu_of(container: &Container) -> Result<u32> {
     let link = netns::ip(&["-n", container.netns(), "-o", "link", "show", "ethwe"])?;
-    let mtu = link.split(" mtu ").nth(1).and_then(|rest| rest.split(' ').next());
+    let mtu = link
+        .split(" mtu ")
+        .nth(1)
+        .and_then(|rest| rest.split(' ').next());
     mtu.and_then(|mtu| mtu.parse().ok())
         .with_context(|| format!("{link:?} contains no MTU"))
 }
@@ -205,7 +226,8 @@ fn packets_above_the_mtu_are_refused_or_fragmented() {
         ping_size(one, *target, 2500, "dont")?
             .ok()
             .context("a packet without the DF flag was not fragmented")?;
-        bulk_tcp(one.netns(), two.netns(), *target, 1 << 20).context("TCP did not learn the path MTU")?;
+        bulk_tcp(one.netns(), two.netns(), *target, 1 << 20)
+            .context("TCP did not learn the path MTU")?;
         Ok(())
     });
 }
@@ -214,25 +236,28 @@ fn packets_above_the_mtu_are_refused_or_fragmented() {
 #[ignore = "needs root"]
 fn the_overlay_mtu_follows_the_underlay_or_the_option() {
     // Jumbo frames in the underlay raise the overlay MTU.
-    Plan::mesh(2).trusted().mtu(9000).test("jumbo", |lab: &Lab| {
-        lab.launch_all(&[])?;
-        let ends = attach_all(lab)?;
-        wait_all_pings(&ends)?;
-        // Wait for the fast path: the pings below are sent only once, and on sleeve a stalled daemon could lose them.
-        for host in lab.hosts() {
-            host.wait_connections(1, "established unencrypted fastdp")?;
-        }
-        let [one, two] = ends.as_slice() else {
-            anyhow::bail!("the lab does not have two hosts")
-        };
-        let mtu = mtu_of(&one.container)?;
-        ensure!(
-            (8500..9000).contains(&mtu),
-            "the overlay MTU is {mtu} with an underlay MTU of 9000"
-        );
-        ping_size(&one.container, two.ip, mtu, "do")?.ok()?;
-        bulk_tcp_both_ways(one, two, TCP_BYTES)
-    });
+    Plan::mesh(2)
+        .trusted()
+        .mtu(9000)
+        .test("jumbo", |lab: &Lab| {
+            lab.launch_all(&[])?;
+            let ends = attach_all(lab)?;
+            wait_all_pings(&ends)?;
+            // Wait for the fast path: the pings below are sent only once, and on sleeve a stalled daemon could lose them.
+            for host in lab.hosts() {
+                host.wait_connections(1, "established unencrypted fastdp")?;
+            }
+            let [one, two] = ends.as_slice() else {
+                anyhow::bail!("the lab does not have two hosts")
+            };
+            let mtu = mtu_of(&one.container)?;
+            ensure!(
+                (8500..9000).contains(&mtu),
+                "the overlay MTU is {mtu} with an underlay MTU of 9000"
+            );
+            ping_size(&one.container, two.ip, mtu, "do")?.ok()?;
+            bulk_tcp_both_ways(one, two, TCP_BYTES)
+        });
 
     // `--mtu` overrides the detected MTU.
     Plan::mesh(1).trusted().test("mtu-chosen", |lab: &Lab| {
@@ -273,13 +298,21 @@ fn traffic_resumes_after_an_underlay_address_changed() {
             } else {
                 ("2001:db8::102/64", "[2001:db8::102]:")
             };
-            netns::ip(&["-n", host.netns(), "addr", "add", new, "dev", "eth0", "nodad"])?;
+            netns::ip(&[
+                "-n",
+                host.netns(),
+                "addr",
+                "add",
+                new,
+                "dev",
+                "eth0",
+                "nodad",
+            ])?;
             wait_for("a connection from the new address", LIMIT, || {
                 let status = lab.host(1)?.weave(&["status", "connections"])?;
-                let found = status
-                    .stdout
-                    .lines()
-                    .any(|line| line.contains(shown) && line.contains("established unencrypted fastdp"));
+                let found = status.stdout.lines().any(|line| {
+                    line.contains(shown) && line.contains("established unencrypted fastdp")
+                });
                 Ok(found.then_some(()))
             })?;
             wait_all_pings(&ends)

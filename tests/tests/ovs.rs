@@ -7,8 +7,8 @@ use anyhow::{Context, Result, ensure};
 use weave_api_types::FastDatapath;
 use weave_api_types::fastdp::{OpenVswitch, UNCHECKED};
 use weave_tests::endpoints::{
-    Endpoint, attach_all, bulk_tcp_both_ways, check_no_loss, first_and_last, implied_ipv6, ping_size,
-    wait_all_pings, wait_answers, wait_broadcast_answers, wait_large_ping,
+    Endpoint, attach_all, bulk_tcp_both_ways, check_no_loss, first_and_last, implied_ipv6,
+    ping_size, wait_all_pings, wait_answers, wait_broadcast_answers, wait_large_ping,
 };
 use weave_tests::lab::firewall::VXLAN_PORT;
 use weave_tests::lab::{Host, Lab, Options, Plan, Underlay, netns};
@@ -53,13 +53,20 @@ fn wait_overlay(first: &Host, second: &Host, overlay: &str) -> Result<()> {
 }
 
 /// Waits until Open vSwitch works and the daemon's report satisfies `holds`.
-fn wait_report(host: &Host, what: &str, holds: impl Fn(&FastDatapath, &OpenVswitch) -> bool) -> Result<()> {
+fn wait_report(
+    host: &Host,
+    what: &str,
+    holds: impl Fn(&FastDatapath, &OpenVswitch) -> bool,
+) -> Result<()> {
     // This text is part of the errors "cannot write ..." and "cannot update ...", which must never have occurred.
     let log = host.log();
     ensure!(!log.contains("the flows of Open vSwitch"), "{log}");
     wait_for(what, LIMIT, || {
         let fast = host.report()?.fast_datapath.unwrap_or_default();
-        let ovs = fast.open_vswitch.as_ref().filter(|ovs| ovs.problem.is_none());
+        let ovs = fast
+            .open_vswitch
+            .as_ref()
+            .filter(|ovs| ovs.problem.is_none());
         ensure!(ovs.is_some_and(|ovs| holds(&fast, ovs)), "{fast:?}");
         Ok(Some(()))
     })
@@ -94,7 +101,9 @@ fn check_reset(host: &Host) -> Result<()> {
 
 /// Opens a non-blocking UDP socket on port 9000 in the container.
 fn listen(end: &Endpoint) -> Result<UdpSocket> {
-    let socket = netns::inside(end.container.netns(), || Ok(UdpSocket::bind("0.0.0.0:9000")?))?;
+    let socket = netns::inside(end.container.netns(), || {
+        Ok(UdpSocket::bind("0.0.0.0:9000")?)
+    })?;
     socket.set_nonblocking(true)?;
     Ok(socket)
 }
@@ -156,7 +165,10 @@ fn check_refused(
         attacker.send(to, &packets::tagged(&[], 0x0800, &forged))
     })?;
     wait_counted(second, verdict)?;
-    ensure!(socket.recv(&mut [0; 16]).is_err(), "a forged packet has arrived");
+    ensure!(
+        socket.recv(&mut [0; 16]).is_err(),
+        "a forged packet has arrived"
+    );
     Ok(())
 }
 
@@ -178,9 +190,13 @@ fn a_launch_fails_if_the_host_lacks_the_datapath_that_it_names() {
         .test("ovs-lacking", |lab: &Lab| {
             let host = lab.host(1)?;
             // The error says what the host lacks. `--datapath=ovs` is tried only on kernels without Open vSwitch.
-            let no_ovs = (!has_open_vswitch(host)).then_some(("--datapath=ovs", "modprobe openvswitch"));
+            let no_ovs =
+                (!has_open_vswitch(host)).then_some(("--datapath=ovs", "modprobe openvswitch"));
             for (flag, advice) in no_ovs.into_iter().chain([("--datapath=bpf", "CAP_BPF")]) {
-                let error = host.launch(&[flag]).err().context("the launch has succeeded")?;
+                let error = host
+                    .launch(&[flag])
+                    .err()
+                    .context("the launch has succeeded")?;
                 ensure!(error.to_string().contains(advice), "{error}");
             }
 
@@ -308,7 +324,9 @@ fn a_broadcast_arrives_once_in_a_triangle() {
                 sender.send_to(&[number], "10.47.255.255:9000")?;
                 for socket in &sockets {
                     let mut received = [0];
-                    wait_for("a broadcast", LIMIT, || Ok(Some(socket.recv(&mut received)?)))?;
+                    wait_for("a broadcast", LIMIT, || {
+                        Ok(Some(socket.recv(&mut received)?))
+                    })?;
                     ensure!(
                         received == [number],
                         "the broadcast {received:?} has arrived twice"
@@ -349,8 +367,13 @@ fn flows_outlive_the_daemon_and_are_repaired() {
             );
 
             // The daemon deletes a flow that another program has added. Port 77 and the EtherType are arbitrary.
-            dpctl(first, "add-flow weave-ovs 'in_port(77),eth(),eth_type(0x1234)' 0")?;
-            wait_report(first, "the deletion of a foreign flow", |_, ovs| ovs.repairs > 0)?;
+            dpctl(
+                first,
+                "add-flow weave-ovs 'in_port(77),eth(),eth_type(0x1234)' 0",
+            )?;
+            wait_report(first, "the deletion of a foreign flow", |_, ovs| {
+                ovs.repairs > 0
+            })?;
             ensure!(!dpctl(first, "dump-flows")?.contains("in_port(77)"));
 
             // The daemon notices an overflow of its netlink socket, and restores deleted flows. Without flows, all
@@ -385,7 +408,12 @@ fn flows_outlive_the_daemon_and_are_repaired() {
                 run(first, damage)?;
                 wait_for(&format!("the repair after {damage}"), LIMIT, || {
                     // The two ports are `vxlan-6784` and `vethwe-sleeve`.
-                    Ok((first.sh("ip -o link show master weave-ovs")?.lines().count() == 2).then_some(()))
+                    Ok((first
+                        .sh("ip -o link show master weave-ovs")?
+                        .lines()
+                        .count()
+                        == 2)
+                        .then_some(()))
                 })?;
                 wait_overlay(first, second, "fastdp").context(damage)?;
                 one.container.wait_ping(two.ip).context(damage)?;

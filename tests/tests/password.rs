@@ -65,7 +65,10 @@ fn a_password_change_loses_no_packets() {
         );
         wait_status(second, 1, &["new password already", "(h1)"])?;
         let refused = first.weave(&["password", "finish"])?.fails_with(1)?;
-        ensure!(refused.contains("(h2)") && refused.contains("(h3)"), "{refused}");
+        ensure!(
+            refused.contains("(h2)") && refused.contains("(h3)"),
+            "{refused}"
+        );
         change(second)?;
 
         // A peer that restarts with the old password during the change is still accepted, and shown in the status.

@@ -70,9 +70,16 @@ fn a_docker_network_connects_two_hosts_and_survives_a_restart() {
         // Containers on different hosts reach each other, and resolve by host name, container name and alias.
         let id = one.run_with(
             "box",
-            &["--net=weave", "--name=first", "--hostname=first.weave.local"],
+            &[
+                "--net=weave",
+                "--name=first",
+                "--hostname=first.weave.local",
+            ],
         )?;
-        two.run_with("box", &["--net=weave", "--name=second", "--network-alias=db"])?;
+        two.run_with(
+            "box",
+            &["--net=weave", "--name=second", "--network-alias=db"],
+        )?;
         let (first, second) = (
             address(&one, "first", "weave")?,
             address(&two, "second", "weave")?,
@@ -92,7 +99,9 @@ fn a_docker_network_connects_two_hosts_and_survives_a_restart() {
         );
         let sysctl = "/proc/sys/net/ipv4/neigh/ethwe0/base_reachable_time_ms";
         wait_for("the ARP settings of the container", LIMIT, || {
-            let set = one.docker(&["exec", "first", "busybox", "cat", sysctl])?.ok()?;
+            let set = one
+                .docker(&["exec", "first", "busybox", "cat", sysctl])?
+                .ok()?;
             Ok((set == "5000\n").then_some(()))
         })?;
         // `doctor` would report a bridge port without BPF programs. The plugin's ports are named `vethwl…`.
@@ -113,7 +122,10 @@ fn a_docker_network_connects_two_hosts_and_survives_a_restart() {
         one.launch(&[&two.host().address().to_string()])?;
         wait_resolved(lab.host(2)?, "first", &[first])?;
         let listed = one.weave(&["ps"])?.ok()?;
-        ensure!(listed.contains(&format!("{first}/12")), "ps printed {listed}");
+        ensure!(
+            listed.contains(&format!("{first}/12")),
+            "ps printed {listed}"
+        );
         two.wait_ping("second", first)?;
         // The address of a running container is not allocated to another one.
         one.run_with("box", &["--net=weave", "--name=third"])?;
@@ -149,7 +161,9 @@ fn a_docker_network_connects_two_hosts_and_survives_a_restart() {
         two.weave(&["reset"])?.ok()?;
         two.weave(&["init", "--no-restart"])?.ok()?;
         wait_for("the port of the running container", LIMIT, || {
-            two.host().sh("ip link show master weave | grep vethwl").map(Some)
+            two.host()
+                .sh("ip link show master weave | grep vethwl")
+                .map(Some)
         })?;
         two.host().attached("new")?;
         let log = two.host().log();
@@ -182,9 +196,16 @@ fn docker_networks_have_subnets_and_options() {
         .ok()?;
 
         // An invalid value of an option is refused.
-        let refused =
-            create(&["--driver=weavemesh", "--opt=works.weave.multicast=maybe", "bad"])?.fails_with(1)?;
-        ensure!(refused.contains("unrecognized value \"maybe\""), "{refused}");
+        let refused = create(&[
+            "--driver=weavemesh",
+            "--opt=works.weave.multicast=maybe",
+            "bad",
+        ])?
+        .fails_with(1)?;
+        ensure!(
+            refused.contains("unrecognized value \"maybe\""),
+            "{refused}"
+        );
 
         // A container gets the address that it requests, or else the next free one of the subnet.
         for (name, network, ip, expected) in [
@@ -370,7 +391,9 @@ fn a_resolver_that_keeps_its_socket_outlives_every_daemon() {
         resolver.wait_found("far")?;
 
         // If both processes are lost, the next daemon leads the socket to its new port.
-        engine.sh(&format!("kill -STOP {DAEMON}; kill -KILL {STANDBY} {DAEMON}"))?;
+        engine.sh(&format!(
+            "kill -STOP {DAEMON}; kill -KILL {STANDBY} {DAEMON}"
+        ))?;
         launch(&[&engine], &[])?;
         wait_served()?;
         resolver.wait_found("far")?;
@@ -400,17 +423,23 @@ fn docker_is_answered_while_the_daemon_hangs_and_the_daemon_catches_up() {
 
         // The daemon replaces a standby process that has crashed, and gives it the sockets.
         let first = engine.sh(&format!("echo {STANDBY}; kill -KILL {STANDBY}"))?;
-        wait_for("another standby process with the plugin's socket", LIMIT, || {
-            ensure!(engine.sh(&format!("echo {STANDBY}"))? != first);
-            engine
-                .sh("ss -Hxlp | grep weavemesh.sock | grep weave-standby")
-                .map(Some)
-        })?;
+        wait_for(
+            "another standby process with the plugin's socket",
+            LIMIT,
+            || {
+                ensure!(engine.sh(&format!("echo {STANDBY}"))? != first);
+                engine
+                    .sh("ss -Hxlp | grep weavemesh.sock | grep weave-standby")
+                    .map(Some)
+            },
+        )?;
 
         engine.sh(&format!("kill -STOP {DAEMON}"))?;
         engine.docker(&["rm", "--force", "gone"])?.ok()?;
         for name in ["always", "manual"] {
-            let refused = engine.docker(&["restart", "--time=0", name])?.fails_with(1)?;
+            let refused = engine
+                .docker(&["restart", "--time=0", name])?
+                .fails_with(1)?;
             ensure!(refused.contains("weave doctor"), "{refused}");
         }
 
@@ -445,7 +474,10 @@ fn docker_does_not_block_while_no_daemon_runs() {
         let refused = engine
             .docker(&["run", "--rm", "--net=weave", "box", "true"])?
             .fails_with(125)?;
-        ensure!(refused.contains("weave is not running on this host"), "{refused}");
+        ensure!(
+            refused.contains("weave is not running on this host"),
+            "{refused}"
+        );
 
         // Docker can restart, because the stand-in also answers its requests at start-up.
         engine.stop_dockerd()?;
@@ -525,7 +557,10 @@ fn the_number_of_threads_does_not_grow_with_containers() {
 
         // The DNS servers in containers are logged at debug level only, so the log does not grow with their number.
         let log = engine.host().log();
-        ensure!(log.matches("Listening for DNS queries").count() <= 3, "{log}");
+        ensure!(
+            log.matches("Listening for DNS queries").count() <= 3,
+            "{log}"
+        );
         Ok(())
     });
 }

@@ -108,15 +108,23 @@ fn enable_plugin(engine: &Engine, plugin_dir: &Path) -> Result<()> {
     let host = engine.host();
     // The Docker client compresses the plugin on a single core.
     let mut create = host.command("docker")?;
-    create.args(["plugin", "create", "weave:test"]).arg(plugin_dir);
+    create
+        .args(["plugin", "create", "weave:test"])
+        .arg(plugin_dir);
     process::run(&mut create, COMPRESSION_LIMIT)?.ok()?;
-    let docker = format!("docker.source={}", directory(host)?.join("docker.sock").display());
+    let docker = format!(
+        "docker.source={}",
+        directory(host)?.join("docker.sock").display()
+    );
     // The hosts of a lab have the same machine ID, so their default peer names would be the same.
     let args = format!("EXTRA_ARGS=--name {}", host.peer_name());
     engine
         .docker(&["plugin", "set", "weave:test", &docker, &args])?
         .ok()?;
-    engine.docker(&["plugin", "enable", "weave:test"])?.ok().map(drop)
+    engine
+        .docker(&["plugin", "enable", "weave:test"])?
+        .ok()
+        .map(drop)
 }
 
 #[test]

@@ -16,7 +16,8 @@ const OPEN: u16 = 9999;
 /// Time limit for connections that must not succeed.
 const BLOCKED_LIMIT: Duration = Duration::from_millis(500);
 /// Firewall rules of a host that translates the source addresses of all networks behind it to its own.
-const NAT: &str = "table inet foreign { chain c { type nat hook postrouting priority 100; policy accept;
+const NAT: &str =
+    "table inet foreign { chain c { type nat hook postrouting priority 100; policy accept;
     oifname \"eth0\" masquerade; }; }";
 
 /// Servers on another host that show which packets and connections arrive there.
@@ -31,7 +32,8 @@ struct Receiver {
 impl Receiver {
     fn new(host: &Host) -> Result<Self> {
         netns::inside(host.netns(), || {
-            let udp = |port| -> Result<UdpSocket> { Ok(UdpSocket::bind((Ipv6Addr::UNSPECIFIED, port))?) };
+            let udp =
+                |port| -> Result<UdpSocket> { Ok(UdpSocket::bind((Ipv6Addr::UNSPECIFIED, port))?) };
             let closed = PORTS.map(udp).into_iter().collect::<Result<Vec<_>>>()?;
             for socket in &closed {
                 socket.set_nonblocking(true)?;
@@ -49,10 +51,16 @@ impl Receiver {
 
     /// Checks that `sender` can send packets and open connections to the unprotected port of `target`, but not to those
     /// for peers. `run` executes a shell script where the sender runs.
-    fn check_blocked(&self, sender: &str, target: &str, run: &dyn Fn(&str) -> Result<bool>) -> Result<()> {
+    fn check_blocked(
+        &self,
+        sender: &str,
+        target: &str,
+        run: &dyn Fn(&str) -> Result<bool>,
+    ) -> Result<()> {
         let [mesh, vxlan] = PORTS;
         // The unprotected port comes last: once its packet has arrived, the other two would have arrived as well.
-        let script = format!("for p in {mesh} {vxlan} {OPEN}; do echo x >/dev/udp/{target}/$p; done; true");
+        let script =
+            format!("for p in {mesh} {vxlan} {OPEN}; do echo x >/dev/udp/{target}/$p; done; true");
         ensure!(run(&script)?, "{sender} cannot send");
         self.open
             .recv(&mut [0; 9])
@@ -97,7 +105,12 @@ fn ip(netns: &str, args: &str) -> Result<()> {
 
 /// Creates a container whose default gateway is the host. `device` is the host's end of the veth pair, connected to
 /// `bridge` if given. `subnet` is the first three octets of a /24, in which the host is `.1` and the container `.2`.
-fn container_behind(host: &Host, device: &str, bridge: Option<&str>, subnet: &str) -> Result<Container> {
+fn container_behind(
+    host: &Host,
+    device: &str,
+    bridge: Option<&str>,
+    subnet: &str,
+) -> Result<Container> {
     let container = host.container(device)?;
     let (name, here) = (container.netns(), host.netns());
     ip(
@@ -142,7 +155,9 @@ fn containers_and_users_cannot_use_the_ports_for_peers() {
         ip(bridged.netns(), "route add default via fd17::1")?;
         // Wait for the rules for the new network card, or their installation would reset the counters for `doctor`.
         wait_for("eth9 in the daemon's rules", LIMIT, || {
-            let rules = host.exec(&["nft", "list", "table", "inet", "weave"])?.ok()?;
+            let rules = host
+                .exec(&["nft", "list", "table", "inet", "weave"])?
+                .ok()?;
             Ok(rules.contains("\"eth9\"").then_some(()))
         })?;
 
@@ -197,7 +212,11 @@ fn containers_and_users_cannot_use_the_ports_for_peers() {
         // The protection remains after the daemon has stopped.
         host.weave(&["stop"])?.ok()?;
         let shell = |script: &str| Ok(bridged.exec(&["bash", "-c", script])?.success());
-        receiver.check_blocked("a container, after the daemon was stopped,", &target, &shell)
+        receiver.check_blocked(
+            "a container, after the daemon was stopped,",
+            &target,
+            &shell,
+        )
     });
 }
 
@@ -223,7 +242,11 @@ fn check_peers_behind(underlay: Underlay, bits: u8) {
                 "address flush dev eth0".to_owned(),
                 "link set eth0 name vnet0 master virbr0".to_owned(),
                 "link set vnet0 up".to_owned(),
-                format!("address add {}/{} dev virbr0 nodad", host.address(), bits - 8),
+                format!(
+                    "address add {}/{} dev virbr0 nodad",
+                    host.address(),
+                    bits - 8
+                ),
                 "link set virbr0 up".to_owned(),
             ] {
                 ip(host.netns(), &args)?;
@@ -235,7 +258,10 @@ fn check_peers_behind(underlay: Underlay, bits: u8) {
             let dial = || {
                 netns::inside(machine.netns(), || {
                     let address = (host.address(), PORTS[0]).into();
-                    Ok(TcpStream::connect_timeout(&address, Duration::from_secs(1))?)
+                    Ok(TcpStream::connect_timeout(
+                        &address,
+                        Duration::from_secs(1),
+                    )?)
                 })
             };
             ensure!(
@@ -247,12 +273,17 @@ fn check_peers_behind(underlay: Underlay, bits: u8) {
             host.weave(&["stop"])?.ok()?;
             let allowed = format!("{}/{bits}", machine.address());
             host.launch(&["--peers-behind", &allowed])?;
-            machine.weave(&["connect", &host.address().to_string()])?.ok()?;
+            machine
+                .weave(&["connect", &host.address().to_string()])?
+                .ok()?;
             machine.wait_connection_to(host, &["established"])?;
             let ((one, _), (_, two)) = (host.attached("c1")?, machine.attached("c2")?);
             one.wait_ping(two)?;
             let status = host.weave(&["status"])?.ok()?;
-            ensure!(status.contains(&format!("PeersBehind: {allowed}")), "{status}");
+            ensure!(
+                status.contains(&format!("PeersBehind: {allowed}")),
+                "{status}"
+            );
             Ok(())
         });
 }
@@ -325,7 +356,10 @@ fn services_on_127_0_0_1_are_protected_against_other_hosts() {
             "the daemon refuses requests from its own host"
         );
         let log = host.log();
-        ensure!(log.matches("the program nft is missing").count() == 1, "{log}");
+        ensure!(
+            log.matches("the program nft is missing").count() == 1,
+            "{log}"
+        );
         let doctor = host.weave(&["doctor"])?.stdout;
         ensure!(
             doctor.contains("no firewall rules") && doctor.contains("nftables"),
@@ -335,7 +369,10 @@ fn services_on_127_0_0_1_are_protected_against_other_hosts() {
         // With nftables, the packets are dropped before they reach the daemon, and the rule's counter shows it.
         host.weave(&["stop"])?.ok()?;
         host.launch(&["--resume"])?;
-        ensure!(status(attacker).is_err(), "another host can connect to 127.0.0.1");
+        ensure!(
+            status(attacker).is_err(),
+            "another host can connect to 127.0.0.1"
+        );
         ensure!(
             status(host)?.contains(" 200 "),
             "the daemon refuses requests from its own host"

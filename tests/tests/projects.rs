@@ -23,11 +23,17 @@ fn sh(engine: &Engine<'_>, script: &str) -> Result<String> {
 /// Returns the address that Docker has given a container on a network.
 fn address(engine: &Engine<'_>, container: &str, network: &str) -> Result<Ipv4Addr> {
     let format = format!("{{{{(index .NetworkSettings.Networks \"{network}\").IPAddress}}}}");
-    Ok(sh(engine, &format!("docker inspect --format '{format}' {container}"))?.parse()?)
+    Ok(sh(
+        engine,
+        &format!("docker inspect --format '{format}' {container}"),
+    )?
+    .parse()?)
 }
 
 fn parse_answer(printed: &str) -> Vec<Ipv4Addr> {
-    let lines = printed.lines().filter_map(|line| line.strip_prefix("Address: "));
+    let lines = printed
+        .lines()
+        .filter_map(|line| line.strip_prefix("Address: "));
     let mut found = Vec::from_iter(lines.filter_map(|text| text.parse().ok()));
     found.sort_unstable();
     found
@@ -35,24 +41,29 @@ fn parse_answer(printed: &str) -> Vec<Ipv4Addr> {
 
 /// Waits until a container gets exactly these addresses for a name.
 fn wait_answer(engine: &Engine<'_>, asker: &str, name: &str, expected: &[Ipv4Addr]) -> Result<()> {
-    wait_for(&format!("{asker} to get {expected:?} for {name}"), LIMIT, || {
-        let answer = engine.docker(&[
-            "exec",
-            asker,
-            "busybox",
-            "nslookup",
-            "-type=a",
-            &format!("{name}."),
-        ])?;
-        let has_answered = answer.stdout.contains("Address: ") || answer.stdout.contains("can't find");
-        // Names of the Internet are passed on, to servers that the lab does not have.
-        let has_answered = has_answered || name.contains('.') && !name.ends_with(".local");
-        ensure!(
-            has_answered && parse_answer(&answer.stdout) == expected,
-            "{answer}"
-        );
-        Ok(Some(()))
-    })
+    wait_for(
+        &format!("{asker} to get {expected:?} for {name}"),
+        LIMIT,
+        || {
+            let answer = engine.docker(&[
+                "exec",
+                asker,
+                "busybox",
+                "nslookup",
+                "-type=a",
+                &format!("{name}."),
+            ])?;
+            let has_answered =
+                answer.stdout.contains("Address: ") || answer.stdout.contains("can't find");
+            // Names of the Internet are passed on, to servers that the lab does not have.
+            let has_answered = has_answered || name.contains('.') && !name.ends_with(".local");
+            ensure!(
+                has_answered && parse_answer(&answer.stdout) == expected,
+                "{answer}"
+            );
+            Ok(Some(()))
+        },
+    )
 }
 
 #[test]

@@ -37,7 +37,9 @@ fn check_addresses(world: &World<'_>) -> Result<()> {
     );
     ensure!(engine.weave(&["config"])?.ok()? == format!("-H={address}\n"));
     let (ours, dockers) = (fs::metadata(world.socket())?, fs::metadata(docker)?);
-    ensure!(ours.permissions().mode() == dockers.permissions().mode() && ours.gid() == dockers.gid());
+    ensure!(
+        ours.permissions().mode() == dockers.permissions().mode() && ours.gid() == dockers.gid()
+    );
     world.docker(&["version"])?.ok().map(drop)
 }
 
@@ -61,12 +63,16 @@ fn check_attached(world: &World<'_>) -> Result<()> {
     let address = |cidr: &str| cidr.split('/').next().unwrap_or_default().to_owned();
     let shown = world.run(&["--user", "4711"], &["busybox", "hostname", "-i"])?;
     ensure!(shown.trim().starts_with("10.3"), "{shown}");
-    let shown = world.docker(&["exec", "c1", "busybox", "hostname", "-i"])?.ok()?;
+    let shown = world
+        .docker(&["exec", "c1", "busybox", "hostname", "-i"])?
+        .ok()?;
     ensure!(shown.trim() == address(&reported), "{shown}");
 
     // The proxy adds one read-only mount, `/w`. It contains `/w/w`, which waits until the container is attached.
     let volumes = ["--detach", "--name", "mounts", "-v", "/a", "-v", "/b"];
-    world.docker(&[&["run"], &volumes[..], &SLEEP].concat())?.ok()?;
+    world
+        .docker(&[&["run"], &volumes[..], &SLEEP].concat())?
+        .ok()?;
     ensure!(world.inspect("mounts", "{{len .Mounts}}")? == "3");
     let message = world
         .docker(&["exec", "mounts", "busybox", "touch", "/w/w"])?
@@ -75,7 +81,9 @@ fn check_attached(world: &World<'_>) -> Result<()> {
 
     // `docker exec` does not wait in containers that were created without the proxy.
     world.engine.run("foreign", "none")?;
-    world.docker(&["exec", "foreign", "busybox", "true"])?.ok()?;
+    world
+        .docker(&["exec", "foreign", "busybox", "true"])?
+        .ok()?;
 
     // A container keeps its address when it is restarted through the proxy.
     let restarted = world.docker(&["restart", "--time", "0", "c1"])?;
@@ -95,7 +103,9 @@ fn check_commands(world: &World<'_>) -> Result<()> {
         "{message}"
     );
     // `/w/w` reports a missing program in the same words as Docker.
-    let message = world.docker(&["run", "--rm", "box", "nope"])?.fails_with(1)?;
+    let message = world
+        .docker(&["run", "--rm", "box", "nope"])?
+        .fails_with(1)?;
     ensure!(
         message.contains("exec: \"nope\": executable file not found in $PATH"),
         "{message}"
@@ -134,7 +144,9 @@ fn check_commands(world: &World<'_>) -> Result<()> {
     world.docker(&["create", "--name", "first", "both"])?.ok()?;
     world.docker(&["commit", "first", "again"])?.ok()?;
     ensure!(world.docker(&["run", "--rm", "again"])?.ok()? == "entry cmd\n");
-    world.docker(&["create", "--name", "second", "again"])?.ok()?;
+    world
+        .docker(&["create", "--name", "second", "again"])?
+        .ok()?;
     ensure!(world.inspect("second", "{{.Config.Entrypoint}}")? == "[/w/w busybox echo entry]");
 
     // A request without an API version is intercepted too, and its integers are kept exactly. A 64-bit floating-point
@@ -191,7 +203,14 @@ fn check_attach_options(world: &World<'_>) -> Result<()> {
 
     // An address without a prefix length is refused, and the container is killed.
     let all = [
-        &["run", "--detach", "--name", "bad", "--env", "WEAVE_CIDR=10.1.1.1"],
+        &[
+            "run",
+            "--detach",
+            "--name",
+            "bad",
+            "--env",
+            "WEAVE_CIDR=10.1.1.1",
+        ],
         &SLEEP[..],
     ]
     .concat();
@@ -210,10 +229,13 @@ fn check_names(world: &World<'_>) -> Result<()> {
     // The host name comes from the container's name or label, and WeaveDNS resolves it.
     world.run_detached("ant", &["--add-host", "old:10.0.0.8"])?;
     world.run_detached("bee", &["--label", "hostname=labelled"])?;
-    ensure!(world.inspect("ant", "{{.Config.Hostname}}.{{.Config.Domainname}}")? == "ant.weave.local");
+    ensure!(
+        world.inspect("ant", "{{.Config.Hostname}}.{{.Config.Domainname}}")? == "ant.weave.local"
+    );
     ensure!(world.inspect("bee", "{{.Config.Hostname}}")? == "labelled");
     ensure!(
-        world.inspect("ant", "{{.HostConfig.Dns}} {{.HostConfig.DnsSearch}}")? == format!("[{GATEWAY}] [.]")
+        world.inspect("ant", "{{.HostConfig.Dns}} {{.HostConfig.DnsSearch}}")?
+            == format!("[{GATEWAY}] [.]")
     );
     for (from, name) in [("bee", "ant"), ("ant", "labelled.weave.local")] {
         wait_for(&format!("{name} in {from}"), LIMIT, || {
@@ -224,7 +246,10 @@ fn check_names(world: &World<'_>) -> Result<()> {
 
     // If a host name contains a subdomain, short names are resolved in this subdomain.
     for name in ["cow", "dog"] {
-        world.run_detached(name, &["--hostname", &format!("host-{name}.sub.weave.local")])?;
+        world.run_detached(
+            name,
+            &["--hostname", &format!("host-{name}.sub.weave.local")],
+        )?;
     }
     ensure!(world.inspect("cow", "{{.HostConfig.DnsSearch}}")? == "[sub.weave.local]");
     wait_for("host-dog in cow", LIMIT, || {
@@ -257,7 +282,10 @@ fn check_name_servers_after_attach(world: &World<'_>) -> Result<()> {
             Ok(world.engine.docker(&file)?.ok()?.contains(&ours))
         };
         ensure!(uses_weave_dns()? == expects_weave_dns, "{option}");
-        world.engine.docker(&["restart", "--time", "0", "elk"])?.ok()?;
+        world
+            .engine
+            .docker(&["restart", "--time", "0", "elk"])?
+            .ok()?;
         wait_for("elk to be attached again", LIMIT, || {
             let attached = !world.cidrs("elk")?.is_empty();
             Ok((attached && uses_weave_dns()? == expects_weave_dns).then_some(()))
@@ -290,7 +318,11 @@ fn check_streams(world: &World<'_>) -> Result<()> {
     let output = world.with_input(&run, &input)?.ok()?;
     ensure!(output.trim() == input.len().to_string(), "{output}");
     let script = ["busybox", "sh", "-c", "busybox cat; exit 3"];
-    let run = [&["run", "--interactive", "--name", "status", "box"], &script[..]].concat();
+    let run = [
+        &["run", "--interactive", "--name", "status", "box"],
+        &script[..],
+    ]
+    .concat();
     world.with_input(&run, "x")?.fails_with(3)?;
 
     // Old clients send no `Upgrade` header, and the input follows the request immediately.
@@ -358,7 +390,8 @@ fn check_streams(world: &World<'_>) -> Result<()> {
 
     // `logs --follow` shows each line at once. The container prints its second line only when `/go` exists.
     // It keeps running afterwards: its end would kill `touch`, and could make Docker 20.10 drop the last line.
-    let script = "echo ready; while [ ! -e /go ]; do busybox usleep 20000; done; echo gone; sleep 100000";
+    let script =
+        "echo ready; while [ ! -e /go ]; do busybox usleep 20000; done; echo gone; sleep 100000";
     let ticker = [
         "run", "--detach", "--name", "ticker", "box", "busybox", "sh", "-c", script,
     ];
@@ -404,7 +437,11 @@ fn check_old_start_requests(world: &World<'_>) -> Result<()> {
         ("old-nothing", "{}", true),
         ("old-config", r#"{"HostConfig":{}}"#, true),
         ("old-dns", r#"{"Dns":["192.0.2.53"]}"#, true),
-        ("old-host", r#"{"HostConfig":{"NetworkMode":"host"}}"#, false),
+        (
+            "old-host",
+            r#"{"HostConfig":{"NetworkMode":"host"}}"#,
+            false,
+        ),
         ("old-shared", r#"{"NetworkMode":"container:c1"}"#, false),
     ] {
         create(name, "")?;
@@ -489,7 +526,8 @@ fn check_other_options(world: &World<'_>) -> Result<()> {
 
     // A container with `WEAVE_CIDR` is attached, but gets no multicast route, no rewritten hosts file (marked "created
     // by Weave"), no WeaveDNS and no host name from its container name.
-    let script = "ip -o -4 address show dev ethwe; ip route; busybox cat /etc/hosts /etc/resolv.conf";
+    let script =
+        "ip -o -4 address show dev ethwe; ip route; busybox cat /etc/hosts /etc/resolv.conf";
     let asked = [
         "run",
         "--rm",
@@ -509,11 +547,11 @@ fn check_other_options(world: &World<'_>) -> Result<()> {
     }
 
     // The additional Unix address works.
-    let through =
-        world
-            .engine
-            .host()
-            .exec(&["docker", &format!("-H=unix://{}", link.display()), "version"])?;
+    let through = world.engine.host().exec(&[
+        "docker",
+        &format!("-H=unix://{}", link.display()),
+        "version",
+    ])?;
     through.ok()?;
 
     // `w3` (from `check_attach_options`) was created when the proxy still added a multicast route. It must not wait for
@@ -528,14 +566,20 @@ fn check_other_options(world: &World<'_>) -> Result<()> {
 
     // `stop` removes the symbolic link.
     world.stop()?;
-    ensure!(fs::symlink_metadata(&link).is_err(), "the link still exists");
+    ensure!(
+        fs::symlink_metadata(&link).is_err(),
+        "the link still exists"
+    );
     Ok(())
 }
 
 /// Checks the errors that prevent the proxy from starting.
 fn check_refusals(world: &World<'_>) -> Result<()> {
     let fails = |args: &[&str], text: &str| -> Result<()> {
-        let message = world.engine.weave(&[&["launch"], args].concat())?.fails_with(1)?;
+        let message = world
+            .engine
+            .weave(&[&["launch"], args].concat())?
+            .fails_with(1)?;
         ensure!(message.contains(text), "{args:?}: {message}");
         ensure!(!world.socket().exists());
         Ok(())
@@ -652,7 +696,10 @@ fn the_proxy_connects_to_docker_with_tls() {
         // The commands and the daemon's subscription to Docker's events use the same connection settings.
         world.engine.run("plain", "none")?;
         let address = world.engine.attach("plain")?;
-        world.engine.docker(&["restart", "--time", "0", "plain"])?.ok()?;
+        world
+            .engine
+            .docker(&["restart", "--time", "0", "plain"])?
+            .ok()?;
         let again = wait_for("plain to be attached again", LIMIT, || {
             Ok(world.cidrs("plain")?.pop())
         })?;
@@ -664,7 +711,15 @@ fn the_proxy_connects_to_docker_with_tls() {
         // The network plugin works, too.
         world
             .engine
-            .docker(&["run", "--detach", "--network", "weave", "box", "sleep", "100000"])?
+            .docker(&[
+                "run",
+                "--detach",
+                "--network",
+                "weave",
+                "box",
+                "sleep",
+                "100000",
+            ])?
             .ok()?;
         world.stop()?;
 
@@ -672,11 +727,17 @@ fn the_proxy_connects_to_docker_with_tls() {
         let other = Certificates::make(host, &files.join("other"))?;
         let mut command = world.engine.command(&host.binary().display().to_string())?;
         command
-            .args(["launch", "--proxy", &listen, "--docker-api=tcp://127.0.0.1:2376"])
+            .args([
+                "launch",
+                "--proxy",
+                &listen,
+                "--docker-api=tcp://127.0.0.1:2376",
+            ])
             .env("DOCKER_TLS_VERIFY", "1")
             .env("DOCKER_CERT_PATH", other.client_directory());
         let message = process::run(&mut command, LIMIT)?.fails_with(1)?;
-        let expected = "Could not start proxy: no Docker at tcp://127.0.0.1:2376: invalid peer certificate";
+        let expected =
+            "Could not start proxy: no Docker at tcp://127.0.0.1:2376: invalid peer certificate";
         ensure!(message.contains(expected), "{message}");
         Ok(())
     });

@@ -101,7 +101,9 @@ fn decode_chunked(answer: &str) -> Result<(String, usize)> {
         }
         largest = largest.max(size);
         body += after.get(..size).context("a chunk is incomplete")?;
-        rest = after.get(size + 2..).context("the response ends after a chunk")?;
+        rest = after
+            .get(size + 2..)
+            .context("the response ends after a chunk")?;
     }
 }
 
@@ -111,12 +113,19 @@ fn check_large_chunks(world: &World<'_>) -> Result<()> {
     world
         .docker(&["create", "--name", "large", &label, "nothing", "show"])?
         .ok()?;
-    let request = "GET /containers/large/json HTTP/1.1\r\nHost: docker\r\nConnection: close\r\n\r\n";
+    let request =
+        "GET /containers/large/json HTTP/1.1\r\nHost: docker\r\nConnection: close\r\n\r\n";
     let (body, largest) = decode_chunked(&raw(&world.files()?.join("docker.sock"), request)?)?;
     // Precondition: Docker itself sends such a chunk, because of the large label.
-    ensure!(largest > 1 << 16, "Docker's largest chunk has {largest} bytes");
+    ensure!(
+        largest > 1 << 16,
+        "Docker's largest chunk has {largest} bytes"
+    );
     let (passed_on, _) = decode_chunked(&world.raw(request)?)?;
-    ensure!(passed_on == body, "the proxy changed the response: {passed_on}");
+    ensure!(
+        passed_on == body,
+        "the proxy changed the response: {passed_on}"
+    );
 
     // A request passes whose body, an image archive, is a single large chunk.
     let saved = world.files()?.join("saved.tar");
@@ -125,7 +134,11 @@ fn check_large_chunks(world: &World<'_>) -> Result<()> {
         .ok()?;
     world.docker(&["rmi", "c"])?.ok()?;
     let tar = std::fs::read(&saved)?;
-    ensure!(tar.len() > 1 << 16, "the image has only {} bytes", tar.len());
+    ensure!(
+        tar.len() > 1 << 16,
+        "the image has only {} bytes",
+        tar.len()
+    );
     let head = format!(
         "POST /images/load?quiet=1 HTTP/1.1\r\nHost: docker\r\nContent-Type: application/x-tar\r\n\
          Connection: close\r\nTransfer-Encoding: chunked\r\n\r\n{:x}\r\n",
@@ -157,7 +170,10 @@ fn check_host_names(world: &World<'_>) -> Result<()> {
             &[pattern, replacement],
             &[("aws-1-four", "", "my-app-four"), ("five", "", "five")],
         ),
-        (&[label], &[("six", "other", "other"), ("seven", "", "seven")]),
+        (
+            &[label],
+            &[("six", "other", "other"), ("seven", "", "seven")],
+        ),
         (
             &[label, pattern, replacement],
             &[
@@ -170,13 +186,18 @@ fn check_host_names(world: &World<'_>) -> Result<()> {
         for (name, label, expected) in cases {
             let label = format!("--label=name={label}");
             world.run_detached(name, &["--network", "none", &label])?;
-            let names = world.docker(&["exec", name, "busybox", "hostname", "-f"])?.ok()?;
+            let names = world
+                .docker(&["exec", name, "busybox", "hostname", "-f"])?
+                .ok()?;
             ensure!(
                 names == format!("{expected}.weave.local\n"),
                 "{options:?} {name}: {names}"
             );
             let cidr = world.cidr(name)?;
-            let address = cidr.split('/').next().context("the container has no address")?;
+            let address = cidr
+                .split('/')
+                .next()
+                .context("the container has no address")?;
             wait_for(&format!("{expected} in WeaveDNS"), LIMIT, || {
                 let found = world.engine.weave(&["dns-lookup", expected])?.ok()?;
                 Ok((found == format!("{address}\n")).then_some(()))

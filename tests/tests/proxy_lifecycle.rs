@@ -48,7 +48,10 @@ fn check_short_lived_containers(world: &World<'_>) -> Result<()> {
 
 /// Waits until the address in `cidr` answers a ping from a container.
 fn wait_reaches(world: &World<'_>, from: &str, cidr: &str) -> Result<()> {
-    let address = cidr.split('/').next().context("an empty address was given")?;
+    let address = cidr
+        .split('/')
+        .next()
+        .context("an empty address was given")?;
     world.engine.wait_ping(from, address)
 }
 
@@ -56,8 +59,15 @@ fn wait_reaches(world: &World<'_>, from: &str, cidr: &str) -> Result<()> {
 /// applies.
 fn check_restart_policy(world: &World<'_>) -> Result<()> {
     world.run_detached("always", &["--restart", "always", "--env", OTHER_SUBNET])?;
-    let (cidr, killed) = (world.cidr("always")?, world.inspect("always", "{{.State.Pid}}")?);
-    process::run(world.engine.command("kill")?.args(["-KILL", &killed]), LIMIT)?.ok()?;
+    let (cidr, killed) = (
+        world.cidr("always")?,
+        world.inspect("always", "{{.State.Pid}}")?,
+    );
+    process::run(
+        world.engine.command("kill")?.args(["-KILL", &killed]),
+        LIMIT,
+    )?
+    .ok()?;
     wait_for(
         "the restart policy to restart the container with the same address",
         RELEASE_LIMIT,
@@ -78,9 +88,17 @@ fn check_paused_containers(world: &World<'_>) -> Result<()> {
     let cidr = world.cidr("sleeper")?;
     world.engine.host().kill_daemon()?;
     world.launch(&[])?;
-    ensure!(world.cidr("sleeper")? == cidr, "{:?}", world.cidrs("sleeper")?);
+    ensure!(
+        world.cidr("sleeper")? == cidr,
+        "{:?}",
+        world.cidrs("sleeper")?
+    );
     world.docker(&["unpause", "sleeper"])?.ok()?;
-    ensure!(world.cidr("sleeper")? == cidr, "{:?}", world.cidrs("sleeper")?);
+    ensure!(
+        world.cidr("sleeper")? == cidr,
+        "{:?}",
+        world.cidrs("sleeper")?
+    );
     wait_reaches(world, "witness", &cidr)?;
     wait_reaches(world, "sleeper", &world.cidr("witness")?)?;
     // `check_owners` later verifies that the address of a container that was killed while paused is released.
@@ -126,7 +144,10 @@ fn check_changes_during_a_pause(world: &World<'_>) -> Result<()> {
 
 /// Checks that exactly the running containers own addresses.
 fn check_owners(world: &World<'_>) -> Result<()> {
-    let listed = world.engine.docker(&["ps", "--quiet", "--no-trunc"])?.ok()?;
+    let listed = world
+        .engine
+        .docker(&["ps", "--quiet", "--no-trunc"])?
+        .ok()?;
     let mut running: Vec<&str> = listed.lines().collect();
     running.sort_unstable();
     wait_for(
@@ -175,7 +196,11 @@ fn addresses_follow_the_life_of_containers() {
             "the address changed from {kept} to {:?}",
             world.cidrs("kept")?
         );
-        ensure!(world.engine.owned()?.contains(&kept), "{}", world.engine.owned()?);
+        ensure!(
+            world.engine.owned()?.contains(&kept),
+            "{}",
+            world.engine.owned()?
+        );
         Ok(())
     });
 }
@@ -237,8 +262,11 @@ fn containers_may_end_before_they_are_attached() {
 /// Relays one connection to Docker, and removes `start` from the events that the client subscribes to.
 fn relay_without_start_events(mut client: UnixStream, docker: &Path) -> io::Result<()> {
     let mut to_docker = UnixStream::connect(docker)?;
-    let (mut from_docker, mut from_client) = (to_docker.try_clone()?, BufReader::new(client.try_clone()?));
-    thread::spawn(move || io::copy(&mut from_docker, &mut client).and(client.shutdown(Shutdown::Both)));
+    let (mut from_docker, mut from_client) =
+        (to_docker.try_clone()?, BufReader::new(client.try_clone()?));
+    thread::spawn(move || {
+        io::copy(&mut from_docker, &mut client).and(client.shutdown(Shutdown::Both))
+    });
     while let data @ [_, ..] = from_client.fill_buf()? {
         let length = data.len();
         // The filter is URL-encoded JSON: `%22start%22%2C` is `"start",`.
@@ -278,7 +306,10 @@ fn containers_are_attached_if_docker_loses_their_start_event() {
         })?;
         world.run_detached("unannounced", &[])?;
         ensure!(world.cidr("unannounced")? == "10.32.0.1/12");
-        ensure!(has_logged("without a start event"), "the event was not lost");
+        ensure!(
+            has_logged("without a start event"),
+            "the event was not lost"
+        );
         Ok(())
     });
 }

@@ -130,7 +130,16 @@ fn check_inherited_sockets(world: &World<'_>) -> Result<()> {
     };
     let command = |address: &str| {
         [
-            &["docker", "-H", address, "run", "--rm", "--network", "none", "box"][..],
+            &[
+                "docker",
+                "-H",
+                address,
+                "run",
+                "--rm",
+                "--network",
+                "none",
+                "box",
+            ][..],
             &INTERFACE,
         ]
         .concat()
@@ -172,8 +181,11 @@ fn check_inherited_sockets(world: &World<'_>) -> Result<()> {
     );
 
     // The launch fails if no inherited socket has the name.
-    let refused =
-        process::run(&mut sockets.daemon_command(engine, &["-H=fd://nope"])?, LIMIT)?.fails_with(1)?;
+    let refused = process::run(
+        &mut sockets.daemon_command(engine, &["-H=fd://nope"])?,
+        LIMIT,
+    )?
+    .fails_with(1)?;
     let expected = "Cannot listen on fd://nope: no such socket was passed to us";
     ensure!(refused.contains(expected), "{refused}");
     Ok(())
@@ -203,7 +215,8 @@ fn the_proxy_listens_on_tcp_if_docker_does() {
         };
         let (engine, socket) = (&world.engine, world.socket());
         let unix = format!("unix://{}", socket.display());
-        let docker = |address: &str, args: &[&str]| host.exec(&[&["docker", "-H", address], args].concat());
+        let docker =
+            |address: &str, args: &[&str]| host.exec(&[&["docker", "-H", address], args].concat());
         let run = [&["run", "--rm", "--network", "none", "box"], &INTERFACE[..]].concat();
         // Each case has the options, the address in `status` and the address in `env`. The default port is 12375.
         for (options, shown, reached) in [
@@ -223,7 +236,9 @@ fn the_proxy_listens_on_tcp_if_docker_does() {
             );
             let env = engine.weave(&["env"])?.ok()?;
             ensure!(
-                env == format!("export DOCKER_HOST={reached} ORIG_DOCKER_HOST=tcp://127.0.0.1:2375\n"),
+                env == format!(
+                    "export DOCKER_HOST={reached} ORIG_DOCKER_HOST=tcp://127.0.0.1:2375\n"
+                ),
                 "{env}"
             );
             // The proxy listens nowhere else: neither on its Unix socket nor on the default port.

@@ -6,8 +6,8 @@ use std::io::Write as _;
 
 use anyhow::{Result, ensure};
 use weave_tests::reachability::Feature::{
-    self, Cni, Docker0, Export, Import, Member, Migrated, NoFastPath, Password, PluginBesideExpose, Policy,
-    Route, Sandbox, ScopeBlocks, ScopeRefuses, TrustedFastPath,
+    self, Cni, Docker0, Export, Import, Member, Migrated, NoFastPath, Password, PluginBesideExpose,
+    Policy, Route, Sandbox, ScopeBlocks, ScopeRefuses, TrustedFastPath,
 };
 use weave_tests::reachability::{self, Summary};
 
@@ -51,7 +51,8 @@ fn run(seed: u64) {
 #[test]
 #[ignore = "needs root"]
 fn a_member_with_dockers_plugin_and_expose_follows_the_model() -> Result<()> {
-    let seeds = std::env::var("WEAVE_REACHABILITY_SEEDS").unwrap_or_else(|_| MEMBER.seed.to_string());
+    let seeds =
+        std::env::var("WEAVE_REACHABILITY_SEEDS").unwrap_or_else(|_| MEMBER.seed.to_string());
     for seed in seeds.split(',') {
         run(seed.parse()?);
     }

@@ -77,12 +77,18 @@ impl Pair<'_> {
             LIMIT,
             || {
                 let now = host_state(self.host)?;
-                ensure!(now == self.before, "before: {:#?}\nnow: {now:#?}", self.before);
+                ensure!(
+                    now == self.before,
+                    "before: {:#?}\nnow: {now:#?}",
+                    self.before
+                );
                 Ok(Some(()))
             },
         )?;
         netns::ip(&["-n", self.one.netns(), "neighbour", "flush", "dev", "ethwe"])?;
-        self.one.wait_ping(self.two).with_context(|| after.to_owned())
+        self.one
+            .wait_ping(self.two)
+            .with_context(|| after.to_owned())
     }
 }
 

@@ -13,9 +13,17 @@ const RETRY_LIMIT: Duration = Duration::from_secs(60);
 /// Replaces the addresses of the host's `eth0` by `172.30.0.<last>`, as DHCP might, and returns the new address.
 fn move_to(host: &Host, last: u8) -> Result<String> {
     let address = format!("172.30.0.{last}");
-    host.exec(&["ip", "address", "flush", "dev", "eth0"])?.ok()?;
-    host.exec(&["ip", "address", "add", &format!("{address}/24"), "dev", "eth0"])?
+    host.exec(&["ip", "address", "flush", "dev", "eth0"])?
         .ok()?;
+    host.exec(&[
+        "ip",
+        "address",
+        "add",
+        &format!("{address}/24"),
+        "dev",
+        "eth0",
+    ])?
+    .ok()?;
     Ok(address)
 }
 
@@ -24,7 +32,9 @@ fn move_to(host: &Host, last: u8) -> Result<String> {
 fn wait_until_saved(host: &Host, address: &str) -> Result<()> {
     wait_for(&format!("{address} to be saved"), RETRY_LIMIT, || {
         let file = fs::read(host.data_dir().join("weave.redb"))?;
-        Ok(String::from_utf8_lossy(&file).contains(address).then_some(()))
+        Ok(String::from_utf8_lossy(&file)
+            .contains(address)
+            .then_some(()))
     })?;
     // The write may not be committed yet. Forgetting an unknown peer changes nothing, but waits for that commit.
     host.weave(&["forget", "192.0.2.1"])?.ok().map(drop)
@@ -105,7 +115,14 @@ fn a_peer_whose_name_resolves_later_is_connected() {
         fs::write(hosts.with_file_name("resolv.conf"), "")?;
         first.install_key()?;
         let name = first.peer_name();
-        let launch = ["weave-ctl", "launch", "--no-restart", "--name", &name, "two.test"];
+        let launch = [
+            "weave-ctl",
+            "launch",
+            "--no-restart",
+            "--name",
+            &name,
+            "two.test",
+        ];
 
         // The launch succeeds with a warning although the name does not resolve, also after a crash.
         for again in [false, true] {
@@ -155,7 +172,9 @@ fn a_peer_whose_name_resolves_later_is_connected() {
 fn daemon_starts_before_the_host_has_its_address() {
     Plan::mesh(2).trusted().test("host-late", |lab: &Lab| {
         let (first, second) = (lab.host(1)?, lab.host(2)?);
-        first.exec(&["ip", "address", "flush", "dev", "eth0"])?.ok()?;
+        first
+            .exec(&["ip", "address", "flush", "dev", "eth0"])?
+            .ok()?;
         first.launch(&["--host=172.30.0.101"])?;
         let status = first.weave(&["status"])?.ok()?;
         ensure!(
@@ -182,11 +201,14 @@ fn settings_survive_a_killed_daemon() {
         host.launch(&launch)?;
         let (container, address) = host.attached("c1")?;
         let id = container.id();
-        host.weave(&["dns-add", &id, "-h", "db.weave.local"])?.ok()?;
+        host.weave(&["dns-add", &id, "-h", "db.weave.local"])?
+            .ok()?;
         host.weave(&["dns-add", "192.0.2.7", "-h", "extern.weave.local"])?
             .ok()?;
-        host.weave(&["dns-add", &id, "-h", "gone.weave.local"])?.ok()?;
-        host.weave(&["dns-remove", &id, "-h", "gone.weave.local"])?.ok()?;
+        host.weave(&["dns-add", &id, "-h", "gone.weave.local"])?
+            .ok()?;
+        host.weave(&["dns-remove", &id, "-h", "gone.weave.local"])?
+            .ok()?;
         host.weave(&["connect", "172.30.0.99"])?.ok()?;
         host.weave(&["forget", "172.30.0.98"])?.ok()?;
         let exposed = host.weave(&["expose"])?.ok()?;
@@ -195,8 +217,9 @@ fn settings_survive_a_killed_daemon() {
         // the forgotten target.
         host.kill_daemon()?;
         host.launch(&launch)?;
-        let ask =
-            |name: &str| Ok::<_, anyhow::Error>(host.weave(&["dns-lookup", name])?.stdout.trim().to_owned());
+        let ask = |name: &str| {
+            Ok::<_, anyhow::Error>(host.weave(&["dns-lookup", name])?.stdout.trim().to_owned())
+        };
         wait_for("the DNS names to be restored", RETRY_LIMIT, || {
             Ok((ask("db")? == address.to_string() && ask("extern")? == "192.0.2.7").then_some(()))
         })?;

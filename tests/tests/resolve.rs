@@ -16,7 +16,11 @@ const ALL_NODES: [u8; 6] = [0x33, 0x33, 0, 0, 0, 1];
 /// Returns the value of a counter of the fast path.
 fn read_counter(host: &Host, counter: &str) -> Result<u64> {
     let format = format!("{{{{.FastDatapath.Counters.{counter}}}}}");
-    Ok(host.weave(&["report", "-f", &format])?.ok()?.trim().parse()?)
+    Ok(host
+        .weave(&["report", "-f", &format])?
+        .ok()?
+        .trim()
+        .parse()?)
 }
 
 /// Container with an address of each family.
@@ -66,7 +70,15 @@ impl<'a> DualStack<'a> {
     /// Returns the name of the host end, and its alias.
     fn port(&self) -> Result<(String, String)> {
         let mac = self.mac()?.map(|byte| format!("{byte:02x}")).join(":");
-        let shown = netns::ip(&["-n", self.host.netns(), "-o", "link", "show", "master", "weave"])?;
+        let shown = netns::ip(&[
+            "-n",
+            self.host.netns(),
+            "-o",
+            "link",
+            "show",
+            "master",
+            "weave",
+        ])?;
         let mut lines = shown.lines();
         let line = lines.find(|line| line.contains(&format!("alias weave {mac}")));
         let (name, alias) = line
@@ -114,7 +126,9 @@ fn requested_address(frame: &[u8]) -> Option<IpAddr> {
     let bytes = |at| frame.get(at..);
     match frame.get(12..14)? {
         // ARP with operation 1 (request).
-        [8, 6] if frame.get(21) == Some(&1) => Some(Ipv4Addr::from(*bytes(38)?.first_chunk::<4>()?).into()),
+        [8, 6] if frame.get(21) == Some(&1) => {
+            Some(Ipv4Addr::from(*bytes(38)?.first_chunk::<4>()?).into())
+        }
         // IPv6 with ICMPv6 type 135 (neighbour solicitation).
         [0x86, 0xdd] if frame.get(54) == Some(&135) => {
             Some(Ipv6Addr::from(*bytes(62)?.first_chunk::<16>()?).into())
@@ -131,7 +145,9 @@ fn requests_up_to_marker(
 ) -> Result<Vec<IpAddr>> {
     ensure!(!requester.pings(unknown)?);
     // Keep asking: after a late heartbeat, requests use sleeve for a while and bypass the bystander's VXLAN device.
-    let _ping = requester.container.spawn(&["ping", "-n", &unknown.to_string()])?;
+    let _ping = requester
+        .container
+        .spawn(&["ping", "-n", &unknown.to_string()])?;
     let mut received = Vec::new();
     while received.last() != Some(&unknown) {
         received.extend(requested_address(&bystander.receive()?));
@@ -153,58 +169,64 @@ fn launch(lab: &Lab) -> Result<()> {
 #[test]
 #[ignore = "needs root"]
 fn requests_for_a_known_address_are_not_flooded() {
-    Plan::mesh(3).trusted().dual_stack().test("resolve", |lab: &Lab| {
-        launch(lab)?;
-        let requester = DualStack::new(lab.host(1)?, "asker", 1)?;
-        let owner = DualStack::new(lab.host(2)?, "owner", 2)?;
-        // The third host has no container, so it receives only requests that are flooded.
-        let bystander = Sender::open(lab.host(3)?.netns(), "vxlan-6784")?;
-        for (target, [first_marker, second_marker], [answered, to_owner]) in [
-            (
-                owner.ipv4.into(),
-                [IpAddr::from([10, 2, 1, 98]), IpAddr::from([10, 2, 1, 99])],
-                ["arp_answered", "arp_to_owner"],
-            ),
-            (
-                owner.ipv6.into(),
-                ["fd01::98".parse()?, "fd01::99".parse()?],
-                ["ns_answered", "ns_to_owner"],
-            ),
-        ] {
-            requester.wait_pings(target)?;
-            // A request for an unknown address is always flooded and serves as a marker: reading up to it discards any
-            // earlier flooded request for `target`.
-            requests_up_to_marker(&requester, &bystander, first_marker)?;
+    Plan::mesh(3)
+        .trusted()
+        .dual_stack()
+        .test("resolve", |lab: &Lab| {
+            launch(lab)?;
+            let requester = DualStack::new(lab.host(1)?, "asker", 1)?;
+            let owner = DualStack::new(lab.host(2)?, "owner", 2)?;
+            // The third host has no container, so it receives only requests that are flooded.
+            let bystander = Sender::open(lab.host(3)?.netns(), "vxlan-6784")?;
+            for (target, [first_marker, second_marker], [answered, to_owner]) in [
+                (
+                    owner.ipv4.into(),
+                    [IpAddr::from([10, 2, 1, 98]), IpAddr::from([10, 2, 1, 99])],
+                    ["arp_answered", "arp_to_owner"],
+                ),
+                (
+                    owner.ipv6.into(),
+                    ["fd01::98".parse()?, "fd01::99".parse()?],
+                    ["ns_answered", "ns_to_owner"],
+                ),
+            ] {
+                requester.wait_pings(target)?;
+                // A request for an unknown address is always flooded and serves as a marker: reading up to it discards any
+                // earlier flooded request for `target`.
+                requests_up_to_marker(&requester, &bystander, first_marker)?;
 
-            // Requests for a known address are answered locally or sent only to the owner's host.
-            let before = [
-                read_counter(requester.host, answered)?,
-                read_counter(requester.host, to_owner)?,
-            ];
-            for _ in 0..3 {
-                requester.forget_neighbours()?;
-                ensure!(requester.pings(target)?, "no answer from {target}");
+                // Requests for a known address are answered locally or sent only to the owner's host.
+                let before = [
+                    read_counter(requester.host, answered)?,
+                    read_counter(requester.host, to_owner)?,
+                ];
+                for _ in 0..3 {
+                    requester.forget_neighbours()?;
+                    ensure!(requester.pings(target)?, "no answer from {target}");
+                }
+                let after = [
+                    read_counter(requester.host, answered)?,
+                    read_counter(requester.host, to_owner)?,
+                ];
+                ensure!(
+                    after[0] > before[0],
+                    "no request for {target} was answered locally"
+                );
+                let requests = after.iter().sum::<u64>() - before.iter().sum::<u64>();
+                ensure!(
+                    requests >= 3,
+                    "only {requests} of 3 requests for {target} were handled without flooding"
+                );
+
+                // Up to a second marker, the third host receives no request for `target`.
+                let received = requests_up_to_marker(&requester, &bystander, second_marker)?;
+                ensure!(
+                    !received.contains(&target),
+                    "another host was asked for {target}"
+                );
             }
-            let after = [
-                read_counter(requester.host, answered)?,
-                read_counter(requester.host, to_owner)?,
-            ];
-            ensure!(
-                after[0] > before[0],
-                "no request for {target} was answered locally"
-            );
-            let requests = after.iter().sum::<u64>() - before.iter().sum::<u64>();
-            ensure!(
-                requests >= 3,
-                "only {requests} of 3 requests for {target} were handled without flooding"
-            );
-
-            // Up to a second marker, the third host receives no request for `target`.
-            let received = requests_up_to_marker(&requester, &bystander, second_marker)?;
-            ensure!(!received.contains(&target), "another host was asked for {target}");
-        }
-        Ok(())
-    });
+            Ok(())
+        });
 }
 
 #[test]
@@ -257,43 +279,47 @@ fn an_address_that_moved_unnoticed_is_found() {
 #[test]
 #[ignore = "needs root"]
 fn duplicate_addresses_are_found_on_other_hosts() {
-    Plan::mesh(2).trusted().dual_stack().test("resdup", |lab: &Lab| {
-        launch(lab)?;
-        let requester = DualStack::new(lab.host(1)?, "asker", 1)?;
-        let owner = DualStack::new(lab.host(2)?, "owner", 2)?;
-        for target in [owner.ipv4.into(), owner.ipv6.into()] {
-            requester.wait_pings(target)?;
-        }
+    Plan::mesh(2)
+        .trusted()
+        .dual_stack()
+        .test("resdup", |lab: &Lab| {
+            launch(lab)?;
+            let requester = DualStack::new(lab.host(1)?, "asker", 1)?;
+            let owner = DualStack::new(lab.host(2)?, "owner", 2)?;
+            for target in [owner.ipv4.into(), owner.ipv6.into()] {
+                requester.wait_pings(target)?;
+            }
 
-        // IPv4: an ARP probe (sender address 0.0.0.0, RFC 5227) is answered.
-        let socket = Sender::open(requester.container.netns(), "ethwe")?;
-        let probe = packets::arp_request(socket.mac, Ipv4Addr::UNSPECIFIED, owner.ipv4);
-        socket.send(BROADCAST, &packets::tagged(&[], ARP, &probe))?;
-        // ARP operation 2 (reply), with the owner's address as the sender.
-        let is_answer = |frame: &[u8]| {
-            frame.get(20..22) == Some(&[0, 2]) && frame.get(28..32) == Some(&owner.ipv4.octets())
-        };
-        while !is_answer(&socket.receive()?) {}
+            // IPv4: an ARP probe (sender address 0.0.0.0, RFC 5227) is answered.
+            let socket = Sender::open(requester.container.netns(), "ethwe")?;
+            let probe = packets::arp_request(socket.mac, Ipv4Addr::UNSPECIFIED, owner.ipv4);
+            socket.send(BROADCAST, &packets::tagged(&[], ARP, &probe))?;
+            // ARP operation 2 (reply), with the owner's address as the sender.
+            let is_answer = |frame: &[u8]| {
+                frame.get(20..22) == Some(&[0, 2])
+                    && frame.get(28..32) == Some(&owner.ipv4.octets())
+            };
+            while !is_answer(&socket.receive()?) {}
 
-        // IPv6: the kernel's duplicate address detection rejects the owner's address.
-        requester.allow(owner.ipv6)?;
-        wait_for("the duplicate to be found", LIMIT, || {
-            // The daemon may not have noticed yet that the address is allowed.
-            let taken = format!("{}/64", owner.ipv6);
-            let _ = requester.inside(&["address", "del", &taken, "dev", "ethwe"]);
-            requester.add(owner.ipv6, &[])?;
-            wait_for("the end of the detection", LIMIT, || {
-                let shown = requester.inside(&["-6", "address", "show", "dev", "ethwe"])?;
-                let line = shown
-                    .lines()
-                    .find(|line| line.contains(&taken))
-                    .context("the address is gone")?;
-                let is_over = !line.contains(" tentative") || line.contains("dadfailed");
-                Ok(is_over.then(|| line.contains("dadfailed")))
+            // IPv6: the kernel's duplicate address detection rejects the owner's address.
+            requester.allow(owner.ipv6)?;
+            wait_for("the duplicate to be found", LIMIT, || {
+                // The daemon may not have noticed yet that the address is allowed.
+                let taken = format!("{}/64", owner.ipv6);
+                let _ = requester.inside(&["address", "del", &taken, "dev", "ethwe"]);
+                requester.add(owner.ipv6, &[])?;
+                wait_for("the end of the detection", LIMIT, || {
+                    let shown = requester.inside(&["-6", "address", "show", "dev", "ethwe"])?;
+                    let line = shown
+                        .lines()
+                        .find(|line| line.contains(&taken))
+                        .context("the address is gone")?;
+                    let is_over = !line.contains(" tentative") || line.contains("dadfailed");
+                    Ok(is_over.then(|| line.contains("dadfailed")))
+                })
+                .map(|found| found.then_some(()))
             })
-            .map(|found| found.then_some(()))
-        })
-    });
+        });
 }
 
 #[test]
@@ -308,8 +334,8 @@ fn forged_router_and_neighbour_advertisements_are_dropped() {
             let victim = DualStack::new(lab.host(2)?, "victim", 2)?;
             let neighbour = DualStack::new(lab.host(2)?, "friend", 3)?;
             // Make the victim accept router advertisements and configure addresses from them.
-            let settings =
-                ["accept_ra=2", "autoconf=1"].map(|setting| format!("net.ipv6.conf.ethwe.{setting}"));
+            let settings = ["accept_ra=2", "autoconf=1"]
+                .map(|setting| format!("net.ipv6.conf.ethwe.{setting}"));
             let command = ["sysctl", "-qw", &settings[0], &settings[1]];
             victim.container.exec(&command)?.ok()?;
             victim.wait_pings(neighbour.ipv6.into())?;
@@ -317,11 +343,30 @@ fn forged_router_and_neighbour_advertisements_are_dropped() {
             let socket = Sender::open(forger.container.netns(), "ethwe")?;
             let [a, b, c, d, e, f] = socket.mac;
             // The forger's link-local address, derived from its MAC address (modified EUI-64).
-            let local = Ipv6Addr::from([0xfe, 0x80, 0, 0, 0, 0, 0, 0, a ^ 2, b, c, 0xff, 0xfe, d, e, f]);
+            let local = Ipv6Addr::from([
+                0xfe,
+                0x80,
+                0,
+                0,
+                0,
+                0,
+                0,
+                0,
+                a ^ 2,
+                b,
+                c,
+                0xff,
+                0xfe,
+                d,
+                e,
+                f,
+            ]);
             let all: Ipv6Addr = "ff02::1".parse()?;
 
             // Router advertisement with a prefix from which hosts choose their addresses.
-            let mut router = vec![134, 0, 0, 0, 64, 0, 7, 8, 0, 0, 0, 0, 0, 0, 0, 0, 3, 4, 64, 0xc0];
+            let mut router = vec![
+                134, 0, 0, 0, 64, 0, 7, 8, 0, 0, 0, 0, 0, 0, 0, 0, 3, 4, 64, 0xc0,
+            ];
             router.extend([0, 0, 0x70, 0x80, 0, 0, 0x70, 0x80, 0, 0, 0, 0]);
             router.extend("fd77::".parse::<Ipv6Addr>()?.octets());
             // Neighbour advertisement with the override flag, which maps the neighbour's address to the forger.
@@ -333,7 +378,8 @@ fn forged_router_and_neighbour_advertisements_are_dropped() {
                 let packet = packets::icmpv6(local, all, message);
                 socket.send(ALL_NODES, &packets::tagged(&[], IPV6, &packet))
             };
-            let has_prefix = || Ok::<_, anyhow::Error>(victim.inside(&["-6", "address"])?.contains("fd77:"));
+            let has_prefix =
+                || Ok::<_, anyhow::Error>(victim.inside(&["-6", "address"])?.contains("fd77:"));
             let is_poisoned = || -> Result<bool> {
                 let shown = victim.inside(&["neigh", "show", &neighbour.ipv6.to_string()])?;
                 Ok(shown.contains(&socket.mac.map(|byte| format!("{byte:02x}")).join(":")))

@@ -50,10 +50,10 @@ fn a_crashed_daemon_is_restarted_until_stop() {
     Plan::mesh(2).without_keys().test("restart", |lab: &Lab| {
         let (first, second) = (lab.host(1)?, lab.host(2)?);
         let passwords = ["old", "new"].map(|name| first.run_dir().join(format!("../{name}")));
-        for (file, text) in passwords
-            .iter()
-            .zip(["correct horse battery staple", "staple battery horse correct"])
-        {
+        for (file, text) in passwords.iter().zip([
+            "correct horse battery staple",
+            "staple battery horse correct",
+        ]) {
             fs::write(file, text)?;
             fs::set_permissions(file, fs::Permissions::from_mode(0o600))?;
         }
@@ -74,13 +74,18 @@ fn a_crashed_daemon_is_restarted_until_stop() {
 
         // `launch` prints the daemon's process ID and nothing else.
         let launched = first.weave(&launch)?;
-        ensure!(launched.success() && launched.stderr.is_empty(), "{launched}");
+        ensure!(
+            launched.success() && launched.stderr.is_empty(),
+            "{launched}"
+        );
         ensure!(
             launched.stdout.trim() == daemon_pid(first)?.to_string(),
             "{launched}"
         );
         // This peer is not on the command line. It must be known after a restart nevertheless.
-        first.weave(&["connect", &second.address().to_string()])?.ok()?;
+        first
+            .weave(&["connect", &second.address().to_string()])?
+            .ok()?;
         first.wait_connections(1, "established")?;
         let ((one, own), (_, far)) = (first.attached("c1")?, second.attached("c2")?);
         first
@@ -169,7 +174,10 @@ fn simultaneous_launches_that_lose_change_nothing() {
             winners == [saved.trim()],
             "{winners:?} won, but {saved} was saved"
         );
-        ensure!(supervisor(host).is_some(), "the supervisor is not on record");
+        ensure!(
+            supervisor(host).is_some(),
+            "the supervisor is not on record"
+        );
         host.weave(&["stop"])?.ok()?;
         check_stopped(host)
     });
@@ -178,37 +186,46 @@ fn simultaneous_launches_that_lose_change_nothing() {
 #[test]
 #[ignore = "needs root"]
 fn sigterm_restarts_the_daemon_and_a_launch_after_stop_dials_only_its_peers() {
-    Plan::mesh(2).without_keys().test("restart-term", |lab: &Lab| {
-        let (first, second) = (lab.host(1)?, lab.host(2)?);
-        // Only the first host dials. With a key, it would also remember the members of its cluster.
-        second.launch(&["--no-discovery"])?;
-        let launch = ["launch", "--name", &first.peer_name()];
-        first.weave(&launch)?.ok()?;
-        first.weave(&["connect", &second.address().to_string()])?.ok()?;
-        first.wait_connections(1, "established")?;
+    Plan::mesh(2)
+        .without_keys()
+        .test("restart-term", |lab: &Lab| {
+            let (first, second) = (lab.host(1)?, lab.host(2)?);
+            // Only the first host dials. With a key, it would also remember the members of its cluster.
+            second.launch(&["--no-discovery"])?;
+            let launch = ["launch", "--name", &first.peer_name()];
+            first.weave(&launch)?.ok()?;
+            first
+                .weave(&["connect", &second.address().to_string()])?
+                .ok()?;
+            first.wait_connections(1, "established")?;
 
-        let before = daemon_pid(first)?;
-        signal(before, libc::SIGTERM);
-        wait_for("the daemon to be restarted", LIMIT, || {
-            Ok((daemon_pid(first)? != before).then_some(()))
-        })?;
-        first.wait_connections(1, "established")?;
-        first.weave(&["stop"])?.ok()?;
-        first.weave(&["launch", "--resume"])?.ok()?;
-        first.wait_connections(1, "established")?;
+            let before = daemon_pid(first)?;
+            signal(before, libc::SIGTERM);
+            wait_for("the daemon to be restarted", LIMIT, || {
+                Ok((daemon_pid(first)? != before).then_some(()))
+            })?;
+            first.wait_connections(1, "established")?;
+            first.weave(&["stop"])?.ok()?;
+            first.weave(&["launch", "--resume"])?.ok()?;
+            first.wait_connections(1, "established")?;
 
-        // A launch returns after the first attempts, and attempts are listed as connections.
-        first.weave(&["stop"])?.ok()?;
-        first.weave(&launch)?.ok()?;
-        let connections = first.weave(&["status", "connections"])?.ok()?;
-        ensure!(connections.is_empty(), "{connections}");
+            // A launch returns after the first attempts, and attempts are listed as connections.
+            first.weave(&["stop"])?.ok()?;
+            first.weave(&launch)?.ok()?;
+            let connections = first.weave(&["status", "connections"])?.ok()?;
+            ensure!(connections.is_empty(), "{connections}");
 
-        // A shutdown sends the signal to all processes.
-        for pid in [daemon_pid(first)?, supervisor(first).context("no supervisor")?] {
-            signal(pid, libc::SIGTERM);
-        }
-        wait_for("both processes to end", LIMIT, || check_stopped(first).map(Some))
-    });
+            // A shutdown sends the signal to all processes.
+            for pid in [
+                daemon_pid(first)?,
+                supervisor(first).context("no supervisor")?,
+            ] {
+                signal(pid, libc::SIGTERM);
+            }
+            wait_for("both processes to end", LIMIT, || {
+                check_stopped(first).map(Some)
+            })
+        });
 }
 
 #[test]
@@ -229,7 +246,10 @@ fn a_hung_daemon_is_replaced() {
             host.log()
         );
 
-        signal(supervisor(host).context("no supervisor runs")?, libc::SIGKILL);
+        signal(
+            supervisor(host).context("no supervisor runs")?,
+            libc::SIGKILL,
+        );
         wait_for("doctor to miss the supervisor", LIMIT, || {
             let findings = host.weave(&["doctor"])?.stdout;
             Ok(findings.contains("weave-supervise has ended").then_some(()))
@@ -288,8 +308,9 @@ fn a_failed_first_start_is_not_retried() {
         signal(daemon, libc::SIGSTOP);
         host.sh("kill -KILL $(cat $WEAVE_RUN_DIR/weave-standby.pid)")?;
         signal(daemon, libc::SIGKILL);
-        let taken =
-            wait_for_without_backoff("the port of the killed daemon", LIMIT, || Ok(take_port().ok()))?;
+        let taken = wait_for_without_backoff("the port of the killed daemon", LIMIT, || {
+            Ok(take_port().ok())
+        })?;
         signal(paused, libc::SIGCONT);
         wait_for_without_backoff("a failed restart", LIMIT, || {
             let log = host.log();
@@ -306,7 +327,10 @@ fn a_failed_first_start_is_not_retried() {
         })?;
         wait_for("launch to report the restarts", LIMIT, || {
             let message = host.weave(&["launch"])?.fails_with(1)?;
-            ensure!(message.contains("created, paused, or restarting"), "{message}");
+            ensure!(
+                message.contains("created, paused, or restarting"),
+                "{message}"
+            );
             Ok(Some(()))
         })?;
         wait_for("doctor to report the restarts", LIMIT, || {
@@ -365,7 +389,8 @@ fn peers_survive_restarts_and_resume() {
         wait_for("the daemon to end", LIMIT, || check_stopped(host).map(Some))?;
 
         // A service manager always uses the command line of the first launch, which names a forgotten peer.
-        let service = host.spawn(&["weave-ctl", "launch", "--foreground", "--name", &name, &two])?;
+        let service =
+            host.spawn(&["weave-ctl", "launch", "--foreground", "--name", &name, &two])?;
         check_only_third("after a start by a service manager")?;
         drop(service);
         Ok(())

@@ -27,72 +27,78 @@ fn adopt(host: &Host) -> Result<String> {
 #[test]
 #[ignore = "needs root"]
 fn hosts_with_different_rings_stay_connected_and_merge() {
-    Plan::mesh(2).without_keys().test("ring-conflict", |lab: &Lab| {
-        let (first, second) = (lab.host(1)?, lab.host(2)?);
-        // Each host seeds an address ring of its own.
-        for host in [first, second] {
-            host.launch(&["--ipalloc-init", &format!("seed={}", host.peer_name())])?;
-        }
-        let ((one, _), two) = (first.attached("c1")?, second.container("c2")?);
-        // The first host has not allocated this address.
-        let other: Ipv4Addr = "10.33.0.7".parse()?;
-        second.attach(&two, &[&format!("{other}/12")])?;
+    Plan::mesh(2)
+        .without_keys()
+        .test("ring-conflict", |lab: &Lab| {
+            let (first, second) = (lab.host(1)?, lab.host(2)?);
+            // Each host seeds an address ring of its own.
+            for host in [first, second] {
+                host.launch(&["--ipalloc-init", &format!("seed={}", host.peer_name())])?;
+            }
+            let ((one, _), two) = (first.attached("c1")?, second.container("c2")?);
+            // The first host has not allocated this address.
+            let other: Ipv4Addr = "10.33.0.7".parse()?;
+            second.attach(&two, &[&format!("{other}/12")])?;
 
-        // Once connected, both hosts report the conflict on two status pages.
-        second.weave(&["connect", &first.address().to_string()])?.ok()?;
-        for (host, shown, conflict) in [first, second].into_iter().flat_map(|host| {
-            [
-                (
-                    host,
-                    "ipam",
-                    "conflict: IP allocation was seeded by different peers",
-                ),
-                (
-                    host,
-                    "connections",
-                    "IP allocation was seeded by different peers (received: [",
-                ),
-            ]
-        }) {
-            wait_for(&format!("the conflict in status {shown}"), LIMIT, || {
-                Ok(page(host, shown)?.contains(conflict).then_some(()))
-            })?;
-        }
+            // Once connected, both hosts report the conflict on two status pages.
+            second
+                .weave(&["connect", &first.address().to_string()])?
+                .ok()?;
+            for (host, shown, conflict) in [first, second].into_iter().flat_map(|host| {
+                [
+                    (
+                        host,
+                        "ipam",
+                        "conflict: IP allocation was seeded by different peers",
+                    ),
+                    (
+                        host,
+                        "connections",
+                        "IP allocation was seeded by different peers (received: [",
+                    ),
+                ]
+            }) {
+                wait_for(&format!("the conflict in status {shown}"), LIMIT, || {
+                    Ok(page(host, shown)?.contains(conflict).then_some(()))
+                })?;
+            }
 
-        // The conflict closes no connection and does not affect traffic.
-        first.wait_connections(1, "established fastdp")?;
-        one.wait_ping(other)?;
-        let is_close = |line: &str| line.contains("connection closed") && line.contains("IP allocation");
-        let closed = |host: &Host| host.log().lines().any(is_close);
-        ensure!(
-            !closed(first) && !closed(second),
-            "a connection was closed because of the conflict"
-        );
+            // The conflict closes no connection and does not affect traffic.
+            first.wait_connections(1, "established fastdp")?;
+            one.wait_ping(other)?;
+            let is_close =
+                |line: &str| line.contains("connection closed") && line.contains("IP allocation");
+            let closed = |host: &Host| host.log().lines().any(is_close);
+            ensure!(
+                !closed(first) && !closed(second),
+                "a connection was closed because of the conflict"
+            );
 
-        // The second host adopts the first host's ring and keeps its container's address. The response would list an
-        // address as `lost` if it were in use elsewhere, or as `waiting` if its new owner had not replied.
-        let answer = adopt(second)?;
-        ensure!(
-            answer.contains(&format!("{other}/12")) && answer.contains("kept"),
-            "{answer}"
-        );
-        ensure!(answer.contains(r#""lost":[],"waiting":[]"#), "{answer}");
-        for host in [first, second] {
-            wait_for("a common address ring", LIMIT, || {
-                let text = page(host, "ipam")?;
-                // The page has one such line for each peer that owns addresses.
-                let lines = text.lines().filter(|l| l.contains("% of total")).count();
-                let resolved = !text.contains("conflict") && !page(host, "connections")?.contains("conflict");
-                Ok((lines == 2 && resolved).then_some(()))
-            })?;
-        }
-        one.wait_ping(other)?;
+            // The second host adopts the first host's ring and keeps its container's address. The response would list an
+            // address as `lost` if it were in use elsewhere, or as `waiting` if its new owner had not replied.
+            let answer = adopt(second)?;
+            ensure!(
+                answer.contains(&format!("{other}/12")) && answer.contains("kept"),
+                "{answer}"
+            );
+            ensure!(answer.contains(r#""lost":[],"waiting":[]"#), "{answer}");
+            for host in [first, second] {
+                wait_for("a common address ring", LIMIT, || {
+                    let text = page(host, "ipam")?;
+                    // The page has one such line for each peer that owns addresses.
+                    let lines = text.lines().filter(|l| l.contains("% of total")).count();
+                    let resolved = !text.contains("conflict")
+                        && !page(host, "connections")?.contains("conflict");
+                    Ok((lines == 2 && resolved).then_some(()))
+                })?;
+            }
+            one.wait_ping(other)?;
 
-        // Both hosts now allocate from the common ring.
-        let (three, third) = second
-            .attached("c3")
-            .context("no address was allocated from the common ring")?;
-        three.wait_ping(other)?;
-        one.wait_ping(third)
-    });
+            // Both hosts now allocate from the common ring.
+            let (three, third) = second
+                .attached("c3")
+                .context("no address was allocated from the common ring")?;
+            three.wait_ping(other)?;
+            one.wait_ping(third)
+        });
 }

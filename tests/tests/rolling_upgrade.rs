@@ -109,7 +109,8 @@ fn install(host: &Systemd<'_>, release: &str) -> Result<()> {
     let before = host.sh(MAP_IDS)?;
     ensure!(before.contains("/MACS "), "{before}");
     let printed = host.sh(&format!("dpkg -i {release}/weave_*.deb 2>&1"))?;
-    let is_running = "test /proc/$(systemctl show --value -p MainPID weave)/exe -ef /usr/bin/weave-ctl";
+    let is_running =
+        "test /proc/$(systemctl show --value -p MainPID weave)/exe -ef /usr/bin/weave-ctl";
     host.sh(is_running)
         .with_context(|| format!("the installed program doesn't run:\n{printed}"))?;
     let after = host.sh(MAP_IDS)?;
@@ -156,7 +157,10 @@ impl Container {
         let format = "{{.State.Pid}} {{range .NetworkSettings.Networks}}{{.IPAddress}}{{end}}";
         let found = host.sh(&format!("docker inspect -f '{format}' {name}"))?;
         let (pid, address) = found.trim().split_once(' ').context("no address")?;
-        let netns = host.file(&format!("/proc/{pid}/ns/net"))?.display().to_string();
+        let netns = host
+            .file(&format!("/proc/{pid}/ns/net"))?
+            .display()
+            .to_string();
         Ok(Self {
             _server: echo::Server::start(&netns, PORT, "echo")?,
             address: address.parse()?,
@@ -181,7 +185,8 @@ struct Containers {
 impl Containers {
     fn start(host: &Systemd<'_>, host_name: &str) -> Result<Self> {
         host.sh("weave network create shop")?;
-        let start = |kind, options: &str| Container::start(host, format!("{kind}-{host_name}"), options);
+        let start =
+            |kind, options: &str| Container::start(host, format!("{kind}-{host_name}"), options);
         let containers = Self {
             web: start("web", "--net=weave")?,
             shop: start("shop", "--net=shop")?,

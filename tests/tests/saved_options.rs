@@ -70,7 +70,10 @@ fn a_host_keeps_its_password_and_its_options() {
         )?;
 
         let shown = host.sh("weave-ctl options | tr -s ' '")?;
-        ensure!(shown.contains("weave-password saved on this host"), "{shown}");
+        ensure!(
+            shown.contains("weave-password saved on this host"),
+            "{shown}"
+        );
         ensure!(!shown.contains(PASSWORD));
 
         // Any other launch keeps the options that protect the host.
@@ -153,7 +156,11 @@ fn lost_policies_and_labels_open_nothing() {
         })?;
 
         // Without its documents, the daemon leaves the kernel's rules alone, also after another restart.
-        relaunch(host, || Ok(fs::remove_dir_all(host.data_dir())?), &["--resume"])?;
+        relaunch(
+            host,
+            || Ok(fs::remove_dir_all(host.data_dir())?),
+            &["--resume"],
+        )?;
         wait_doctor(host, "the saved policies are lost")?;
         let directory = host.run_dir().with_file_name("policies");
         fs::create_dir(&directory)?;
@@ -176,7 +183,8 @@ fn lost_policies_and_labels_open_nothing() {
         other.launch(&[&host.address().to_string()])?;
         let attach = |app: &App, label: &[&str]| {
             let (address, id) = (format!("{}/12", app.ip), app.container.id());
-            host.weave(&[&["attach"], label, &[&address, &id]].concat())?.ok()
+            host.weave(&[&["attach"], label, &[&address, &id]].concat())?
+                .ok()
         };
         attach(&outsider, &["--label=app=stranger"])?;
         attach(&server, &[])?;

@@ -72,7 +72,10 @@ fn commands_have_the_same_output_and_exit_status_as_weave_net() {
             let no_interface = format!("detach 10.9.9.9/24 {}", container.id());
             // `weave:allids` lists all containers: here one, with an IPv4 address (…/12) and an IPv6 address (fd77:…).
             let all = host.weave(&["ps", "weave:allids"])?.ok()?;
-            ensure!(all.lines().count() == 1 && all.contains("/12 fd77:"), "{all}");
+            ensure!(
+                all.lines().count() == 1 && all.contains("/12 fd77:"),
+                "{all}"
+            );
             check(
                 host,
                 &[
@@ -88,7 +91,11 @@ fn commands_have_the_same_output_and_exit_status_as_weave_net() {
                     ("status targets", 0, "192.0.2.1\n"),
                     ("forget 192.0.2.1 192.0.2.2", 0, ""),
                     ("status targets", 0, ""),
-                    ("rmpeer no-such-one", 0, "0 IPs taken over from no-such-one\n"),
+                    (
+                        "rmpeer no-such-one",
+                        0,
+                        "0 IPs taken over from no-such-one\n",
+                    ),
                     (&attach, 0, &address),
                     (&detach, 0, &address),
                     (&detach, 0, "\n"),
@@ -118,7 +125,9 @@ fn commands_have_the_same_output_and_exit_status_as_weave_net() {
 
             // If `DOCKER_HOST` names another machine, the command fails and suggests running it there.
             let mut command = host.command("weave-ctl")?;
-            command.env("DOCKER_HOST", "tcp://192.0.2.7:2375").arg("stop");
+            command
+                .env("DOCKER_HOST", "tcp://192.0.2.7:2375")
+                .arg("stop");
             let message = process::run(&mut command, LIMIT)?.fails_with(1)?;
             ensure!(message.contains("ssh 192.0.2.7 weave stop"), "{message}");
             Ok(())
@@ -134,7 +143,13 @@ fn commands_find_the_daemon_without_options() {
         let host = lab.host(1)?;
         let options = ["--weave-bridge", "wv", "--http-addr", "127.0.0.1:6785"];
         // A peer whose name cannot be resolved remains a target.
-        host.launch(&[&options[..], &["--ipalloc-init=consensus=1", "nosuch.invalid"]].concat())?;
+        host.launch(
+            &[
+                &options[..],
+                &["--ipalloc-init=consensus=1", "nosuch.invalid"],
+            ]
+            .concat(),
+        )?;
         let (container, address) = host.attached("c")?;
         let listed = host.weave(&["ps"])?.ok()?;
         ensure!(
@@ -156,10 +171,13 @@ fn commands_find_the_daemon_without_options() {
         // With a wrong `WEAVE_HTTP_ADDR`, the command names the right address instead of waiting for the daemon.
         let start = Instant::now();
         let mut command = host.command("weave-ctl")?;
-        command.env("WEAVE_HTTP_ADDR", "127.0.0.1:6790").arg("prime");
+        command
+            .env("WEAVE_HTTP_ADDR", "127.0.0.1:6790")
+            .arg("prime");
         let message = process::run(&mut command, LIMIT)?.fails_with(7)?;
         ensure!(
-            message.contains("WEAVE_HTTP_ADDR=127.0.0.1:6785") && start.elapsed() < Duration::from_secs(30),
+            message.contains("WEAVE_HTTP_ADDR=127.0.0.1:6785")
+                && start.elapsed() < Duration::from_secs(30),
             "after {:?}: {message}",
             start.elapsed()
         );
@@ -186,7 +204,10 @@ fn attach_to_docker_bridge(host: &Host, number: u8) -> Result<(Container, Ipv4Ad
     let address = Ipv4Addr::new(172, 17, 1, number);
     for (at, line) in [
         (on_host, format!("link add {BRIDGE} type bridge")),
-        (on_host, format!("address add 172.17.0.{number}/16 dev {BRIDGE}")),
+        (
+            on_host,
+            format!("address add 172.17.0.{number}/16 dev {BRIDGE}"),
+        ),
         (on_host, format!("link set {BRIDGE} up")),
         (
             on_host,
@@ -208,7 +229,8 @@ fn attach_to_docker_bridge(host: &Host, number: u8) -> Result<(Container, Ipv4Ad
 fn seen_address(from: &Container, to: &Container, address: Ipv4Addr) -> Result<String> {
     let listener = netns::inside(to.netns(), || Ok(TcpListener::bind((address, 4422))?))?;
     let stream = netns::inside(from.netns(), || {
-        TcpStream::connect_timeout(&(address, 4422).into(), LIMIT).context("cannot connect to the service")
+        TcpStream::connect_timeout(&(address, 4422).into(), LIMIT)
+            .context("cannot connect to the service")
     })?;
     let (_, peer) = listener.accept()?;
     drop(stream);
@@ -232,7 +254,10 @@ fn attach_bridge_joins_docker_bridges_of_two_hosts() {
             one.wait_ping(two_at)?;
             // Docker's masquerading rule must not apply to traffic between the two bridges.
             let seen = seen_address(&two, &one, one_at)?;
-            ensure!(seen == two_at.to_string(), "the service sees the address {seen}");
+            ensure!(
+                seen == two_at.to_string(),
+                "the service sees the address {seen}"
+            );
             // Containers attached by `weave attach` are in the same network.
             let third = first.container(&format!("third{}", args.len()))?;
             let third_at = first.attach(&third, &[&format!("172.17.2.{}/16", args.len() + 1)])?;

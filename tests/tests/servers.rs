@@ -72,7 +72,9 @@ fn run(lab: &Lab, suite: &'static str) -> Result<()> {
     cluster.step("Tutorial", &tutorial);
     cluster.step("End of the tutorial", &clean_up);
 
-    in_parallel(&cluster.machines, |machine| machine.sh("dpkg -i weave_*.deb"))?;
+    in_parallel(&cluster.machines, |machine| {
+        machine.sh("dpkg -i weave_*.deb")
+    })?;
     let mut compose = Page::read("docs/guides/compose.md")?;
     // These need a fourth machine, and a certificate authority.
     compose.take("4. Connect to the database")?;
@@ -90,7 +92,11 @@ fn run(lab: &Lab, suite: &'static str) -> Result<()> {
         }
         cluster.step(&heading, &section);
     }
-    ensure!(cluster.failures.is_empty(), "{}", cluster.failures.join("\n"));
+    ensure!(
+        cluster.failures.is_empty(),
+        "{}",
+        cluster.failures.join("\n")
+    );
     Ok(())
 }
 
@@ -138,7 +144,10 @@ impl Cluster<'_> {
 /// Checks that `doctor` has nothing to say. Where weave isn't installed, nothing may be left of it.
 fn check_host(machine: &Machine<'_>) -> Result<()> {
     let needs_reload = machine.sh("systemctl show --value --property=NeedDaemonReload docker")?;
-    ensure!(needs_reload == "no\n", "systemctl warns that units have changed");
+    ensure!(
+        needs_reload == "no\n",
+        "systemctl warns that units have changed"
+    );
     if machine.sh("test ! -e /usr/bin/weave-ctl").is_ok() {
         let traces = machine.sh("traces")?;
         ensure!(traces.is_empty(), "weave has left:\n{traces}");
@@ -146,7 +155,10 @@ fn check_host(machine: &Machine<'_>) -> Result<()> {
     }
     wait_for("a healthy host", LIMIT / 4, || {
         let printed = machine.sh("weave doctor 2>&1")?;
-        ensure!(printed == "nothing to repair\n", "doctor prints:\n{printed}");
+        ensure!(
+            printed == "nothing to repair\n",
+            "doctor prints:\n{printed}"
+        );
         Ok(Some(()))
     })
 }

@@ -50,7 +50,10 @@ fn start_web(host: &Host, name: &'static str, addresses: &[&str]) -> Result<(Con
     let container = host.container(name)?;
     let server = Server::start(container.netns(), 4422, name)?;
     host.attach(&container, addresses)?;
-    weave(host, &format!("dns-add {} -h web.weave.local", container.id()))?;
+    weave(
+        host,
+        &format!("dns-add {} -h web.weave.local", container.id()),
+    )?;
     Ok((container, server))
 }
 
@@ -99,7 +102,11 @@ fn export_balances_connections_and_avoids_targets_that_are_down() {
                 })?;
                 reach(host.netns(), &exported, name)?;
             }
-            wait_output(host, "service list", "up, sees the client's address (tcp, udp)")?;
+            wait_output(
+                host,
+                "service list",
+                "up, sees the client's address (tcp, udp)",
+            )?;
 
             // The listed rules must load again, because administrators save them with `nft list`.
             host.exec(&[
@@ -133,7 +140,8 @@ fn export_balances_connections_and_avoids_targets_that_are_down() {
 
             // `reset` removes the service, its nftables rules, and the routing rule for replies in the container.
             weave(host, "reset")?;
-            let left = host.exec(&["nft", "list", "ruleset"])?.ok()? + &local.exec(&["ip", "rule"])?.ok()?;
+            let left = host.exec(&["nft", "list", "ruleset"])?.ok()?
+                + &local.exec(&["ip", "rule"])?.ok()?;
             ensure!(
                 !left.to_lowercase().contains("weave") && !left.contains("4422"),
                 "{left}"
@@ -154,7 +162,8 @@ fn import_bind_and_route_join_networks_that_cannot_see_each_other() {
         .dual_stack()
         .underlay(Underlay::Both)
         .test("import", |lab: &Lab| {
-            let (client, (router, importer), database) = (lab.host(1)?, launch_middle(lab)?, lab.host(4)?);
+            let (client, (router, importer), database) =
+                (lab.host(1)?, launch_middle(lab)?, lab.host(4)?);
             importer.enable_forwarding()?;
             let mut servers = Vec::new();
             for (port, name) in [(2211, "old"), (2212, "new")] {
@@ -167,7 +176,8 @@ fn import_bind_and_route_join_networks_that_cannot_see_each_other() {
             // The imported port is reachable for containers on both hosts and for the importer itself. The outside
             // client reaches it through the router.
             ensure!(
-                weave(importer, &format!("service import 3322 {ipv4} {ipv6}"))? == "h3.weave.local:3322\n"
+                weave(importer, &format!("service import 3322 {ipv4} {ipv6}"))?
+                    == "h3.weave.local:3322\n"
             );
             weave(router, "service route eth0:4433 h3:3322")?;
             let (imported, routed) = (
@@ -273,7 +283,11 @@ fn exported_ports_and_flows_follow_an_address_to_another_host() {
                 &overlay_addresses(host, &container.id(), 4422)?,
                 "mover",
             )?;
-            open.extend(reach(client.netns(), &underlay_addresses(host, 2212)?, "mover")?);
+            open.extend(reach(
+                client.netns(),
+                &underlay_addresses(host, 2212)?,
+                "mover",
+            )?);
             open.push(Client::reach(
                 client.netns(),
                 Protocol::Udp,
@@ -286,7 +300,10 @@ fn exported_ports_and_flows_follow_an_address_to_another_host() {
             for (from, to) in [(host, other), (other, host)] {
                 from.detach(&container, &[])?;
                 to.attach(&container, &address)?;
-                weave(to, &format!("dns-add {} -h web.weave.local", container.id()))?;
+                weave(
+                    to,
+                    &format!("dns-add {} -h web.weave.local", container.id()),
+                )?;
                 for connection in &open {
                     connection.wait_answer("mover")?;
                 }
@@ -305,11 +322,14 @@ fn mistakes_are_explained_and_forwarding_is_optional() {
         .underlay(Underlay::Both)
         .test("relay", |lab: &Lab| {
             let (host, client) = (lab.host(1)?, lab.host(2)?);
-            host.exec(&["sysctl", "-qw", "net.ipv4.ip_forward=0"])?.ok()?;
+            host.exec(&["sysctl", "-qw", "net.ipv4.ip_forward=0"])?
+                .ok()?;
             host.launch(&[])?;
             let _ssh = Server::start(host.netns(), 22, "ssh")?;
             let refused = |line: &str, part| {
-                let message = host.weave(&line.split(' ').collect::<Vec<_>>())?.fails_with(1)?;
+                let message = host
+                    .weave(&line.split(' ').collect::<Vec<_>>())?
+                    .fails_with(1)?;
                 ensure!(message.contains(part), "{line}: {message}");
                 Ok(())
             };
@@ -329,9 +349,15 @@ fn mistakes_are_explained_and_forwarding_is_optional() {
             // Repeating an export is accepted, but a conflicting export of the same port is refused.
             let (container, _server) = start_web(host, "web", &["net:10.32.5.0/24"])?;
             for _ in 0..2 {
-                weave(host, &format!("service export 2211 {}:4422", container.id()))?;
+                weave(
+                    host,
+                    &format!("service export 2211 {}:4422", container.id()),
+                )?;
             }
-            refused("service export eth0:2211/udp web:1", "weave service bind *:2211")?;
+            refused(
+                "service export eth0:2211/udp web:1",
+                "weave service bind *:2211",
+            )?;
 
             // The service works without IP forwarding, and `service list` suggests turning it on.
             reach(client.netns(), &underlay_addresses(host, 2211)?, "web")?;
@@ -352,7 +378,12 @@ fn mistakes_are_explained_and_forwarding_is_optional() {
             ensure!(warned.success(), "{warned}");
             wait_output(host, "status", "nobody:1 is down: no such name")?;
             ensure!(
-                Client::connect(client.netns(), Protocol::Tcp, underlay_addresses(host, 2211)?[0]).is_err()
+                Client::connect(
+                    client.netns(),
+                    Protocol::Tcp,
+                    underlay_addresses(host, 2211)?[0]
+                )
+                .is_err()
             );
             Ok(())
         });
@@ -405,7 +436,8 @@ fn idle_connections_of_one_client_do_not_shut_a_relayed_service() {
         .dual_stack()
         .test("relayshare", |lab: &Lab| {
             let (host, greedy, other) = (lab.host(1)?, lab.host(2)?, lab.host(3)?);
-            host.exec(&["sysctl", "-qw", "net.ipv4.ip_forward=0"])?.ok()?;
+            host.exec(&["sysctl", "-qw", "net.ipv4.ip_forward=0"])?
+                .ok()?;
             host.launch(&[])?;
             // The kernel completes connections to this listener, and nobody has to accept them.
             let (container, _server) = start_web(host, "web", &[])?;
@@ -419,7 +451,10 @@ fn idle_connections_of_one_client_do_not_shut_a_relayed_service() {
             // The daemon relays 4096 connections at a time, and ends the oldest of the greedy client.
             let connect = |machine: &Host| {
                 netns::inside(machine.netns(), || {
-                    Ok(TcpStream::connect_timeout(&(host.address(), 2212).into(), LIMIT)?)
+                    Ok(TcpStream::connect_timeout(
+                        &(host.address(), 2212).into(),
+                        LIMIT,
+                    )?)
                 })
             };
             let (kept, first) = (connect(other)?, connect(greedy)?);

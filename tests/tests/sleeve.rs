@@ -5,8 +5,8 @@ use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
 use weave_tests::endpoints::{
-    attach_all, bulk_tcp_both_ways, check_no_loss, first_and_last, flush_neighbour_table, wait_all_pings,
-    wait_answers, wait_broadcast_answers, wait_large_ping,
+    attach_all, bulk_tcp_both_ways, check_no_loss, first_and_last, flush_neighbour_table,
+    wait_all_pings, wait_answers, wait_broadcast_answers, wait_large_ping,
 };
 use weave_tests::lab::{Host, Lab, Options, Plan, netns};
 use weave_tests::process::{LIMIT, wait_for};
@@ -103,7 +103,10 @@ fn only_the_control_connection_is_encrypted_in_trusted_subnets() {
         .options(on_sleeve())
         .test("trusted", |lab: &Lab| {
             let seen = capture_pings(lab, "established unencrypted")?;
-            ensure!(seen.contains(PAYLOAD), "the payload was not captured: {seen}");
+            ensure!(
+                seen.contains(PAYLOAD),
+                "the payload was not captured: {seen}"
+            );
 
             let (first, second) = (lab.host(1)?, lab.host(2)?);
             let capture = first.spawn(&[
@@ -121,7 +124,12 @@ fn only_the_control_connection_is_encrypted_in_trusted_subnets() {
             };
             wait_printed("listening on")?;
             first
-                .weave(&["dns-add", "192.0.2.1", "-h", &format!("{PAYLOAD}.weave.local")])?
+                .weave(&[
+                    "dns-add",
+                    "192.0.2.1",
+                    "-h",
+                    &format!("{PAYLOAD}.weave.local"),
+                ])?
                 .ok()?;
             wait_for("the name on the other host", LIMIT, || {
                 Ok(second.page("/status/dns")?.contains(PAYLOAD).then_some(()))
@@ -158,7 +166,10 @@ fn packets_are_encrypted_with_a_password() {
         .options(on_sleeve())
         .test("in-clear", |lab: &Lab| {
             let seen = capture_pings(lab, OPEN)?;
-            ensure!(seen.contains(PAYLOAD), "the payload was not captured: {seen}");
+            ensure!(
+                seen.contains(PAYLOAD),
+                "the payload was not captured: {seen}"
+            );
             Ok(())
         });
 }
@@ -186,16 +197,20 @@ fn both_peers_report_different_passwords() {
             second.launch(&[&first.address().to_string()])?;
             for (host, other) in [(first, second), (second, first)] {
                 let target = format!("-> {}:6783", other.address());
-                wait_for("an error about the password in status connections", LIMIT, || {
-                    let page = host.weave(&["status", "connections"])?.ok()?;
-                    ensure!(
-                        page.lines()
-                            .any(|line| line.starts_with(&target) && line.contains("password")),
-                        "{}: {page}",
-                        host.name()
-                    );
-                    Ok(Some(()))
-                })?;
+                wait_for(
+                    "an error about the password in status connections",
+                    LIMIT,
+                    || {
+                        let page = host.weave(&["status", "connections"])?.ok()?;
+                        ensure!(
+                            page.lines()
+                                .any(|line| line.starts_with(&target) && line.contains("password")),
+                            "{}: {page}",
+                            host.name()
+                        );
+                        Ok(Some(()))
+                    },
+                )?;
                 let log = host.log();
                 ensure!(log.contains("password"), "{}'s log: {log}", host.name());
                 let page = host.weave(&["status", "connections"])?.ok()?;
@@ -252,7 +267,10 @@ fn packets_are_relayed_between_the_fast_path_and_sleeve() {
         bulk_tcp_both_ways(one, three, TCP_BYTES)?;
 
         // The block was effective, and both links still use the same overlays.
-        ensure!(block.dropped()? > 0, "the firewall dropped no VXLAN packets");
+        ensure!(
+            block.dropped()? > 0,
+            "the firewall dropped no VXLAN packets"
+        );
         first.wait_connection_to(middle, &["established unencrypted fastdp"])?;
         middle.wait_connection_to(last, &[UNENCRYPTED])?;
         Ok(())
@@ -319,7 +337,10 @@ fn sleeve_is_used_without_permission_for_bpf() {
         // The host reports why it uses sleeve, and has pinned nothing.
         check_reason(host)?;
         let doctor = host.weave(&["doctor"])?.stdout;
-        ensure!(doctor.contains("can use each other's addresses"), "{doctor}");
+        ensure!(
+            doctor.contains("can use each other's addresses"),
+            "{doctor}"
+        );
         ensure!(
             !host.bpf_dir().exists() || std::fs::read_dir(host.bpf_dir())?.next().is_none(),
             "the directory of BPF pins is not empty"
@@ -355,7 +376,9 @@ fn check_reason(host: &Host) -> Result<()> {
 }
 
 fn has_tap(host: &Host) -> Result<bool> {
-    Ok(host.exec(&["ip", "link", "show", "vethwe-sleeve"])?.success())
+    Ok(host
+        .exec(&["ip", "link", "show", "vethwe-sleeve"])?
+        .success())
 }
 
 fn port_is_free(host: &Host) -> Result<()> {
@@ -375,7 +398,10 @@ fn stop_and_reset_remove_the_tap_device_and_close_the_port() {
             for command in ["stop", "reset"] {
                 lab.launch_all(&[])?;
                 host.wait_connections(1, UNENCRYPTED)?;
-                ensure!(has_tap(host)?, "the TAP device is missing while the daemon runs");
+                ensure!(
+                    has_tap(host)?,
+                    "the TAP device is missing while the daemon runs"
+                );
                 ensure!(
                     port_is_free(host).is_err(),
                     "UDP port 6783 is free while the daemon runs"
@@ -414,7 +440,10 @@ fn the_password_appears_in_no_output_file_or_command_line() {
         .without_keys()
         .host_options(
             1,
-            on_sleeve().arg("--log-level=debug").arg("--password").arg(SECRET),
+            on_sleeve()
+                .arg("--log-level=debug")
+                .arg("--password")
+                .arg(SECRET),
         )
         .host_options(2, on_sleeve().arg("--log-level=debug").password(SECRET));
     plan.test("secrets", |lab: &Lab| {
@@ -426,7 +455,12 @@ fn the_password_appears_in_no_output_file_or_command_line() {
         // The third host reads the password from a file that ends with a newline.
         let file = third.run_dir().join("../password");
         std::fs::write(&file, format!("{SECRET}\n"))?;
-        third.launch(&["--no-fastdp", "--password-file", &file.to_string_lossy(), &target])?;
+        third.launch(&[
+            "--no-fastdp",
+            "--password-file",
+            &file.to_string_lossy(),
+            &target,
+        ])?;
         first.wait_connection_to(third, &[ENCRYPTED])?;
 
         for host in lab.hosts() {

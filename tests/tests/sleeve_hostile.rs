@@ -30,7 +30,11 @@ fn random_packet(random: &mut Random, from: &[u8], to: &[u8]) -> Vec<u8> {
     };
     // A record is: source peer, destination peer, claimed length of the frame, frame.
     let record = |random: &mut Random, claimed: u64, body: &[u8]| {
-        let (source, target) = if random.chance(50) { (from, to) } else { (to, from) };
+        let (source, target) = if random.chance(50) {
+            (from, to)
+        } else {
+            (to, from)
+        };
         let mut bytes = [source, target].concat();
         bytes.extend((claimed as u16).to_be_bytes());
         bytes.extend(body);
@@ -47,7 +51,9 @@ fn random_packet(random: &mut Random, from: &[u8], to: &[u8]) -> Vec<u8> {
         // Special frame of various lengths, for example a heartbeat of an unknown connection or an unexpected MTU
         // probe.
         4 => {
-            let length = [14, 21, 22, 23, 700, 1438].get(random.below(6) as usize).copied();
+            let length = [14, 21, 22, 23, 700, 1438]
+                .get(random.below(6) as usize)
+                .copied();
             let body = vec![0; length.unwrap_or(22)];
             packet.extend(record(random, body.len() as u64, &body));
         }
@@ -113,7 +119,8 @@ fn sleeve_survives_random_packets() {
                     let attacks = [attacker, second].map(|host| {
                         let (stop, from, to) = (&stop, &from, &to);
                         scope.spawn(move || {
-                            let socket = netns::inside(host.netns(), || Ok(UdpSocket::bind("0.0.0.0:0")?))?;
+                            let socket =
+                                netns::inside(host.netns(), || Ok(UdpSocket::bind("0.0.0.0:0")?))?;
                             // The last byte of the host's address gives each thread its own reproducible seed.
                             let mut random = Random::new(u64::from(host.ipv4()?.octets()[3]));
                             let mut sent = 0u64;
@@ -166,7 +173,13 @@ fn sleeve_survives_random_packets() {
 }
 
 /// Returns an unencrypted packet of sleeve that contains a UDP packet for the container `to`, in a broadcast frame.
-fn forged_packet(sender: &[u8], neighbour: &[u8], to: &Endpoint, port: u16, text: &[u8]) -> Vec<u8> {
+fn forged_packet(
+    sender: &[u8],
+    neighbour: &[u8],
+    to: &Endpoint,
+    port: u16,
+    text: &[u8],
+) -> Vec<u8> {
     let udp = 8 + text.len() as u16;
     // IPv4 header: no options, ID 1, TTL 64, protocol 17 (UDP), source 10.47.0.1. The checksum is filled in below.
     let mut ip = vec![0x45, 0];
@@ -214,12 +227,19 @@ fn forged_packets_do_not_reach_containers() {
                 let (one, two) = (first.endpoint("c1")?, second.endpoint("c2")?);
                 one.container.wait_ping(two.ip)?;
                 first.wait_connection_to(second, &[state])?;
-                let receiver =
-                    netns::inside(one.container.netns(), || Ok(UdpSocket::bind(("0.0.0.0", PORT))?))?;
+                let receiver = netns::inside(one.container.netns(), || {
+                    Ok(UdpSocket::bind(("0.0.0.0", PORT))?)
+                })?;
                 receiver.set_read_timeout(Some(Duration::from_millis(100)))?;
-                let sender = netns::inside(two.container.netns(), || Ok(UdpSocket::bind("0.0.0.0:0")?))?;
-                let mut packet =
-                    forged_packet(&peer_bytes(second)?, &peer_bytes(first)?, &one, PORT, b"forged");
+                let sender =
+                    netns::inside(two.container.netns(), || Ok(UdpSocket::bind("0.0.0.0:0")?))?;
+                let mut packet = forged_packet(
+                    &peer_bytes(second)?,
+                    &peer_bytes(first)?,
+                    &one,
+                    PORT,
+                    b"forged",
+                );
                 // An eavesdropper knows the session ID.
                 let _pings = secret_pings(&two.container, one.ip)?;
                 packet.splice(..6, next_sender_id(first)?);

@@ -64,7 +64,9 @@ fn sleeve_adapts_to_a_smaller_path_mtu_without_notification() {
                 Ok(())
             })?;
             wait_large_ping(&one.container, two.ip)?;
-            let dropped = block.context("the firewall rule was not added")?.dropped()?;
+            let dropped = block
+                .context("the firewall rule was not added")?
+                .dropped()?;
             ensure!(dropped > 0, "the firewall dropped no packets");
             Ok(())
         });

@@ -251,7 +251,10 @@ fn the_connection_recovers_after_both_overlays_were_blocked() {
         wait_all_pings(&ends)?;
         let (one, two) = first_and_last(&ends)?;
         let _traffic = keep_busy(one, two)?;
-        let blocks = [lab.block_vxlan(first, second)?, lab.block_sleeve(first, second)?];
+        let blocks = [
+            lab.block_vxlan(first, second)?,
+            lab.block_sleeve(first, second)?,
+        ];
         one.container.no_ping(two.ip)?;
         for block in blocks {
             block.unblock()?;

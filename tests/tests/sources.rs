@@ -39,7 +39,10 @@ fn keepalived_fails_over_between_two_hosts() {
         need("keepalived")?;
         let (one, two) = (Engine::start(lab.host(1)?)?, Engine::start(lab.host(2)?)?);
         one.launch(&["--ipalloc-init=consensus=2"])?;
-        two.launch(&["--ipalloc-init=consensus=2", &one.host().address().to_string()])?;
+        two.launch(&[
+            "--ipalloc-init=consensus=2",
+            &one.host().address().to_string(),
+        ])?;
         for host in lab.hosts() {
             lab.grant(host, &format!("{FLOATING}/32"))?;
         }
@@ -50,7 +53,10 @@ fn keepalived_fails_over_between_two_hosts() {
                 let neighbour = client.exec(&["ip", "neighbour", "show", FLOATING])?.ok()?;
                 let own = engine.docker(&["exec", "lb", "ip", "link"])?.ok()?;
                 ensure!(
-                    neighbour.split(' ').nth(4).is_some_and(|mac| own.contains(mac)),
+                    neighbour
+                        .split(' ')
+                        .nth(4)
+                        .is_some_and(|mac| own.contains(mac)),
                     "{neighbour}"
                 );
                 Ok(Some(()))
@@ -65,7 +71,11 @@ fn keepalived_fails_over_between_two_hosts() {
         process::run(one.command("sh")?.args(["-c", &import]), LIMIT)?.ok()?;
         one.run_with(
             "evil",
-            &["--name=lb", "--network=weave", "--label=weave.trust-image=true"],
+            &[
+                "--name=lb",
+                "--network=weave",
+                "--label=weave.trust-image=true",
+            ],
         )?;
         let master = keepalived(&one, "ethwe0", 200)?;
         wait_doctor(
@@ -76,20 +86,27 @@ fn keepalived_fails_over_between_two_hosts() {
             ],
         )?;
         client.no_ping(FLOATING.parse::<std::net::IpAddr>()?)?;
-        one.weave(&["attach", "--allow-source", FLOATING, "lb"])?.ok()?;
+        one.weave(&["attach", "--allow-source", FLOATING, "lb"])?
+            .ok()?;
         wait_served_by(&one)?;
         let doctor = one.weave(&["doctor"])?.findings()?;
         ensure!(!doctor.contains("packets of lb"), "{doctor}");
 
         two.run_with(
             "box",
-            &["--name=lb", &format!("--label=weave.allow-source={FLOATING}")],
+            &[
+                "--name=lb",
+                &format!("--label=weave.allow-source={FLOATING}"),
+            ],
         )?;
         two.attach("lb")?;
         let _backup = keepalived(&two, "ethwe", 100)?;
         drop(master);
         // The shell that has started keepalived is not its only process.
-        let end = format!("kill $(cat {}/*.pid) || true", directory(one.host())?.display());
+        let end = format!(
+            "kill $(cat {}/*.pid) || true",
+            directory(one.host())?.display()
+        );
         process::run(one.command("sh")?.args(["-c", &end]), LIMIT)?.ok()?;
         one.docker(&["stop", "--time=0", "lb"])?.ok()?;
         wait_served_by(&two)?;

@@ -62,7 +62,9 @@ fn status_pages_json_metrics_and_watch() {
                 anyhow::bail!("the lab does not have two hosts")
             };
             let socket = first.run_dir().join("control.sock");
-            let socket = socket.to_str().context("the path of the socket is not UTF-8")?;
+            let socket = socket
+                .to_str()
+                .context("the path of the socket is not UTF-8")?;
             let both = format!("127.0.0.1:{CONTROL},{socket}");
             let metrics = format!("127.0.0.1:{METRICS}");
             first.launch(&["--http-addr", &both, "--metrics-addr", &metrics])?;
@@ -74,9 +76,15 @@ fn status_pages_json_metrics_and_watch() {
 
             // All pages are available as JSON, also through the Unix socket.
             let summary = json(first, &[])?;
-            ensure!(summary["Router"]["Connections"]["established"] == 1, "{summary}");
+            ensure!(
+                summary["Router"]["Connections"]["established"] == 1,
+                "{summary}"
+            );
             let peers = json(first, &["peers"])?;
-            ensure!(peers.as_array().is_some_and(|peers| peers.len() == 2), "{peers}");
+            ensure!(
+                peers.as_array().is_some_and(|peers| peers.len() == 2),
+                "{peers}"
+            );
             let connections = json(first, &["connections"])?;
             ensure!(
                 connections[0]["Remote"]["Name"] == second.peer_name(),
@@ -129,7 +137,10 @@ fn status_pages_json_metrics_and_watch() {
                     sample(first, &parts)
                 };
                 let both = [count("in")?, count("out")?];
-                Ok(both.iter().all(|n| n.is_some_and(|n| n > 0.0)).then_some(()))
+                Ok(both
+                    .iter()
+                    .all(|n| n.is_some_and(|n| n > 0.0))
+                    .then_some(()))
             })?;
 
             // The metrics also cover BPF maps, gossip and round-trip times.
@@ -149,7 +160,10 @@ fn status_pages_json_metrics_and_watch() {
                 Ok((pages >= 3).then_some(()))
             })?;
             let watched = watch.interrupt(LIMIT)?;
-            ensure!(watched.success() && !watched.stdout.contains('\x1b'), "{watched}");
+            ensure!(
+                watched.success() && !watched.stdout.contains('\x1b'),
+                "{watched}"
+            );
             Ok(())
         });
 }
@@ -174,7 +188,11 @@ fn fastdp_traffic(host: &Host) -> Result<[f64; 4]> {
 }
 
 /// Checks that the metrics of the fast path grow by the size of pings and of a TCP transfer to `address`.
-fn check_traffic_metrics(hosts: [&Host; 2], ends: [&Container; 2], address: Ipv4Addr) -> Result<()> {
+fn check_traffic_metrics(
+    hosts: [&Host; 2],
+    ends: [&Container; 2],
+    address: Ipv4Addr,
+) -> Result<()> {
     let [first, second] = hosts;
     let address_text = address.to_string();
     // The limits allow for ARP and IPv6 packets, but not for counting packets twice. The check is repeated, because a
@@ -206,7 +224,8 @@ fn check_traffic_metrics(hosts: [&Host; 2], ends: [&Container; 2], address: Ipv4
     // The receiving host reports the same transfer in its JSON status.
     let report = json(second, &["connections"])?;
     let traffic = &report[0]["Remote"]["Traffic"]["fastdp"];
-    let [packets, bytes] = ["PacketsIn", "BytesIn"].map(|name| traffic[name].as_f64().unwrap_or_default());
+    let [packets, bytes] =
+        ["PacketsIn", "BytesIn"].map(|name| traffic[name].as_f64().unwrap_or_default());
     ensure!(
         bytes > TCP_BYTES as f64 && bytes / packets < 1500.0,
         "wrong traffic at the other host: {report}"
@@ -235,7 +254,11 @@ fn check_text_against_report(first: &Host, second: &Host) -> Result<()> {
     for (label, format, after) in [
         ("Name", "{{.Router.Name}}({{.Router.NickName}})", "\n"),
         ("Targets", "{{len .Router.Targets}}", "\n"),
-        ("Connections", "{{len .Router.Connections}}", " (1 established)\n"),
+        (
+            "Connections",
+            "{{len .Router.Connections}}",
+            " (1 established)\n",
+        ),
         (
             "Peers",
             "{{len .Router.Peers}}",
@@ -252,7 +275,8 @@ fn check_text_against_report(first: &Host, second: &Host) -> Result<()> {
 
     // The version check is shown as disabled in both.
     ensure!(text.contains("version check update disabled"), "{text}");
-    let check = "{{with .VersionCheck}}{{.Enabled}} {{.Success}} {{printf \"%q\" .NewVersion}}{{end}}";
+    let check =
+        "{{with .VersionCheck}}{{.Enabled}} {{.Success}} {{printf \"%q\" .NewVersion}}{{end}}";
     ensure!(report(check)? == "false false \"\"", "{}", report(check)?);
 
     // Both list the same targets.
@@ -272,18 +296,27 @@ fn check_text_against_report(first: &Host, second: &Host) -> Result<()> {
     let remote = connections.split_whitespace().nth(1);
     let expected = SocketAddr::new(first.address(), 6783).to_string();
     ensure!(remote == Some(expected.as_str()), "{connections}");
-    wait_for("the admin's addresses and the member's reserve", LIMIT, || {
-        let owners = page("ipam")?;
-        let has_both = owners.contains("(h1)") && owners.contains("(h2)");
-        ensure!(owners.lines().count() == 2 && has_both, "{owners}");
-        Ok(Some(()))
-    })
+    wait_for(
+        "the admin's addresses and the member's reserve",
+        LIMIT,
+        || {
+            let owners = page("ipam")?;
+            let has_both = owners.contains("(h1)") && owners.contains("(h2)");
+            ensure!(owners.lines().count() == 2 && has_both, "{owners}");
+            Ok(Some(()))
+        },
+    )
 }
 
 #[test]
 #[ignore = "needs root"]
 fn containers_cannot_use_the_http_api() {
-    let addresses = ["10.32.7.7/12", "198.51.100.7", "10.33.0.1/24", "10.33.0.2/24"];
+    let addresses = [
+        "10.32.7.7/12",
+        "198.51.100.7",
+        "10.33.0.1/24",
+        "10.33.0.2/24",
+    ];
     check_api_access(Underlay::Ipv4, "0.0.0.0", addresses);
     check_api_access(Underlay::Ipv4, "[::]", addresses);
 }
@@ -338,7 +371,10 @@ fn check_api_access(underlay: Underlay, any: &str, [exposed, foreign, near1, nea
             let (bridge, host) = (address_of(exposed)?, first.address());
             // The IPv6 address follows from the IPv4 address.
             first.weave(&["expose", "10.32.7.7/12"])?.ok()?;
-            ip(container.netns(), format!("route replace default via {bridge}"))?;
+            ip(
+                container.netns(),
+                format!("route replace default via {bridge}"),
+            )?;
             // The container also uses an address outside the range, to which the host has a route.
             ip(
                 container.netns(),
@@ -376,10 +412,16 @@ fn check_api_access(underlay: Underlay, any: &str, [exposed, foreign, near1, nea
 
             // A host whose underlay address is within the range of containers is not mistaken for a container.
             for (host, address) in [(first, near1), (second, near2)] {
-                ip(host.netns(), format!("address add {address} dev eth0 nodad"))?;
+                ip(
+                    host.netns(),
+                    format!("address add {address} dev eth0 nodad"),
+                )?;
             }
             let neighbour = address_of(near1)?;
-            ip(container.netns(), format!("route add {neighbour} via {bridge}"))?;
+            ip(
+                container.netns(),
+                format!("route add {neighbour} via {bridge}"),
+            )?;
             let (status, body) = get(second.netns(), neighbour, STATUS, "/status")?;
             ensure!(
                 status == 200,
@@ -424,7 +466,8 @@ fn the_http_api_answers_only_the_host_by_default() {
                 "{wrong}"
             );
             let page = first.weave(&["status", "conections"])?;
-            let text = "Invalid 'weave status' sub-command: conections\nDid you mean 'connections'?\n";
+            let text =
+                "Invalid 'weave status' sub-command: conections\nDid you mean 'connections'?\n";
             ensure!(page.code == 1 && page.stderr.contains(text), "{page}");
             Ok(())
         });

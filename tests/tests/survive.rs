@@ -38,7 +38,9 @@ fn killed_daemons_lose_no_packets_and_are_replaced() {
         first.kill_daemon()?;
         second.kill_daemon()?;
         wait_answers(&ping, 40).context("traffic stopped without daemons")?;
-        stream.wait_more(100).context("traffic stopped without daemons")?;
+        stream
+            .wait_more(100)
+            .context("traffic stopped without daemons")?;
 
         // New daemons take over without losing a packet.
         first.launch(&[])?;
@@ -54,7 +56,10 @@ fn killed_daemons_lose_no_packets_and_are_replaced() {
 
         // The new daemon knows the existing containers and does not allocate their addresses again.
         let ps = second.weave(&["ps"])?.ok()?;
-        ensure!(ps.contains(&address.to_string()), "{address} is missing in\n{ps}");
+        ensure!(
+            ps.contains(&address.to_string()),
+            "{address} is missing in\n{ps}"
+        );
         let (_, fresh) = second.attached("c3")?;
         ensure!(fresh != address, "{address} was allocated twice");
         one.wait_ping(fresh)
@@ -65,26 +70,31 @@ fn killed_daemons_lose_no_packets_and_are_replaced() {
 #[test]
 #[ignore = "needs root"]
 fn packets_are_relayed_by_a_host_whose_daemon_was_killed() {
-    Plan::line(3).without_keys().test("killed-relay", |lab: &Lab| {
-        lab.launch_all(&[])?;
-        let (one, _) = lab.host(1)?.attached("c1")?;
-        let (_, address) = lab.host(3)?.attached("c3")?;
-        one.wait_ping(address)?;
-        for (number, count) in [(1, 1), (2, 2), (3, 1)] {
-            lab.host(number)?.wait_connections(count, "established fastdp")?;
-        }
-        let ping = start_ping(&one, address)?;
-        wait_answers(&ping, 10)?;
-        lab.host(2)?.kill_daemon()?;
-        wait_answers(&ping, 20)?;
-        check_no_loss(ping)
-    });
+    Plan::line(3)
+        .without_keys()
+        .test("killed-relay", |lab: &Lab| {
+            lab.launch_all(&[])?;
+            let (one, _) = lab.host(1)?.attached("c1")?;
+            let (_, address) = lab.host(3)?.attached("c3")?;
+            one.wait_ping(address)?;
+            for (number, count) in [(1, 1), (2, 2), (3, 1)] {
+                lab.host(number)?
+                    .wait_connections(count, "established fastdp")?;
+            }
+            let ping = start_ping(&one, address)?;
+            wait_answers(&ping, 10)?;
+            lab.host(2)?.kill_daemon()?;
+            wait_answers(&ping, 20)?;
+            check_no_loss(ping)
+        });
 }
 
 /// Returns the line of `weave status` with the peer name and nickname.
 fn name_line(host: &Host) -> Result<String> {
     let status = host.weave(&["status"])?.ok()?;
-    let line = status.lines().find(|line| line.trim_start().starts_with("Name:"));
+    let line = status
+        .lines()
+        .find(|line| line.trim_start().starts_with("Name:"));
     Ok(line
         .with_context(|| format!("the name is missing in\n{status}"))?
         .trim()
@@ -124,7 +134,10 @@ fn stop_and_launch_keep_name_addresses_and_containers() {
             "the container got another address"
         );
         let (_, fresh) = first.attached("c3")?;
-        ensure!(fresh != own && fresh != address, "{fresh} was allocated twice");
+        ensure!(
+            fresh != own && fresh != address,
+            "{fresh} was allocated twice"
+        );
         Ok(())
     });
 }
@@ -228,7 +241,14 @@ fn foreground_mode_notifies_systemd_and_ends_on_sigterm() {
         socket.set_read_timeout(Some(LIMIT))?;
         let mut command = host.command("weave-ctl")?;
         command
-            .args(["launch", "--foreground", "--name", "::1", "--nickname", "h1"])
+            .args([
+                "launch",
+                "--foreground",
+                "--name",
+                "::1",
+                "--nickname",
+                "h1",
+            ])
             .env("NOTIFY_SOCKET", &path);
         let daemon = Background::start(&mut command)?;
         let mut message = [0; 4096];
@@ -286,7 +306,11 @@ fn the_fast_path_works_without_tcx() {
             ensure!(filters()?.contains("weave_underlay"), "{}", filters()?);
             first.weave(&["reset"])?.ok()?;
             let qdiscs = |host: &Host| host.sh("tc qdisc show dev eth0");
-            ensure!(!qdiscs(first)?.contains("clsact"), "reset left {}", filters()?);
+            ensure!(
+                !qdiscs(first)?.contains("clsact"),
+                "reset left {}",
+                filters()?
+            );
 
             // The qdisc stays while another program has a filter there.
             second.sh("tc filter add dev eth0 egress protocol all prio 7 u32 match u32 0 0")?;
@@ -312,7 +336,8 @@ fn an_upgrade_loses_no_packets() {
             host.weave(&["stop", "--keep-traffic"])?.ok()?;
             wait_answers(&ping, 10).context("traffic stopped between the two versions")?;
             host.launch(&[&first.address().to_string()])?;
-            wait_answers(&ping, 10).context("traffic stopped after the BPF programs were replaced")?;
+            wait_answers(&ping, 10)
+                .context("traffic stopped after the BPF programs were replaced")?;
         }
         first.wait_connections(1, "established unencrypted fastdp")?;
         check_no_loss(ping)

@@ -44,7 +44,9 @@ fn wait_ping(systemd: &Systemd<'_>, container: &str, target: &str) -> Result<()>
 /// Waits for Docker's network `weave`. The service reports readiness without it if Docker needs more than a second.
 fn wait_network(systemd: &Systemd<'_>) -> Result<()> {
     wait_for("the Docker network weave", LIMIT, || {
-        docker(systemd, &["network", "inspect", "weave"])?.ok().map(Some)
+        docker(systemd, &["network", "inspect", "weave"])?
+            .ok()
+            .map(Some)
     })
     .map(drop)
 }
@@ -66,14 +68,31 @@ fn check_features(systemd: &Systemd<'_>) -> Result<()> {
     );
 
     // Containers attached by the proxy (`held`), the plugin (`networked`) and `weave attach` (`plain`) can communicate.
-    let held = [PROXY, "run", "--detach", "--network", "none", "--name", "held"];
+    let held = [
+        PROXY,
+        "run",
+        "--detach",
+        "--network",
+        "none",
+        "--name",
+        "held",
+    ];
     docker(systemd, &[&held[..], &SLEEP].concat())?.ok()?;
     let plain = ["run", "--detach", "--network", "none", "--name", "plain"];
     docker(systemd, &[&plain[..], &SLEEP].concat())?.ok()?;
     wait_network(systemd)?;
-    let networked = ["run", "--detach", "--network", "weave", "--name", "networked"];
+    let networked = [
+        "run",
+        "--detach",
+        "--network",
+        "weave",
+        "--name",
+        "networked",
+    ];
     docker(systemd, &[&networked[..], &SLEEP].concat())?.ok()?;
-    let address = systemd.weave(&["attach", "--rewrite-hosts", "plain"])?.ok()?;
+    let address = systemd
+        .weave(&["attach", "--rewrite-hosts", "plain"])?
+        .ok()?;
     for from in ["held", "networked"] {
         wait_ping(systemd, from, address.trim())?;
     }
@@ -81,7 +100,9 @@ fn check_features(systemd: &Systemd<'_>) -> Result<()> {
     // `expose` makes the host reachable and adds its masquerading rule.
     let address = systemd.weave(&["expose"])?.ok()?;
     wait_ping(systemd, "held", address.trim())?;
-    let rules = systemd.run(&["nft", "list", "table", "ip", "weave"])?.ok()?;
+    let rules = systemd
+        .run(&["nft", "list", "table", "ip", "weave"])?
+        .ok()?;
     ensure!(rules.contains("masquerade"), "{rules}");
 
     // The service can attach a named network namespace, and has loaded its BPF program.
@@ -114,7 +135,10 @@ fn check_features(systemd: &Systemd<'_>) -> Result<()> {
         "WEAVE_CIDR=10.1.1.1",
     ];
     let message = docker(systemd, &[&bad[..], &SLEEP].concat())?.fails_with(125)?;
-    ensure!(message.contains("invalid CIDR address: 10.1.1.1"), "{message}");
+    ensure!(
+        message.contains("invalid CIDR address: 10.1.1.1"),
+        "{message}"
+    );
     Ok(())
 }
 
@@ -166,21 +190,27 @@ fn check_standby_restart(systemd: &Systemd<'_>) -> Result<()> {
     let daemon = systemd.property("weave", "MainPID")?;
     let standby = systemd.property("weave-standby", "MainPID")?;
     systemd.run(&["kill", "-KILL", &standby])?.ok()?;
-    wait_for("another standby process with the daemon's sockets", LIMIT, || {
-        let pid = systemd.property("weave-standby", "MainPID")?;
-        // Only its channel to the daemon has this type.
-        let channels = systemd.sh("ss -Hp --query=unix_seqpacket")?;
-        let is_connected = channels.contains(&format!("pid={pid},"));
-        let is_ready = systemd.property("weave-standby", "ActiveState")? == "active";
-        Ok((pid != standby && is_ready && is_connected).then_some(()))
-    })?;
+    wait_for(
+        "another standby process with the daemon's sockets",
+        LIMIT,
+        || {
+            let pid = systemd.property("weave-standby", "MainPID")?;
+            // Only its channel to the daemon has this type.
+            let channels = systemd.sh("ss -Hp --query=unix_seqpacket")?;
+            let is_connected = channels.contains(&format!("pid={pid},"));
+            let is_ready = systemd.property("weave-standby", "ActiveState")? == "active";
+            Ok((pid != standby && is_ready && is_connected).then_some(()))
+        },
+    )?;
 
     let listening = systemd.sh("ss -Hlnp --tcp --udp --unix")?;
     let of_daemon = format!("pid={daemon},fd=");
     let is_shared = |line: &&str| line.contains(&of_daemon) && line.contains("weave-standby");
     let shared = Vec::from_iter(listening.lines().filter(is_shared));
     ensure!(
-        shared.iter().any(|line| line.contains("plugins/weave.sock")),
+        shared
+            .iter()
+            .any(|line| line.contains("plugins/weave.sock")),
         "the plugin's socket is not shared: {listening}"
     );
     for line in shared {
@@ -190,7 +220,10 @@ fn check_standby_restart(systemd: &Systemd<'_>) -> Result<()> {
             "sed -n 's/^flags://p' /proc/{daemon}/fdinfo/{descriptor}"
         ))?;
         let flags = i32::from_str_radix(flags.trim(), 8)?;
-        ensure!(flags & libc::O_NONBLOCK != 0, "a shared socket blocks: {line}");
+        ensure!(
+            flags & libc::O_NONBLOCK != 0,
+            "a shared socket blocks: {line}"
+        );
     }
     systemd.sh("docker run --rm --network weave box true")?;
     ensure!(
@@ -229,7 +262,14 @@ fn check_stop(systemd: &Systemd<'_>) -> Result<()> {
     systemd.systemctl(&["start", "weave"])?;
 
     // After `weave stop`, requests from Docker do not start the daemon, but still get a response.
-    let networked = ["run", "--detach", "--network", "weave", "--name", "networked"];
+    let networked = [
+        "run",
+        "--detach",
+        "--network",
+        "weave",
+        "--name",
+        "networked",
+    ];
     docker(systemd, &[&networked[..], &SLEEP].concat())?.ok()?;
     systemd.systemctl(&["enable", "weave"])?;
     systemd.weave(&["stop"])?.ok()?;
@@ -283,7 +323,8 @@ fn the_systemd_service_starts_restarts_and_stops() {
             wait_for("the proxy after a slow answer of Docker", LIMIT, || {
                 let (log, status) = (systemd.log()?, systemd.weave(&["status"])?.ok()?);
                 ensure!(
-                    log.contains("as soon as Docker answers: no answer") && status.contains("Service: proxy"),
+                    log.contains("as soon as Docker answers: no answer")
+                        && status.contains("Service: proxy"),
                     "{status}{log}"
                 );
                 Ok(Some(()))
@@ -362,9 +403,16 @@ fn check_launch_command(systemd: &Systemd<'_>, container: &str) -> Result<()> {
     // With this option, the first allocation does not wait for peers, which do not exist here.
     let seed = ["launch", "--name=::1", "--ipalloc-init=seed=::1"];
     // `%` and `$` in the nickname are special in unit files and must be escaped.
-    let launch = [&seed[..], &["--nickname", "100% $HOME", "--password", secret]].concat();
+    let launch = [
+        &seed[..],
+        &["--nickname", "100% $HOME", "--password", secret],
+    ]
+    .concat();
     let launched = systemd.weave(&[&launch[..], &["192.0.2.7"]].concat())?;
-    ensure!(launched.success() && launched.stderr.is_empty(), "{launched}");
+    ensure!(
+        launched.success() && launched.stderr.is_empty(),
+        "{launched}"
+    );
     let pid = systemd.property("weave", "MainPID")?;
     ensure!(launched.stdout.trim() == pid, "{launched} but {pid}");
     systemd.systemctl(&["is-enabled", "weave"])?;
@@ -394,7 +442,9 @@ fn check_launch_command(systemd: &Systemd<'_>, container: &str) -> Result<()> {
 
     // Targets, name, encryption and containers survive a crash.
     systemd.run(&["ip", "netns", "add", container])?.ok()?;
-    systemd.weave(&["attach", &format!("netns:{container}")])?.ok()?;
+    systemd
+        .weave(&["attach", &format!("netns:{container}")])?
+        .ok()?;
     systemd.weave(&["connect", "192.0.2.8"])?.ok()?;
     let summary = |systemd: &Systemd<'_>| -> Result<String> {
         let targets = systemd.weave(&["status", "targets"])?.ok()?;
@@ -408,7 +458,9 @@ fn check_launch_command(systemd: &Systemd<'_>, container: &str) -> Result<()> {
     };
     let before = summary(systemd)?;
     ensure!(
-        before.contains("(100% $HOME)") && before.contains("enabled") && before.contains("192.0.2.8"),
+        before.contains("(100% $HOME)")
+            && before.contains("enabled")
+            && before.contains("192.0.2.8"),
         "{before}"
     );
     systemd.run(&["kill", "-KILL", &pid])?.ok()?;
@@ -541,7 +593,9 @@ const PROGRAMS: [&str; 7] = [
 
 /// Returns a service unit that runs these programs with the restrictions of `weave.service`.
 fn probe_unit() -> Result<String> {
-    let unit = std::fs::read_to_string(weave_tests::lab::repository().join("contrib/systemd/weave.service"))?;
+    let unit = std::fs::read_to_string(
+        weave_tests::lab::repository().join("contrib/systemd/weave.service"),
+    )?;
     let restrictions = unit
         .lines()
         .skip_while(|line| !line.starts_with("CapabilityBoundingSet="));
@@ -577,7 +631,8 @@ fn the_systemd_service_works_with_firewalld() {
                 .ok()?;
             systemd.systemctl(&["daemon-reload"])?;
             let probed = systemd.run(&["systemctl", "start", "probe"])?;
-            let printed = systemd.run(&["journalctl", "--no-pager", "--output=cat", "--unit=probe"])?;
+            let printed =
+                systemd.run(&["journalctl", "--no-pager", "--output=cat", "--unit=probe"])?;
             ensure!(probed.success(), "{probed}\n{printed}");
 
             // The service puts the bridge into its own firewalld zone, without warnings.

@@ -14,7 +14,9 @@ use weave_tests::process::{LIMIT, wait_for};
 /// Returns the topology as the host's daemon sees it.
 fn daemon_status(host: &Host) -> Result<Status> {
     let report: serde_json::Value = serde_json::from_str(&host.weave(&["report"])?.ok()?)?;
-    let router = report.get("Router").context("the report has no section Router")?;
+    let router = report
+        .get("Router")
+        .context("the report has no section Router")?;
     Ok(serde_json::from_value(router.clone())?)
 }
 
@@ -101,16 +103,27 @@ fn check_common_mesh(lab: &Lab, is_encrypted: bool) -> Result<()> {
     if is_encrypted {
         let file = first.run_dir().join("../new-password");
         std::fs::write(&file, "correct horse battery staple")?;
-        let change = ["password", "change", "--password-file", &file.to_string_lossy()];
+        let change = [
+            "password",
+            "change",
+            "--password-file",
+            &file.to_string_lossy(),
+        ];
         let refused = first.weave(&change)?.fails_with(1)?;
-        ensure!(refused.contains(&format!("{}(h3)", guest.name())), "{refused}");
+        ensure!(
+            refused.contains(&format!("{}(h3)", guest.name())),
+            "{refused}"
+        );
     }
 
     // The guest receives the address ring as gossip.
     second.attached("c1")?;
     wait_for("the current address ring at the guest", LIMIT, || {
         let (observed, ring) = (guest.received("IPallocation", ""), ring_of(second)?);
-        let latest = observed.iter().rev().find_map(|e| ring_in(&e.payload()).ok());
+        let latest = observed
+            .iter()
+            .rev()
+            .find_map(|e| ring_in(&e.payload()).ok());
         ensure!(
             latest.as_ref() == Some(&ring),
             "the guest has {latest:?}, the daemon {ring:?}"
@@ -208,16 +221,28 @@ fn mesh_library_peer_may_use_the_previous_password_during_a_change() {
         let file = host.run_dir().join("../new-password");
         std::fs::write(&file, "correct horse battery staple")?;
         host.launch(&[])?;
-        let change = ["password", "change", "--password-file", &file.to_string_lossy()];
+        let change = [
+            "password",
+            "change",
+            "--password-file",
+            &file.to_string_lossy(),
+        ];
         host.weave(&change)?.ok()?;
         let address = host.address().to_string();
-        for dials in [vec!["-password", "wombat", &address], vec!["-password", "wombat"]] {
+        for dials in [
+            vec!["-password", "wombat", &address],
+            vec!["-password", "wombat"],
+        ] {
             let guest = MeshPeer::start(other, &dials)?;
             // The guest was given no peer address, so the daemon dials.
             if dials.len() == 2 {
-                host.weave(&["connect", &other.address().to_string()])?.ok()?;
+                host.weave(&["connect", &other.address().to_string()])?
+                    .ok()?;
             }
-            host.wait_connection_to(other, &["established", "password=\"previous\"", guest.name()])?;
+            host.wait_connection_to(
+                other,
+                &["established", "password=\"previous\"", guest.name()],
+            )?;
             // The change cannot be finished while a peer uses the previous password.
             let refused = host.weave(&["password", "finish"])?.fails_with(1)?;
             ensure!(refused.contains(guest.name()), "{refused}");
@@ -234,12 +259,18 @@ fn mesh_library_peer_may_use_the_previous_password_during_a_change() {
 #[test]
 #[ignore = "needs root, Weave Net's mesh library"]
 fn a_mesh_library_peer_is_undisturbed_by_ipv6_addresses() {
-    let plan = Plan::mesh(3).without_keys().dual_stack().underlay(Underlay::Both);
+    let plan = Plan::mesh(3)
+        .without_keys()
+        .dual_stack()
+        .underlay(Underlay::Both);
     plan.test("third-ipv6", |lab: &Lab| {
         let [first, second, third] = lab.hosts() else {
             anyhow::bail!("the lab does not have three hosts")
         };
-        let mut guest = MeshPeer::start(third, &["-listen", "IPallocation", &first.ipv4()?.to_string()])?;
+        let mut guest = MeshPeer::start(
+            third,
+            &["-listen", "IPallocation", &first.ipv4()?.to_string()],
+        )?;
         first.launch(&["--ipalloc-init=consensus=2"])?;
         // IPv6 address of the first host.
         second.launch(&["--ipalloc-init=consensus=2", "2001:db8::1"])?;
@@ -252,7 +283,9 @@ fn a_mesh_library_peer_is_undisturbed_by_ipv6_addresses() {
         let status = guest.wait("three peers in a full mesh", |s| is_complete(s, 3, 2))?;
         let attempts = status.connections.unwrap_or_default();
         ensure!(
-            attempts.iter().all(|attempt| attempt.state == "established"),
+            attempts
+                .iter()
+                .all(|attempt| attempt.state == "established"),
             "the guest has dialled an IPv6 address: {attempts:?}"
         );
         let ((one, _), (_, two)) = (first.attached("c1")?, second.attached("c2")?);
@@ -277,8 +310,10 @@ fn a_restarted_mesh_library_peer_replaces_its_topology_entry() {
         guest.wait("three peers in a full mesh", |s| is_complete(s, 3, 2))?;
         let name = guest.name().to_owned();
         let uid = |s: &Status| s.peer(&name).map(|p| p.uid);
-        let before =
-            wait_daemon(second, "a full mesh with the guest", |s| is_complete(s, 3, 2)).map(|s| uid(&s))?;
+        let before = wait_daemon(second, "a full mesh with the guest", |s| {
+            is_complete(s, 3, 2)
+        })
+        .map(|s| uid(&s))?;
 
         // The guest is killed while its link is down, so the daemons do not notice that its connections have ended.
         lab.link(third, false)?;
@@ -311,11 +346,15 @@ fn the_daemon_relays_unknown_gossip_channels() {
             four,
             &["-words", "right", &three.address_towards(four)?.to_string()],
         )?;
-        let all_connected = |s: &Status| s.peers.len() >= 3 && s.peers.iter().all(|p| established(p) > 0);
+        let all_connected =
+            |s: &Status| s.peers.len() >= 3 && s.peers.iter().all(|p| established(p) > 0);
         right.wait("both daemons", all_connected)?;
         // A guest gossips the value of `-words` on the channel `test`, unknown to the daemons, when a neighbour
         // connects.
-        let mut left = MeshPeer::start(one, &["-words", "left", &two.address_towards(one)?.to_string()])?;
+        let mut left = MeshPeer::start(
+            one,
+            &["-words", "left", &two.address_towards(one)?.to_string()],
+        )?;
         for (peer, from) in [(&mut left, four), (&mut right, one)] {
             peer.wait("all four peers", |s| {
                 s.peers.len() == 4 && all_connected(s) && s.peer(&from.peer_name()).is_some()

@@ -20,7 +20,11 @@ fn launch(lab: &Lab) -> Result<(Endpoint, Endpoint, Background)> {
     let ends = attach_all(lab)?;
     let (one, two) = first_and_last(&ends)?;
     one.container.wait_ping(two.ip)?;
-    Ok((one.clone(), two.clone(), secret_pings(&one.container, two.ip)?))
+    Ok((
+        one.clone(),
+        two.clone(),
+        secret_pings(&one.container, two.ip)?,
+    ))
 }
 
 /// Waits until a host sends its frames by this transport of the fast path.
@@ -33,7 +37,10 @@ fn wait_transport(host: &Host, transport: &str) -> Result<()> {
             let mut transports = connections
                 .iter()
                 .filter_map(|one| one.attrs.as_ref()?.get("transport"));
-            ensure!(transports.any(|found| found == transport), "{connections:?}");
+            ensure!(
+                transports.any(|found| found == transport),
+                "{connections:?}"
+            );
             Ok(Some(()))
         },
     )
@@ -83,12 +90,25 @@ fn rules_for_the_source_address_select_the_uplink() {
         wait_answers(&pings, 5)?;
 
         let local = first.address();
-        first.sh("ip rule add pref 7 not fwmark 1/1 lookup 2; ip rule add pref 8 fwmark 2/2 lookup main")?;
-        first.wait_connection_to(second, &["established unencrypted fastdp", "fwmark 0x3 by eth2"])?;
-        first.sh("ip rule del pref 8; ip rule del pref 7; ip rule add pref 8 tos 0x10 lookup main")?;
-        first.wait_connection_to(second, &["established unencrypted fastdp", "tos 0x10 by eth2"])?;
+        first.sh(
+            "ip rule add pref 7 not fwmark 1/1 lookup 2; ip rule add pref 8 fwmark 2/2 lookup main",
+        )?;
+        first.wait_connection_to(
+            second,
+            &["established unencrypted fastdp", "fwmark 0x3 by eth2"],
+        )?;
+        first.sh(
+            "ip rule del pref 8; ip rule del pref 7; ip rule add pref 8 tos 0x10 lookup main",
+        )?;
+        first.wait_connection_to(
+            second,
+            &["established unencrypted fastdp", "tos 0x10 by eth2"],
+        )?;
         first.sh("ip rule del pref 8; ip rule add pref 9 fwmark 7 lookup main")?;
-        first.wait_connection_to(second, &["established unencrypted fastdp", "fwmark 0x7 by eth2"])?;
+        first.wait_connection_to(
+            second,
+            &["established unencrypted fastdp", "fwmark 0x7 by eth2"],
+        )?;
         wait_answers(&pings, 5)?;
         first.sh(&format!(
             "ip rule del pref 9; ip rule add pref 9 from {local} fwmark 7 lookup 2"
@@ -150,7 +170,11 @@ fn packets_that_an_ipsec_policy_covers_never_skip_the_stack() {
         second.sh(&policies(second, first, "mark 9"))?;
         second.wait_connection_to(first, &["established unencrypted fastdp", "IPsec policy"])?;
         let decapsulated = || {
-            let counters = second.report()?.fast_datapath.context("no fast path")?.counters;
+            let counters = second
+                .report()?
+                .fast_datapath
+                .context("no fast path")?
+                .counters;
             counters
                 .get("decap")
                 .copied()
@@ -199,9 +223,13 @@ fn a_host_without_the_fast_path_notices_that_sleeve_fails() {
         .test("no-path", |lab: &Lab| {
             let (first, second) = (lab.host(1)?, lab.host(2)?);
             let (_one, _two, pings) = launch(lab)?;
-            let (_streams, block) = (lab.block_streams()?, lab.block_one_way(first, second, 6783)?);
+            let (_streams, block) = (
+                lab.block_streams()?,
+                lab.block_one_way(first, second, 6783)?,
+            );
             first.wait_connection_to(second, &["pending", BROKEN])?;
-            second.wait_connection_to(first, &["pending", BROKEN, "probes get through on no path"])?;
+            second
+                .wait_connection_to(first, &["pending", BROKEN, "probes get through on no path"])?;
             block.unblock()?;
             second.wait_connection_to(first, &["established unencrypted sleeve"])?;
             first.wait_connection_to(second, &["established unencrypted sleeve"])?;
@@ -225,7 +253,11 @@ fn reaches(from: &Endpoint, to: &Endpoint) -> Result<bool> {
 /// Returns the seed, which `WEAVE_UNDERLAY_SEED` selects, and the time for a step. On a quiet machine,
 /// `WEAVE_UNDERLAY_SECONDS=3` holds each step to that time.
 fn seed_and_limit() -> (u64, Duration) {
-    let number = |name: &str| std::env::var(name).ok().and_then(|text| text.parse::<u64>().ok());
+    let number = |name: &str| {
+        std::env::var(name)
+            .ok()
+            .and_then(|text| text.parse::<u64>().ok())
+    };
     let limit = number("WEAVE_UNDERLAY_SECONDS").map_or(LIMIT, Duration::from_secs);
     (number("WEAVE_UNDERLAY_SEED").unwrap_or(35), limit)
 }
@@ -304,13 +336,18 @@ fn containers_reach_each_other_on_every_underlay_with_nat() {
     let plan = Plan::mesh(3);
     plan.test("underlays-nat", |lab: &Lab| {
         let mut rng = StdRng::seed_from_u64(seed);
-        let mut places = [Public, Filtering, if rng.random() { TwoRouters } else { Bare }];
+        let mut places = [
+            Public,
+            Filtering,
+            if rng.random() { TwoRouters } else { Bare },
+        ];
         let internet = lab.internet(&places)?;
         internet.launch_all(&[])?;
         let (one, two) = (lab.host(2)?.endpoint("c")?, lab.host(3)?.endpoint("c")?);
         answer_multicast([&one, &two])?;
         let _pings = secret_pings(&one.container, two.ip)?;
-        lab.host(2)?.wait_connection_to(lab.host(3)?, &["path=direct"])?;
+        lab.host(2)?
+            .wait_connection_to(lab.host(3)?, &["path=direct"])?;
         let mut kinds = [Filtering, Bare, PortChanging, NoUdp];
         kinds.shuffle(&mut rng);
         for (step, kind) in (0..).zip(kinds) {

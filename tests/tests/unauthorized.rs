@@ -62,10 +62,18 @@ fn handshake_bytes(number: u64) -> Result<Vec<u8>> {
 
 /// Returns the resident memory of the daemon, in bytes.
 fn memory(host: &Host) -> Result<usize> {
-    let pid = host.daemon_pids().first().copied().context("no daemon runs")?;
+    let pid = host
+        .daemon_pids()
+        .first()
+        .copied()
+        .context("no daemon runs")?;
     let status = fs::read_to_string(format!("/proc/{pid}/status"))?;
     let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"));
-    let kib: usize = line.unwrap_or_default().trim().trim_end_matches(" kB").parse()?;
+    let kib: usize = line
+        .unwrap_or_default()
+        .trim()
+        .trim_end_matches(" kB")
+        .parse()?;
     Ok(kib * 1024)
 }
 
@@ -86,7 +94,8 @@ fn check_attack(options: Options) {
         .without_keys()
         .options(options)
         .test("strangers", |lab: &Lab| {
-            let (first, second, third, attacker) = (lab.host(1)?, lab.host(2)?, lab.host(3)?, lab.host(4)?);
+            let (first, second, third, attacker) =
+                (lab.host(1)?, lab.host(2)?, lab.host(3)?, lab.host(4)?);
             let to = first.ipv4()?;
             for last in ADDRESSES {
                 let address = format!("172.30.0.{last}/24");
@@ -151,7 +160,10 @@ fn check_attack(options: Options) {
                 let connect_peers = || -> Result<()> {
                     third.launch(&[&to.to_string()])?;
                     first.wait_connection_to(third, &["established"])?;
-                    ensure!(connection()? == known, "the attack has disconnected a known peer");
+                    ensure!(
+                        connection()? == known,
+                        "the attack has disconnected a known peer"
+                    );
                     second.weave(&["stop"])?.ok()?;
                     second.launch(&[&to.to_string()])?;
                     first.wait_connection_to(second, &["established"])?;
@@ -278,7 +290,11 @@ fn a_local_user_neither_poses_as_the_daemon_nor_keeps_it_from_starting() {
         for port in ["TCP 127.0.0.1:6784", "TCP [::]:6783", "UDP port 6783"] {
             ensure!(findings.contains(port), "{findings}");
         }
-        ensure!(squatter.printed()?.trim() == "ready", "{}", squatter.printed()?);
+        ensure!(
+            squatter.printed()?.trim() == "ready",
+            "{}",
+            squatter.printed()?
+        );
 
         drop(squatter);
         wait_for("the daemon to get its ports", LIMIT, || {
@@ -292,16 +308,18 @@ fn a_local_user_neither_poses_as_the_daemon_nor_keeps_it_from_starting() {
 #[test]
 #[ignore = "needs root"]
 fn secrets_are_not_sent_over_tcp() {
-    Plan::mesh(1).without_keys().test("secret-tcp", |lab: &Lab| {
-        let host = lab.host(1)?;
-        host.launch(&["--password=correct horse battery staple"])?;
-        // Root owns the port, and other commands use it.
-        let weave = "WEAVE_HTTP_ADDR=localhost:6784 weave-ctl";
-        host.sh(&format!("{weave} status"))?;
-        let refusal = host
-            .exec(&["sh", "-c", &format!("{weave} init")])?
-            .fails_with(7)?;
-        ensure!(refusal.contains("Unix socket"), "{refusal}");
-        Ok(())
-    });
+    Plan::mesh(1)
+        .without_keys()
+        .test("secret-tcp", |lab: &Lab| {
+            let host = lab.host(1)?;
+            host.launch(&["--password=correct horse battery staple"])?;
+            // Root owns the port, and other commands use it.
+            let weave = "WEAVE_HTTP_ADDR=localhost:6784 weave-ctl";
+            host.sh(&format!("{weave} status"))?;
+            let refusal = host
+                .exec(&["sh", "-c", &format!("{weave} init")])?
+                .fails_with(7)?;
+            ensure!(refusal.contains("Unix socket"), "{refusal}");
+            Ok(())
+        });
 }

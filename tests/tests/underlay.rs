@@ -29,7 +29,8 @@ fn hosts_connect_by_link_local_addresses() {
                 (middle, "eth1", "fe80::2/64"),
                 (last, "eth0", "fe80::1/64"),
             ] {
-                host.exec(&["ip", "address", "flush", "dev", device])?.ok()?;
+                host.exec(&["ip", "address", "flush", "dev", device])?
+                    .ok()?;
                 host.exec(&["ip", "address", "add", address, "dev", device, "nodad"])?
                     .ok()?;
             }
@@ -90,7 +91,10 @@ fn hosts_with_ipv4_and_hosts_with_ipv6_are_joined() {
 #[test]
 #[ignore = "needs root"]
 fn a_dual_stack_peer_name_falls_back_from_ipv6_to_ipv4() {
-    let plan = Plan::mesh(2).trusted().dual_stack().underlay(Underlay::Both);
+    let plan = Plan::mesh(2)
+        .trusted()
+        .dual_stack()
+        .underlay(Underlay::Both);
     plan.test("names", |lab: &Lab| {
         let (first, second) = (lab.host(1)?, lab.host(2)?);
         let (ipv4, ipv6) = (second.ipv4()?, second.ipv6()?);

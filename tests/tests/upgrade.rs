@@ -21,7 +21,10 @@ use crate::backup::content;
 fn the_data_of_a_development_build_are_refused_and_kept() {
     Plan::mesh(1).without_keys().test("upgrade", |lab: &Lab| {
         let host = lab.host(1)?;
-        let archive = concat!(env!("CARGO_MANIFEST_DIR"), "/data/weave-3.0.0-alpha.1.tar.gz");
+        let archive = concat!(
+            env!("CARGO_MANIFEST_DIR"),
+            "/data/weave-3.0.0-alpha.1.tar.gz"
+        );
         host.sh(&format!("tar -xzf {archive} -C $WEAVE_DATA_DIR"))?;
         let files = || host.sh("find $WEAVE_DATA_DIR -type f | sort");
         let before = files()?;
@@ -32,10 +35,14 @@ fn the_data_of_a_development_build_are_refused_and_kept() {
             &["init"],
         ] {
             let refusal = host.weave(command)?.fails_with(1)?;
-            ensure!(refusal.contains("written by a development build"), "{refusal}");
+            ensure!(
+                refusal.contains("written by a development build"),
+                "{refusal}"
+            );
             ensure!(files()? == before);
         }
-        host.sh("weave-ctl reset --force && weave-ctl init").map(drop)
+        host.sh("weave-ctl reset --force && weave-ctl init")
+            .map(drop)
     });
 }
 
@@ -55,8 +62,13 @@ fn a_peer_of_another_dialect_is_refused() {
             };
             let stream = transport::dial((host.address(), 6783).into(), None).await?;
             anyhow::Ok(
-                match transport::perform_handshake(stream, &features, None, transport::Direction::Outbound)
-                    .await
+                match transport::perform_handshake(
+                    stream,
+                    &features,
+                    None,
+                    transport::Direction::Outbound,
+                )
+                .await
                 {
                     Ok((mut link, _)) => link.reader.next().await.is_ok(),
                     Err(_) => false,
@@ -114,8 +126,13 @@ fn shape(path: &str, value: &Value) -> BTreeSet<String> {
     let field = |(key, inner): (&String, &Value)| {
         // The colons of a peer name split it into bytes.
         let is_byte = |part: &str| part.len() == 2 && u8::from_str_radix(part, 16).is_ok();
-        let is_name = |part: &&str| is_byte(part) || part.len() >= 8 && part.contains(char::is_numeric);
-        let prefix = Vec::from_iter(key.split([':', '/']).take(2).take_while(|part| !is_name(part)));
+        let is_name =
+            |part: &&str| is_byte(part) || part.len() >= 8 && part.contains(char::is_numeric);
+        let prefix = Vec::from_iter(
+            key.split([':', '/'])
+                .take(2)
+                .take_while(|part| !is_name(part)),
+        );
         shape(&format!("{path}/{}", prefix.join(":")), inner)
     };
     let kind = match value {
@@ -151,7 +168,8 @@ fn the_recorded_samples_of_this_data_version_are_read_and_still_written() {
                 "weave-ctl backup - >{backup}; cd $WEAVE_DATA_DIR; tar -czf {sample}.tar.gz weave*"
             ))?;
         }
-        let restoring = restored.spawn(&["weave-ctl", "restore", &backup, "--confirm", "--force"])?;
+        let restoring =
+            restored.spawn(&["weave-ctl", "restore", &backup, "--confirm", "--force"])?;
 
         let recorded = shape("", &content(&fs::read_to_string(&backup)?)?);
         let missing = &recorded - &shape("", &content(&today.sh("weave-ctl backup -")?)?);

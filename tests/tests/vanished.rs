@@ -49,7 +49,12 @@ fn addresses_and_names_of_vanished_containers_are_released() {
             .ok()?;
         netns::destroy(first.netns())?;
         host.weave(&["dns-remove", &first.id()])?.ok()?;
-        ensure!(host.weave(&["dns-lookup", "first"])?.ok()?.trim().is_empty());
+        ensure!(
+            host.weave(&["dns-lookup", "first"])?
+                .ok()?
+                .trim()
+                .is_empty()
+        );
         ensure!(host.detach(&first, &[])? == [address]);
         wait_free(host, &[&first.id()])?;
 
@@ -64,14 +69,21 @@ fn addresses_and_names_of_vanished_containers_are_released() {
         // `detach` also accepts the ID of a process that has ended, whose network namespace never had a name.
         let process = host.spawn(&["unshare", "--net", "sleep", "600"])?;
         let id = format!("pid:{}", process.pid());
-        wait_for("the process to have its own network namespace", LIMIT, || {
-            let name = std::fs::read_to_string(format!("/proc/{}/comm", process.pid()))?;
-            Ok((name == "sleep\n").then_some(()))
-        })?;
+        wait_for(
+            "the process to have its own network namespace",
+            LIMIT,
+            || {
+                let name = std::fs::read_to_string(format!("/proc/{}/comm", process.pid()))?;
+                Ok((name == "sleep\n").then_some(()))
+            },
+        )?;
         let address = host.weave(&["attach", &id])?.ok()?;
         drop(process);
         let detached = host.weave(&["detach", &id])?.ok()?;
-        ensure!(detached == address, "detach printed {detached}, attach {address}");
+        ensure!(
+            detached == address,
+            "detach printed {detached}, attach {address}"
+        );
 
         // Addresses are released without any command, whether the container ends while the daemon runs or while it does
         // not.
@@ -88,7 +100,12 @@ fn addresses_and_names_of_vanished_containers_are_released() {
         // Simulate an `attach` that was killed before it created an interface, for a container that has ended since.
         let interrupted = "netns:interrupted";
         netns::inside(host.netns(), || {
-            load::request(CONTROL.parse()?, "POST", &format!("/ip/{interrupted}"), LIMIT)
+            load::request(
+                CONTROL.parse()?,
+                "POST",
+                &format!("/ip/{interrupted}"),
+                LIMIT,
+            )
         })?;
 
         // A runtime has lost a pod without DEL.
@@ -111,12 +128,20 @@ fn addresses_and_names_of_vanished_containers_are_released() {
                 &format!("cni:weave:{}:eth0", pod.netns()),
             ],
         )?;
-        ensure!(host.weave(&["dns-lookup", "second"])?.ok()?.trim().is_empty());
+        ensure!(
+            host.weave(&["dns-lookup", "second"])?
+                .ok()?
+                .trim()
+                .is_empty()
+        );
 
         // All other addresses are still allocated.
         let owned = owned(host)?;
         for id in ["by-hand", &held.id(), &stays.id(), &hidden.id()] {
-            ensure!(owned.contains(&format!("\"{id}\"")), "{id} is missing in {owned}");
+            ensure!(
+                owned.contains(&format!("\"{id}\"")),
+                "{id} is missing in {owned}"
+            );
         }
         drop(sleeper);
         Ok(())

@@ -41,7 +41,10 @@ impl AggregateKey {
     #[must_use]
     #[inline(always)]
     pub const fn quota(&self) -> u32 {
-        let group = (self.remote[1].swap_bytes().wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 58) as u32;
+        let group = (self.remote[1]
+            .swap_bytes()
+            .wrapping_mul(0x9e37_79b9_7f4a_7c15)
+            >> 58) as u32;
         self.ifindex << 8
             | if self.flags & Self::OUTBOUND == 0 {
                 group << 2

@@ -280,7 +280,12 @@ impl Packet {
     }
 
     #[inline(always)]
-    fn read_ipv6(&mut self, frame: &(impl Frame + ?Sized), at: usize, mac: [u16; 3]) -> Option<Kind> {
+    fn read_ipv6(
+        &mut self,
+        frame: &(impl Frame + ?Sized),
+        at: usize,
+        mac: [u16; 3],
+    ) -> Option<Kind> {
         let [start, a, b, c, d] = frame.read::<[u64; 5]>(at)?;
         self.source = [a, b];
         self.destination = [c, d];
@@ -303,7 +308,12 @@ impl Packet {
     }
 
     #[inline(always)]
-    fn read_icmpv6(&mut self, frame: &(impl Frame + ?Sized), at: usize, mac: [u16; 3]) -> Option<Kind> {
+    fn read_icmpv6(
+        &mut self,
+        frame: &(impl Frame + ?Sized),
+        at: usize,
+        mac: [u16; 3],
+    ) -> Option<Kind> {
         let kind = match frame.read(at)? {
             ROUTER_ADVERTISEMENT | REDIRECT => return Some(Kind::Router),
             ROUTER_SOLICITATION => Kind::RouterSolicitation,
@@ -346,7 +356,8 @@ impl Packet {
         } else {
             self.destination
         };
-        let is_on_link = is_unspecified(ip) || is_multicast(ip) || self.is_discovery() && is_link_local(ip);
+        let is_on_link =
+            is_unspecified(ip) || is_multicast(ip) || self.is_discovery() && is_link_local(ip);
         (self.kind != Kind::Invalid && !self.has_group_mac && !is_on_link).then_some(ip)
     }
 
@@ -390,7 +401,9 @@ impl Packet {
         }
         match self.kind {
             Kind::Router if by_source != Admission::Granted => Admission::Refused,
-            Kind::Claim if by_source != Admission::Refused => admit_address(table, origin, self.target, true),
+            Kind::Claim if by_source != Admission::Refused => {
+                admit_address(table, origin, self.target, true)
+            }
             _ => by_source,
         }
     }
@@ -433,7 +446,12 @@ impl Packet {
 }
 
 #[inline(always)]
-fn admit_address<T: Table>(table: &T, host: T::Host, ip: Ipv6, may_be_anonymous: bool) -> Admission {
+fn admit_address<T: Table>(
+    table: &T,
+    host: T::Host,
+    ip: Ipv6,
+    may_be_anonymous: bool,
+) -> Admission {
     if table.is_granted(host, ip) {
         Admission::Granted
     } else if table.owns(host, ip) {
@@ -507,6 +525,9 @@ fn is_link_local(ip: Ipv6) -> bool {
 /// Returns whether an address is multicast, or IPv4's limited broadcast.
 #[inline(always)]
 fn is_multicast(ip: Ipv6) -> bool {
-    let is_ipv4_group = matches!(u64::from_be(ip[1]) as u32, 0xe000_0000..=0xefff_ffff | u32::MAX);
+    let is_ipv4_group = matches!(
+        u64::from_be(ip[1]) as u32,
+        0xe000_0000..=0xefff_ffff | u32::MAX
+    );
     u64::from_be(ip[0]) >> 56 == 0xff || is_ipv4(ip) && is_ipv4_group
 }

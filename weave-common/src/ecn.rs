@@ -42,7 +42,9 @@ pub const fn decapsulate(start: u16, is_ipv6: bool, outer: u8) -> Option<u16> {
     let outer = outer & MASK;
     match ((start >> shift) as u8 & MASK, outer) {
         (NOT_ECT, CE) => None,
-        (_, CE) | (ECT_0, ECT_1) => Some(start & !((MASK as u16) << shift) | (outer as u16) << shift),
+        (_, CE) | (ECT_0, ECT_1) => {
+            Some(start & !((MASK as u16) << shift) | (outer as u16) << shift)
+        }
         _ => Some(start),
     }
 }

@@ -109,7 +109,9 @@ pub(super) async fn attach(args: AttachArgs, env: &Env) -> Outcome {
     out(&address::line(&addresses));
     if may_need_grant {
         crate::grant::warn_if_refused(env, |refused| {
-            addresses.iter().any(|own| refused.addresses.contains(&own.ip()))
+            addresses
+                .iter()
+                .any(|own| refused.addresses.contains(&own.ip()))
         })
         .await;
     }

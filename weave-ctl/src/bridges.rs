@@ -88,7 +88,9 @@ pub(super) async fn bridge_ip(name: Option<&str>, format: Format, env: &Env) -> 
 }
 
 pub(super) async fn bridge_type(format: Format, env: &Env) -> Outcome {
-    let kind = bridges::kind(env).await?.ok_or_else(|| Failure::silent(1))?;
+    let kind = bridges::kind(env)
+        .await?
+        .ok_or_else(|| Failure::silent(1))?;
     format.print(&json!({"type": kind.to_string()}), &format!("{kind}\n"));
     Ok(())
 }

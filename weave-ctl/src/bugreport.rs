@@ -39,7 +39,10 @@ pub(super) async fn bugreport(args: BugreportArgs, env: &Env) -> Outcome {
     note("Collecting...");
     let report = weave_facts::bugreport::collect(args.timeout.0, env).await?;
     if !report.gaps.is_empty() {
-        note(&format!("Missing or incomplete:\n  {}", report.gaps.join("\n  ")));
+        note(&format!(
+            "Missing or incomplete:\n  {}",
+            report.gaps.join("\n  ")
+        ));
     }
     let failed = |error| failure!("cannot write to {}: {error}", path.display());
     if is_stdout {

@@ -77,7 +77,11 @@ struct UpArgs {
 #[derive(Debug, clap::Args)]
 struct ForwardedArgs {
     /// Options and services, as for 'docker compose'
-    #[arg(value_name = "ARGUMENT", trailing_var_arg = true, allow_hyphen_values = true)]
+    #[arg(
+        value_name = "ARGUMENT",
+        trailing_var_arg = true,
+        allow_hyphen_values = true
+    )]
     arguments: Vec<String>,
 }
 
@@ -188,7 +192,9 @@ pub(super) async fn compose(args: ComposeArgs, env: &Env) -> Outcome {
         Action::Pull(after) => after.forward("pull", args.project)?,
         Action::Exec(after) => after.forward("exec", args.project)?,
         Action::Run(after) => after.forward("run", args.project)?,
-        Action::Agent { project, arguments } if arguments.is_empty() => deploy::serve(&project, env).await?,
+        Action::Agent { project, arguments } if arguments.is_empty() => {
+            deploy::serve(&project, env).await?
+        }
         Action::Agent { project, arguments } => deploy::run_compose(&project, &arguments).await?,
         Action::Setup(after) => {
             let request = after.request();
@@ -221,13 +227,17 @@ fn list(names: &Services) -> String {
 }
 
 fn describe(done: &Setup) -> String {
-    let compose = Vec::from_iter(done.compose.iter().map(|word| shell::quote_argument(word))).join(" ");
+    let compose =
+        Vec::from_iter(done.compose.iter().map(|word| shell::quote_argument(word))).join(" ");
     let mut text = match &done.file {
         Some(file) if done.is_env_file => format!(
             "Wrote a line in {}, which is the same on all hosts. Run Compose in the project's directory, not below it.\n",
             file.display()
         ),
-        Some(file) => format!("Wrote {}, which is the same on all hosts.\n", file.display()),
+        Some(file) => format!(
+            "Wrote {}, which is the same on all hosts.\n",
+            file.display()
+        ),
         None => "Saved this host's placement.\n".to_owned(),
     };
     if !done.networks.is_empty() {
@@ -239,7 +249,11 @@ fn describe(done: &Setup) -> String {
     }
     if !done.groups.is_empty() {
         text += "Services that must stay together, because they share volumes or namespaces:\n";
-        text.extend(done.groups.iter().map(|group| format!("  {}\n", list(group))));
+        text.extend(
+            done.groups
+                .iter()
+                .map(|group| format!("  {}\n", list(group))),
+        );
     }
     text += "Next:\n";
     text.extend(

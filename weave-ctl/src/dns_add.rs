@@ -59,7 +59,10 @@ impl RawArgs {
             [container] => Some(container.as_str()),
             _ => return Err(crate::usage::error("more than one container")),
         };
-        let parse = |text: &String| text.parse().map_err(|_| failure!("invalid IP Address: {text}"));
+        let parse = |text: &String| {
+            text.parse()
+                .map_err(|_| failure!("invalid IP Address: {text}"))
+        };
         Ok(NameArgs {
             addresses: addresses.iter().map(parse).collect::<Result<_, _>>()?,
             container,
@@ -81,7 +84,8 @@ pub(super) async fn dns_add(args: DnsAddArgs, env: &Env) -> Outcome {
         return Ok(());
     };
     let is_added = |refused: &Refused| {
-        let has_address = given.is_empty() || given.iter().any(|one| refused.addresses.contains(one));
+        let has_address =
+            given.is_empty() || given.iter().any(|one| refused.addresses.contains(one));
         has_address && refused.name.as_deref() == name.strip_suffix('.')
     };
     crate::grant::warn_if_refused(env, is_added).await;
@@ -111,7 +115,12 @@ mod tests {
             ("10.0.0.1 10.0.0.2 c", None, vec![one, two], Some("c")),
             ("10.0.0.1", Some("n"), vec![one], None),
             ("10.0.0.1.2", None, vec![], Some("10.0.0.1.2")),
-            ("fd00::1 c", None, vec!["fd00::1".parse().unwrap()], Some("c")),
+            (
+                "fd00::1 c",
+                None,
+                vec!["fd00::1".parse().unwrap()],
+                Some("c"),
+            ),
         ] {
             let expected = NameArgs {
                 addresses,

@@ -42,12 +42,16 @@ pub(super) async fn dns_lookup(args: DnsLookupArgs, env: &Env) -> Outcome {
     let addresses = lookup(&args.name, env).await?;
     args.format.print(
         &json!({"addresses": addresses}),
-        &addresses.iter().map(|a| format!("{a}\n")).collect::<String>(),
+        &addresses
+            .iter()
+            .map(|a| format!("{a}\n"))
+            .collect::<String>(),
     );
     if addresses.is_empty()
         && let Ok(Report { dns: Some(dns), .. }) = env.client().report().await
     {
-        let short = strip_domain(&args.name, &dns.domain).unwrap_or(args.name.trim_end_matches('.'));
+        let short =
+            strip_domain(&args.name, &dns.domain).unwrap_or(args.name.trim_end_matches('.'));
         let full = Vec::from_iter(full_names(&dns, short)).join(", ");
         if !full.is_empty() {
             note(&format!(
@@ -63,7 +67,8 @@ fn full_names(dns: &Dns, short: &str) -> BTreeSet<String> {
     let domain = dns.domain.trim_end_matches('.');
     let mut full = BTreeSet::new();
     for entry in dns.entries.iter().filter(|entry| entry.tombstone == 0) {
-        if strip_domain(&entry.hostname, domain).is_some_and(|name| name.eq_ignore_ascii_case(short))
+        if strip_domain(&entry.hostname, domain)
+            .is_some_and(|name| name.eq_ignore_ascii_case(short))
             && let Some(suffix) = entry.network.as_ref().or(entry.namespace.as_ref())
         {
             full.insert(format!("{short}.{suffix}.{domain}"));

@@ -29,7 +29,10 @@ enum Shell {
 
 /// Write the manual pages to a directory
 #[derive(Debug, clap::Args)]
-#[command(hide = true, after_help = "Example:\n  weave man /usr/local/share/man/man1")]
+#[command(
+    hide = true,
+    after_help = "Example:\n  weave man /usr/local/share/man/man1"
+)]
 pub(crate) struct ManArgs {
     /// Existing directory for the manual pages
     directory: PathBuf,
@@ -54,7 +57,9 @@ fn script(shell: Shell) -> String {
     let [short, long] = NAMES;
     match shell {
         // One function serves both names, which zsh reads from the first line.
-        Shell::Zsh => generated(short).replacen("#compdef weave", &format!("#compdef {short} {long}"), 1),
+        Shell::Zsh => {
+            generated(short).replacen("#compdef weave", &format!("#compdef {short} {long}"), 1)
+        }
         Shell::Bash => NAMES.map(generated).concat(),
         // The generator for fish omits the values of positional arguments.
         Shell::Fish => {
@@ -79,10 +84,12 @@ fn complete() -> clap::Command {
 
 pub(super) fn man(args: &ManArgs) -> Outcome {
     let written = clap_mangen::generate_to(Command::command(), &args.directory);
-    written.and_then(|()| examples(&args.directory)).map_err(|error| {
-        let directory = args.directory.display();
-        failure!("cannot write manual pages to {directory}: {error}")
-    })
+    written
+        .and_then(|()| examples(&args.directory))
+        .map_err(|error| {
+            let directory = args.directory.display();
+            failure!("cannot write manual pages to {directory}: {error}")
+        })
 }
 
 /// Adds the examples to a manual page under a heading of their own, which the generator does not support.
@@ -95,7 +102,10 @@ fn examples(directory: &Path) -> io::Result<()> {
         for title in ["Examples:\n", "Example:\n"] {
             text = text.replacen(&format!("\n{title}"), "\n.SH EXAMPLES\n.nf\n", 1);
         }
-        fs::write(&page, text.replacen(".SH NOTES\n.SH EXAMPLES", ".SH EXAMPLES", 1))?;
+        fs::write(
+            &page,
+            text.replacen(".SH NOTES\n.SH EXAMPLES", ".SH EXAMPLES", 1),
+        )?;
     }
     Ok(())
 }
@@ -135,9 +145,16 @@ mod tests {
         man(&args).unwrap();
         let read = |name: &str| fs::read_to_string(directory.path().join(name)).unwrap();
         assert!(read("weave.1").contains("weave\\-status(1)"));
-        for command in Command::command().get_subcommands().filter(|c| !c.is_hide_set()) {
+        for command in Command::command()
+            .get_subcommands()
+            .filter(|c| !c.is_hide_set())
+        {
             let page = read(&format!("weave-{}.1", command.get_name()));
-            assert!(page.contains("\n.SH EXAMPLES\n.nf\n  "), "{}", command.get_name());
+            assert!(
+                page.contains("\n.SH EXAMPLES\n.nf\n  "),
+                "{}",
+                command.get_name()
+            );
         }
         let nowhere = ManArgs {
             directory: directory.path().join("none"),

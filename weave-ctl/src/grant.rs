@@ -98,7 +98,10 @@ pub(super) async fn grant(args: GrantArgs, env: &Env) -> Outcome {
 /// they work on this host, and a grant may follow.
 pub(crate) async fn warn_if_refused(env: &Env, is_added: impl Fn(&Refused) -> bool) {
     let report = within(READ_TIMEOUT, env.client().report()).await;
-    let cluster = report.ok().and_then(|report| report.cluster).unwrap_or_default();
+    let cluster = report
+        .ok()
+        .and_then(|report| report.cluster)
+        .unwrap_or_default();
     let added = cluster
         .refused
         .into_iter()

@@ -101,8 +101,10 @@ pub(crate) struct LockArgs {
 
 /// Make this host an admin, with the recovery key
 #[derive(Debug, clap::Args)]
-#[command(after_help = "Run it on a member. Use the key that 'weave init' printed.\n\n\
-    Examples:\n  weave recover\n  weave recover --recovery-key-file key")]
+#[command(
+    after_help = "Run it on a member. Use the key that 'weave init' printed.\n\n\
+    Examples:\n  weave recover\n  weave recover --recovery-key-file key"
+)]
 pub(crate) struct RecoverArgs {
     /// File with the recovery key [default: prompt at a terminal, otherwise read standard input]
     #[arg(long, value_name = "FILE")]
@@ -202,7 +204,11 @@ async fn apply_revocation(mut record: String, env: &Env) -> Outcome {
     if record == "-" {
         record = std::io::read_to_string(std::io::stdin()).map_err(Failure::error)?;
     }
-    out(&env.client().send(&ApplyRevocation { record }).await?.to_string());
+    out(&env
+        .client()
+        .send(&ApplyRevocation { record })
+        .await?
+        .to_string());
     Ok(())
 }
 

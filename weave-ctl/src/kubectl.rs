@@ -60,7 +60,8 @@ pub(crate) fn run(args: &[String]) -> Outcome {
     let command = parse_query(&words)?;
     let forward = Forward::start(&options)?;
     // Variables are meant for a daemon on the workstation itself.
-    let env = Env::from_lookup(|name| (name == "WEAVE_HTTP_ADDR").then(|| forward.address.to_string()));
+    let env =
+        Env::from_lookup(|name| (name == "WEAVE_HTTP_ADDR").then(|| forward.address.to_string()));
     dispatch(command, &env, args).map_err(|mut failure| {
         failure.text = advice(&failure.text);
         failure
@@ -134,7 +135,9 @@ fn parse_query(words: &[String]) -> Result<Command, Failure> {
     };
     match &mut command {
         Command::Doctor(args) if args.fix => {
-            bail!("'kubectl weave' repairs nothing: run 'weave doctor --fix' in weave's pod on the node.")
+            bail!(
+                "'kubectl weave' repairs nothing: run 'weave doctor --fix' in weave's pod on the node."
+            )
         }
         Command::Doctor(args) => args.all = true,
         Command::Policy(args) if !args.reads_cluster() => {
@@ -175,10 +178,12 @@ impl Forward {
         command.arg(format!(":{PORT}")).stdout(Stdio::piped());
         // SAFETY: one system call, which is safe between fork and exec.
         unsafe {
-            command.pre_exec(|| match libc::prctl(libc::PR_SET_PDEATHSIG, libc::SIGKILL) {
-                0 => Ok(()),
-                _ => Err(io::Error::last_os_error()),
-            });
+            command.pre_exec(
+                || match libc::prctl(libc::PR_SET_PDEATHSIG, libc::SIGKILL) {
+                    0 => Ok(()),
+                    _ => Err(io::Error::last_os_error()),
+                },
+            );
         }
         let spawned = command
             .spawn()
@@ -225,7 +230,9 @@ pub(crate) async fn relay(env: &Env) -> Outcome {
         let socket = env.paths.run_dir.join(READER_SOCKET);
         connections.spawn(async move {
             match UnixStream::connect(&socket).await {
-                Ok(mut daemon) => drop(tokio::io::copy_bidirectional(&mut client, &mut daemon).await),
+                Ok(mut daemon) => {
+                    drop(tokio::io::copy_bidirectional(&mut client, &mut daemon).await)
+                }
                 Err(error) => {
                     note(&format!("cannot connect to {}: {error}", socket.display()));
                     let _gone = refuse(client).await;

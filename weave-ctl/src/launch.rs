@@ -43,7 +43,9 @@ pub(crate) struct JoinArgs {
 fn only_common(common: &'static [&str]) -> impl Fn(Arg) -> Arg {
     |arg| {
         let is_common = arg.get_long().is_some_and(|name| common.contains(&name));
-        accept_boolean_value(arg).hide(!is_common).help_heading(None)
+        accept_boolean_value(arg)
+            .hide(!is_common)
+            .help_heading(None)
     }
 }
 
@@ -107,7 +109,11 @@ pub(crate) fn join(args: JoinArgs, env: &Env) -> Outcome {
 
 pub(crate) fn migrate(mut args: MigrateArgs, env: &Env) -> Outcome {
     // After a peer, the flag would otherwise count as another peer.
-    args.dry_run |= args.changes.extract_if(.., |word| word == "--dry-run").count() > 0;
+    args.dry_run |= args
+        .changes
+        .extract_if(.., |word| word == "--dry-run")
+        .count()
+        > 0;
     if args.dry_run || !Migration::finish_interrupted(&args.container, env)? {
         let migration = Migration::plan(&args.container, &args.changes, env)?;
         out(&migration.describe());

@@ -34,7 +34,10 @@ pub(super) fn logs(args: &LogsArgs, env: &Env) -> Outcome {
         return print_json(reader).map_err(|error| failure!("cannot read the log: {error}"));
     }
     let error = reader.exec();
-    Err(failure!("cannot run {}: {error}", reader.get_program().display()))
+    Err(failure!(
+        "cannot run {}: {error}",
+        reader.get_program().display()
+    ))
 }
 
 fn print_json(mut reader: Command) -> io::Result<()> {

@@ -47,7 +47,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use clap::{CommandFactory as _, FromArgMatches as _};
 use weave_client::output::{self, note};
 use weave_client::within;
-use weave_client::{Env, Failure, Outcome, advice, block_on, client, need_root, presence, suggestion};
+use weave_client::{
+    Env, Failure, Outcome, advice, block_on, client, need_root, presence, suggestion,
+};
 use weave_launcher::launch::{LaunchArgs, check_invitations, flag_error, normalised};
 use weave_operations::container;
 
@@ -146,7 +148,11 @@ impl Command {
     fn skips_remote_docker_check(&self, env: &Env) -> bool {
         match self {
             Self::Launch(args) => args.is_daemon(env),
-            Self::Cni(_) | Self::Completion(_) | Self::Man(_) | Self::Setup(_) | Self::Version(_) => true,
+            Self::Cni(_)
+            | Self::Completion(_)
+            | Self::Man(_)
+            | Self::Setup(_)
+            | Self::Version(_) => true,
             Self::Kube(_) => true,
             Self::Options(args) => args.is_about_a_file(),
             Self::Env(args) => args.restore,
@@ -232,7 +238,9 @@ fn run(args: &[String], mut env: Env) -> Outcome {
         output::mark_own_command();
     }
     let is_running = || presence::is_running(&env.paths.run_dir);
-    if name != Some("launch") && (!matches!(name, Some("init" | "join" | "migrate")) || is_running()) {
+    if name != Some("launch")
+        && (!matches!(name, Some("init" | "join" | "migrate")) || is_running())
+    {
         env.follow_daemon();
     }
     if let Some(outcome) = weave_launcher::run_helper(args, &env) {
@@ -295,8 +303,15 @@ fn parse(args: &[String]) -> Result<Command, Failure> {
     };
     let mut command = Command::command();
     if command.find_subcommand(name).is_none() {
-        let hint = suggestion(command.try_get_matches_from_mut(["weave", name]).err().as_ref());
-        return Err(usage::error(&format!("Unknown weave command '{name}'\n{hint}")));
+        let hint = suggestion(
+            command
+                .try_get_matches_from_mut(["weave", name])
+                .err()
+                .as_ref(),
+        );
+        return Err(usage::error(&format!(
+            "Unknown weave command '{name}'\n{hint}"
+        )));
     }
     let parsed = command
         .try_get_matches_from_mut(std::iter::once("weave".to_owned()).chain(args))
@@ -348,7 +363,9 @@ fn dispatch(command: Command, env: &Env, args: &[String]) -> Outcome {
         Command::Status(options) => block_on(query::status(&options, env)),
         Command::Report(options) => read(query::report(&options, env)),
         Command::Env(args) => block_on(within(BOOT_TIMEOUT, proxy_env::env(args, env))),
-        Command::Config(args) => block_on(within(BOOT_TIMEOUT, proxy_env::config(args.format, env))),
+        Command::Config(args) => {
+            block_on(within(BOOT_TIMEOUT, proxy_env::config(args.format, env)))
+        }
         Command::Connect(options) => block_on(targets::connect(options, env)),
         Command::Forget(options) => block_on(targets::forget(options, env)),
         Command::Password(args) => block_on(password::password(args, env)),
@@ -360,7 +377,9 @@ fn dispatch(command: Command, env: &Env, args: &[String]) -> Outcome {
         Command::DnsAdd(options) => block_on(dns_add::dns_add(options, env)),
         Command::DnsRemove(options) => block_on(dns_add::dns_remove(options, env)),
         Command::DnsLookup(options) => read(dns_lookup::dns_lookup(options, env)),
-        Command::DnsArgs(args) => block_on(within(BOOT_TIMEOUT, dns_lookup::dns_args(args.format, env))),
+        Command::DnsArgs(args) => {
+            block_on(within(BOOT_TIMEOUT, dns_lookup::dns_args(args.format, env)))
+        }
         Command::Expose(options) => block_on(expose::expose(options, env)),
         Command::Hide(options) => block_on(expose::hide(options, env)),
         Command::Network(args) => block_on(network::network(args, env)),
@@ -368,8 +387,14 @@ fn dispatch(command: Command, env: &Env, args: &[String]) -> Outcome {
         Command::Run(options) => run::run(&options, env),
         Command::Ps(options) => read(ps::ps(options, env)),
         Command::Setup(_) => bridges::setup(),
-        Command::DockerBridgeIp(args) => read(bridges::bridge_ip(Some(&env.docker_bridge), args.format, env)),
-        Command::BridgeIp(args) => read(bridges::bridge_ip(args.bridge.as_deref(), args.format, env)),
+        Command::DockerBridgeIp(args) => read(bridges::bridge_ip(
+            Some(&env.docker_bridge),
+            args.format,
+            env,
+        )),
+        Command::BridgeIp(args) => {
+            read(bridges::bridge_ip(args.bridge.as_deref(), args.format, env))
+        }
         Command::BridgeType(args) => read(bridges::bridge_type(args.format, env)),
         Command::AttachBridge(args) => block_on(bridges::attach_bridge(args, env)),
         Command::Ls(args) => block_on(inspect::ls(args, env)),

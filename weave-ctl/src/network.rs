@@ -67,7 +67,10 @@ enum Action {
         format: Format,
     },
     /// Remove unused networks from this host's Docker, and from the cluster
-    #[command(alias = "remove", after_help = "Examples:\n  weave network rm shop backend")]
+    #[command(
+        alias = "remove",
+        after_help = "Examples:\n  weave network rm shop backend"
+    )]
     Rm {
         /// Names of networks
         #[arg(required = true, value_name = "NAME")]
@@ -122,7 +125,9 @@ async fn remove(names: Vec<NetworkName>, env: &Env) -> Outcome {
 /// Prints all networks with a name. There are several only after a partition.
 async fn inspect(name: &str, format: Format, env: &Env) -> Outcome {
     let client = env.client();
-    let mut networks = within(READ_TIMEOUT, client.send(&ListNetworks)).await?.networks;
+    let mut networks = within(READ_TIMEOUT, client.send(&ListNetworks))
+        .await?
+        .networks;
     networks.retain(|network| network.name == name);
     networks.sort_by_key(|network| network.state != NetworkState::Active);
     if networks.is_empty() {
@@ -152,8 +157,9 @@ async fn inspect(name: &str, format: Format, env: &Env) -> Outcome {
 
 /// Returns the containers on a network, each with only the addresses that it has there.
 fn members(network: &NetworkInfo, view: &ClusterView) -> Vec<Container> {
-    let is_it =
-        |own: &&Membership| own.name == network.name && (own.name == DEFAULT || own.subnet == network.subnet);
+    let is_it = |own: &&Membership| {
+        own.name == network.name && (own.name == DEFAULT || own.subnet == network.subnet)
+    };
     let mut members = Vec::new();
     for container in view.containers() {
         if let Some(membership) = container.networks.iter().find(is_it) {
@@ -202,12 +208,18 @@ fn hosts_table(network: &NetworkInfo) -> String {
         .hosts
         .iter()
         .map(|host| (Severity::Note, [host.name.clone(), joined(&host.uses)]));
-    Terminal::from_process().table(["HOST", "KEPT BY"], rows).concat()
+    Terminal::from_process()
+        .table(["HOST", "KEPT BY"], rows)
+        .concat()
 }
 
 fn containers_table(containers: &[Container]) -> String {
     let rows = containers.iter().map(|one| {
-        let cells = [one.end.to_string(), one.host.clone(), joined(&one.addresses)];
+        let cells = [
+            one.end.to_string(),
+            one.host.clone(),
+            joined(&one.addresses),
+        ];
         (Severity::Note, cells)
     });
     Terminal::from_process()

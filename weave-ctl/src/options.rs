@@ -61,14 +61,19 @@ pub(super) fn with_dashes(words: &[String]) -> Vec<String> {
     let command = <Flags as clap::Args>::augment_args(clap::Command::new("set"));
     let takes_next_word = |word: &String| {
         command.get_arguments().any(|arg| {
-            let is_long = arg.get_long().is_some_and(|long| *word == format!("--{long}"));
-            let is_short = arg.get_short().is_some_and(|short| *word == format!("-{short}"));
+            let is_long = arg
+                .get_long()
+                .is_some_and(|long| *word == format!("--{long}"));
+            let is_short = arg
+                .get_short()
+                .is_some_and(|short| *word == format!("-{short}"));
             (is_long || is_short) && !arg.is_require_equals_set()
         })
     };
     let mut flags: Vec<String> = Vec::new();
     for word in words {
-        let is_name = word.starts_with(char::is_alphabetic) && !flags.last().is_some_and(takes_next_word);
+        let is_name =
+            word.starts_with(char::is_alphabetic) && !flags.last().is_some_and(takes_next_word);
         let dashes = if is_name { "--" } else { "" };
         flags.push(format!("{dashes}{word}"));
     }
@@ -79,9 +84,16 @@ pub(super) fn options(args: OptionsArgs, env: &Env) -> Outcome {
     match args.action {
         None => show(&args, env)?,
         Some(Action::Check { file, format }) => {
-            let path = file.as_ref().unwrap_or(&env.config_file).display().to_string();
+            let path = file
+                .as_ref()
+                .unwrap_or(&env.config_file)
+                .display()
+                .to_string();
             if let Err(failure) = options::check(file.as_deref(), env) {
-                format.print(&json!({"file": path, "valid": false, "error": failure.text}), "");
+                format.print(
+                    &json!({"file": path, "valid": false, "error": failure.text}),
+                    "",
+                );
                 return Err(failure);
             }
             format.print(
@@ -108,7 +120,11 @@ fn show(args: &OptionsArgs, env: &Env) -> Outcome {
             let value = entry.text();
             [
                 key,
-                if value.is_empty() { "-".to_owned() } else { value },
+                if value.is_empty() {
+                    "-".to_owned()
+                } else {
+                    value
+                },
                 entry.origin.to_string(),
             ]
         });
@@ -129,7 +145,10 @@ fn print_changes(changes: &Layer) {
     if changes.entries.is_empty() {
         out("weave has restarted with the same values\n");
     } else {
-        out(&format!("weave has restarted with {}\n", changes.describe()));
+        out(&format!(
+            "weave has restarted with {}\n",
+            changes.describe()
+        ));
     }
 }
 

@@ -39,7 +39,15 @@ pub(super) fn render(list: &PathList, terminal: Terminal) -> String {
             rows.push((severity, cells(&table.name, path)));
         }
     }
-    let headings = ["HOST", "  TRANSPORT", "ADDRESS", "HEALTH", "RTT", "LOSS", "MTU"];
+    let headings = [
+        "HOST",
+        "  TRANSPORT",
+        "ADDRESS",
+        "HEALTH",
+        "RTT",
+        "LOSS",
+        "MTU",
+    ];
     terminal.table(headings, rows).concat()
 }
 
@@ -53,7 +61,11 @@ fn cells(host: &str, path: &PathRow) -> [String; 7] {
     };
     // The figures of any other path are missing or stale.
     let is_working = path.health == PathHealth::Working;
-    let round_trip = if is_working { path.round_trip_micros } else { None };
+    let round_trip = if is_working {
+        path.round_trip_micros
+    } else {
+        None
+    };
     [
         host.to_owned(),
         format!("{mark} {}", path.transport.as_str()),
@@ -82,7 +94,11 @@ mod tests {
             mtu: None,
         };
         assert_eq!(cells("h2", &row(PathHealth::Working))[5], "0%");
-        for health in [PathHealth::Validating, PathHealth::Blocked, PathHealth::Failed] {
+        for health in [
+            PathHealth::Validating,
+            PathHealth::Blocked,
+            PathHealth::Failed,
+        ] {
             let [.., round_trip, loss, _] = cells("h2", &row(health));
             assert_eq!([round_trip, loss], ["-", "-"]);
         }

@@ -140,7 +140,9 @@ pub(super) async fn policy(args: PolicyArgs, env: &Env) -> Outcome {
             namespace,
             files,
         } => {
-            let prefix = namespace.map(|namespace| namespace + "/").unwrap_or_default();
+            let prefix = namespace
+                .map(|namespace| namespace + "/")
+                .unwrap_or_default();
             let request = DeletePolicies {
                 files: read(files)?,
                 names: names.iter().map(|name| format!("{prefix}{name}")).collect(),
@@ -166,7 +168,9 @@ pub(super) async fn policy(args: PolicyArgs, env: &Env) -> Outcome {
             to: (to, port),
             format,
         } => {
-            let connections = inspect::Resolver::new(env).connections(&from, &to, port).await?;
+            let connections = inspect::Resolver::new(env)
+                .connections(&from, &to, port)
+                .await?;
             check(&client, connections, format).await?;
         }
         Action::Suggest(args) => inspect::suggest(args, env).await?,
@@ -238,7 +242,10 @@ fn verdicts_text(verdicts: &[ConnectionVerdict], terminal: Terminal) -> String {
     for (verdict, count) in groups.into_values() {
         let mut lines = verdict.to_string();
         if verdicts.len() > 1 {
-            lines += &format!("  This applies to {count} of {} connections.\n", verdicts.len());
+            lines += &format!(
+                "  This applies to {count} of {} connections.\n",
+                verdicts.len()
+            );
         }
         if terminal.is_terminal {
             lines = lines.lines().map(wrap_indented).collect();
@@ -264,7 +271,10 @@ fn read(names: Vec<String>) -> Result<Vec<PolicyFile>, Failure> {
     let file = |name: String| {
         let (text, name) = match name.as_str() {
             "-" => (text(&mut io::stdin()), "standard input".to_owned()),
-            path => (fs::File::open(path).and_then(|mut file| text(&mut file)), name),
+            path => (
+                fs::File::open(path).and_then(|mut file| text(&mut file)),
+                name,
+            ),
         };
         match text {
             Ok(text) if text.len() <= MAX_FILE => Ok(PolicyFile { name, text }),
@@ -290,7 +300,13 @@ async fn watch(client: &Client, format: Format) -> Outcome {
     );
     loop {
         tokio::time::sleep(WATCH_INTERVAL).await;
-        let reply = within(READ_TIMEOUT, client.send(&ListDenials { cursor: Some(cursor) })).await?;
+        let reply = within(
+            READ_TIMEOUT,
+            client.send(&ListDenials {
+                cursor: Some(cursor),
+            }),
+        )
+        .await?;
         cursor = reply.cursor;
         let text = if format.json {
             String::from_iter(reply.denials.iter().map(|one| format!("{}\n", json!(one))))
@@ -357,7 +373,10 @@ mod tests {
         });
         let text = verdicts_text(&verdicts, Terminal::from_process());
         assert_eq!(text.matches("allowed:").count(), 1);
-        assert!(text.contains("2 of 3") && text.contains("denied:"), "{text}");
+        assert!(
+            text.contains("2 of 3") && text.contains("denied:"),
+            "{text}"
+        );
     }
 
     #[test]

@@ -64,7 +64,8 @@ pub(super) async fn env(args: EnvArgs, env: &Env) -> Outcome {
 /// but Compose 1 does not print that.
 fn note_compose_file() {
     let is_unattached = |text: String| !text.contains("weave") && !text.contains("network_mode");
-    let files = ["compose", "docker-compose"].map(|name| [format!("{name}.yaml"), format!("{name}.yml")]);
+    let files =
+        ["compose", "docker-compose"].map(|name| [format!("{name}.yaml"), format!("{name}.yml")]);
     let overrides = files
         .as_flattened()
         .iter()
@@ -124,7 +125,10 @@ mod tests {
             exports(a, b),
             "export DOCKER_HOST=unix:///a ORIG_DOCKER_HOST=tcp://b:1\n"
         );
-        assert_eq!(exports(a, ""), "export DOCKER_HOST=unix:///a ORIG_DOCKER_HOST=\n");
+        assert_eq!(
+            exports(a, ""),
+            "export DOCKER_HOST=unix:///a ORIG_DOCKER_HOST=\n"
+        );
         assert_eq!(exports(a, a), "export DOCKER_HOST=unix:///a \n");
     }
 

@@ -63,7 +63,11 @@ fn to_json(row: &Row) -> serde_json::Value {
 /// Returns the line for scripts.
 fn line(row: &Row) -> String {
     let cidrs: String = row.addresses.iter().map(|c| format!(" {c}")).collect();
-    let limits: String = row.limits.iter().map(|limits| format!(" {limits}")).collect();
+    let limits: String = row
+        .limits
+        .iter()
+        .map(|limits| format!(" {limits}"))
+        .collect();
     format!("{} {}{cidrs}{limits}\n", row.id, row.mac)
 }
 

@@ -145,7 +145,9 @@ async fn page(args: &StatusArgs, client: &Client, terminal: Terminal) -> Result<
         let unknown = format!("Invalid 'weave status' sub-command: {page}\n{hint}");
         return Err(crate::usage::error(&unknown));
     }
-    let text = client.outcome(response).map_err(|failure| failure.with_code(1))?;
+    let text = client
+        .outcome(response)
+        .map_err(|failure| failure.with_code(1))?;
     Ok(match args.output {
         Output::Json => text,
         Output::Text => format!("{frame}{text}{frame}", frame = args.frame()),
@@ -174,7 +176,9 @@ pub(super) async fn report(args: &ReportArgs, env: &Env) -> Outcome {
 /// Returns the daemon's report, as JSON or through a template.
 async fn rendered_report(format: Option<&str>, client: &Client) -> Result<String, Failure> {
     let json = client.outcome(client.request_report().await)?;
-    let Some(format) = format else { return Ok(json) };
+    let Some(format) = format else {
+        return Ok(json);
+    };
     weave_compat::template::render(format, &json).map_err(Failure::error)
 }
 
@@ -187,7 +191,11 @@ pub(super) fn version(args: &VersionArgs, env: &Env) -> Outcome {
         rendered_report(Some("{{.Version}}"), &env.client()),
     ));
     if args.format.json {
-        let weave_facts::build::Formats { protocol, data, api } = weave_facts::build::formats();
+        let weave_facts::build::Formats {
+            protocol,
+            data,
+            api,
+        } = weave_facts::build::formats();
         out(&format!(
             "{:#}\n",
             serde_json::json!({"command": ours, "daemon": response.ok(), "protocol": protocol, "data": data, "api": api})

@@ -58,10 +58,15 @@ fn current_context(docker: &DockerEnv) -> Option<String> {
 
 /// Endpoint of a Docker context, from the configuration of the `docker` command; `None` for the default endpoint.
 fn context_endpoint(config_dir: &Path, name: &str) -> Option<String> {
-    let all = fs::read_dir(config_dir.join("contexts/meta")).ok()?.flatten();
-    let mut all = all.filter_map(|directory| read_json::<Value>(&directory.path().join("meta.json")));
+    let all = fs::read_dir(config_dir.join("contexts/meta"))
+        .ok()?
+        .flatten();
+    let mut all =
+        all.filter_map(|directory| read_json::<Value>(&directory.path().join("meta.json")));
     let found = all.find(|context| context.get("Name").and_then(Value::as_str) == Some(name))?;
-    found["Endpoints"]["docker"]["Host"].as_str().map(str::to_owned)
+    found["Endpoints"]["docker"]["Host"]
+        .as_str()
+        .map(str::to_owned)
 }
 
 /// Host of an endpoint that is reached over the network.
@@ -135,7 +140,10 @@ mod tests {
             let text = failure(&format!("--debug {option}tcp://192.0.2.7:2375"))
                 .unwrap()
                 .text;
-            assert!(text.contains("ssh 192.0.2.7 weave status"), "{option}: {text}");
+            assert!(
+                text.contains("ssh 192.0.2.7 weave status"),
+                "{option}: {text}"
+            );
             assert_eq!(
                 failure(&format!("{option}tcp://127.0.0.1:2376")),
                 None,
@@ -163,7 +171,8 @@ mod tests {
                 .join("contexts/meta")
                 .join(format!("digest-of-{name}"));
             fs::create_dir_all(&context).unwrap();
-            let text = serde_json::json!({ "Name": name, "Endpoints": { "docker": { "Host": host } } });
+            let text =
+                serde_json::json!({ "Name": name, "Endpoints": { "docker": { "Host": host } } });
             fs::write(context.join("meta.json"), text.to_string()).unwrap();
         }
         let refused = |vars: &[(&str, &str)]| {

@@ -103,7 +103,9 @@ fn docker_run(args: &RunArgs) -> Result<Vec<String>, Failure> {
 /// Address of the daemon's proxy, preferably a Unix socket.
 async fn proxy(env: &Env) -> Result<String, Failure> {
     let addresses = proxy_addresses(env).await?.unwrap_or_default();
-    let socket = addresses.iter().find(|address| address.starts_with("unix://"));
+    let socket = addresses
+        .iter()
+        .find(|address| address.starts_with("unix://"));
     let found = socket.or(addresses.first());
     found.cloned().ok_or_else(|| {
         let text = "'weave run' needs the Docker API proxy, which is not running: see 'weave status'. The daemon starts it, unless --proxy=false or an empty --docker-api is given. Without the proxy, use 'docker run', then 'weave attach'.";
@@ -132,7 +134,10 @@ mod tests {
                 "--env=WEAVE_CIDR= -d --name c1 busybox top",
             ),
             ("network:shop box", "--env=WEAVE_CIDR=network:shop box"),
-            ("10.2.1.1/24 -t -i box", "--env=WEAVE_CIDR=10.2.1.1/24 -t -i box"),
+            (
+                "10.2.1.1/24 -t -i box",
+                "--env=WEAVE_CIDR=10.2.1.1/24 -t -i box",
+            ),
             (
                 "--with-dns 10.2.1.1/24 -h a box",
                 "--env=WEAVE_CIDR=10.2.1.1/24 -h a box",
@@ -160,7 +165,11 @@ mod tests {
         }
         let two = docker_args("10.2.1.1/24 net:default -ti box sh").unwrap();
         assert_eq!(two[2], "--env=WEAVE_CIDR=10.2.1.1/24 net:default");
-        for wrong in ["10.2.1.1/24", "10.2.1.1/24 --with-dns", "net:10.2.1.1/24 box"] {
+        for wrong in [
+            "10.2.1.1/24",
+            "10.2.1.1/24 --with-dns",
+            "net:10.2.1.1/24 box",
+        ] {
             assert_eq!(docker_args(wrong).unwrap_err().code, 1, "{wrong}");
         }
     }

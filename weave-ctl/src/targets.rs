@@ -80,7 +80,9 @@ pub(super) async fn forget(args: ForgetArgs, env: &Env) -> Outcome {
     if let (Ok(before), Ok(after)) = (before, client.report().await)
         && before == after.router.targets
     {
-        note("WARNING: nothing has changed, as there is no such target. 'weave status targets' lists them.");
+        note(
+            "WARNING: nothing has changed, as there is no such target. 'weave status targets' lists them.",
+        );
     }
 
     Ok(())
@@ -104,7 +106,9 @@ fn removal_warning(report: &Report, peer: &str) -> Option<String> {
     let is_owner = owners.any(|entry| entry.peer == peer || entry.nickname == peer);
 
     (!is_owner).then(|| {
-        format!("WARNING: no host called {peer} has addresses. 'weave status ipam' lists those that do.")
+        format!(
+            "WARNING: no host called {peer} has addresses. 'weave status ipam' lists those that do."
+        )
     })
 }
 

@@ -78,7 +78,11 @@ impl Terminal {
 
     /// Returns the width available to tables. In a pipe, each row is one line.
     pub fn table_width(self) -> usize {
-        if self.is_terminal { self.width } else { usize::MAX }
+        if self.is_terminal {
+            self.width
+        } else {
+            usize::MAX
+        }
     }
 
     /// Formats a table. Returns the text of the headings, then that of each row, coloured by its severity.

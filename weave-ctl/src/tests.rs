@@ -100,7 +100,11 @@ fn usage_and_unknown_commands() {
     ] {
         let failure = failure(wrong);
         assert_eq!(failure.code, 1, "{wrong}");
-        assert!(failure.text.ends_with(usage::HINT), "{wrong}: {}", failure.text);
+        assert!(
+            failure.text.ends_with(usage::HINT),
+            "{wrong}: {}",
+            failure.text
+        );
     }
 }
 
@@ -126,7 +130,10 @@ fn superfluous_arguments_are_ignored() {
     ] {
         assert!(parse(&words(args)).is_ok(), "{args}");
     }
-    assert_eq!(parse(&words("dns-args --help")).unwrap_err(), Failure::silent(0));
+    assert_eq!(
+        parse(&words("dns-args --help")).unwrap_err(),
+        Failure::silent(0)
+    );
 }
 
 #[test]
@@ -149,7 +156,11 @@ fn the_specification_names_every_command_and_option() {
     let mut missing: Vec<String> = options
         .filter_map(|arg| Some(format!("--{}", arg.get_long()?)))
         .collect();
-    missing.extend(command.get_subcommands().map(|one| one.get_name().to_owned()));
+    missing.extend(
+        command
+            .get_subcommands()
+            .map(|one| one.get_name().to_owned()),
+    );
     missing.retain(|word| !specified.contains(word.as_str()));
     assert!(missing.is_empty(), "{missing:?}");
 }
@@ -187,7 +198,10 @@ async fn exit_status_and_text_of_each_response() {
     let control = control(router(&start(config()))).await;
     let client = control.client();
     assert_eq!(
-        client.call("GET", "/ipinfo/defaultsubnet", &[]).await.unwrap(),
+        client
+            .call("GET", "/ipinfo/defaultsubnet", &[])
+            .await
+            .unwrap(),
         "10.32.0.0/12"
     );
     assert_eq!(
@@ -214,7 +228,10 @@ async fn exit_status_and_text_of_each_response() {
         }
     };
     let first = refused.text.lines().next().unwrap();
-    assert_eq!(first, "weave container is not present. Have you launched it?");
+    assert_eq!(
+        first,
+        "weave container is not present. Have you launched it?"
+    );
     let _lock = weave_linux::process::lock::Lock::acquire(run_dir.path()).unwrap();
     let refused = client::Client::new(&address, run_dir.path())
         .without_waiting()
@@ -238,7 +255,11 @@ async fn commands_wait_for_a_starting_daemon() {
     let early = tokio::time::timeout(std::time::Duration::from_millis(200), &mut call).await;
     assert!(early.is_err(), "{early:?}");
     let listener = Listener::bind(&path).await.unwrap().unwrap();
-    tokio::spawn(serve(listener, router(&start(config())), std::future::pending()));
+    tokio::spawn(serve(
+        listener,
+        router(&start(config())),
+        std::future::pending(),
+    ));
     assert_eq!(call.await.unwrap(), "10.32.0.0/12");
 }
 
@@ -272,7 +293,10 @@ async fn commands_find_a_daemon_at_another_address() {
         (&found.http_addr, found.bridge.as_str()),
         (&control.address, "wv")
     );
-    assert_eq!(found.client().call("GET", "/ring", &[]).await, Ok(String::new()));
+    assert_eq!(
+        found.client().call("GET", "/ring", &[]).await,
+        Ok(String::new())
+    );
 
     let soon = std::time::Duration::from_secs(20);
     let ask = async || {
@@ -282,7 +306,10 @@ async fn commands_find_a_daemon_at_another_address() {
     };
     let refused = ask().await;
     let hint = format!("set WEAVE_HTTP_ADDR={}", control.address);
-    assert!(refused.code == 7 && refused.text.ends_with(&hint), "{refused:?}");
+    assert!(
+        refused.code == 7 && refused.text.ends_with(&hint),
+        "{refused:?}"
+    );
     launched("");
     let refused = ask().await;
     assert!(
@@ -296,10 +323,17 @@ async fn requests_over_a_unix_socket() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("s").to_str().unwrap().to_owned();
     let listener = Listener::bind(&path).await.unwrap().unwrap();
-    tokio::spawn(serve(listener, router(&start(config())), std::future::pending()));
+    tokio::spawn(serve(
+        listener,
+        router(&start(config())),
+        std::future::pending(),
+    ));
     let client = client::Client::new(&path, dir.path());
     assert_eq!(
-        client.call("GET", "/ipinfo/defaultsubnet", &[]).await.unwrap(),
+        client
+            .call("GET", "/ipinfo/defaultsubnet", &[])
+            .await
+            .unwrap(),
         "10.32.0.0/12"
     );
 }
@@ -322,7 +356,10 @@ async fn targets_and_peers() {
     let node = start(config());
     let control = control(router(&node)).await;
     for (args, targets) in [
-        ("connect 192.0.2.1 192.0.2.2:1", &["192.0.2.1", "192.0.2.2:1"][..]),
+        (
+            "connect 192.0.2.1 192.0.2.2:1",
+            &["192.0.2.1", "192.0.2.2:1"][..],
+        ),
         (
             "connect --replace 192.0.2.3 192.0.2.4",
             &["192.0.2.3", "192.0.2.4"],
@@ -333,7 +370,12 @@ async fn targets_and_peers() {
         ("prime", &[]),
     ] {
         assert_eq!(run_in(&control, args).await, Ok(()), "{args}");
-        let report = node.node.report(weave_node::Detail::All).await.unwrap().report;
+        let report = node
+            .node
+            .report(weave_node::Detail::All)
+            .await
+            .unwrap()
+            .report;
         assert_eq!(report.router.targets, targets, "{args}");
     }
     assert_eq!(
@@ -366,7 +408,10 @@ async fn status_and_report() {
         (unknown.code, unknown.text),
         (
             1,
-            format!("Invalid 'weave status' sub-command: nope\n\n{}", usage::HINT)
+            format!(
+                "Invalid 'weave status' sub-command: nope\n\n{}",
+                usage::HINT
+            )
         )
     );
     let bad = run_in(&control, "report -f {{").await.unwrap_err();
@@ -381,7 +426,10 @@ async fn disabled_components() {
     let control = control(router(&start(bare_config()))).await;
     assert_eq!(run_in(&control, "prime").await, Err(Failure::silent(4)));
     let disabled = run_in(&control, "status ipam").await.unwrap_err();
-    assert_eq!(disabled, Failure::new(1, "error during template execution\n"));
+    assert_eq!(
+        disabled,
+        Failure::new(1, "error during template execution\n")
+    );
 }
 
 #[tokio::test]
@@ -484,7 +532,9 @@ fn every_reading_command_takes_json() {
     );
     let generators = words("bugreport completion man options/template");
     for (name, command) in runnable("", &Command::command()) {
-        let has_json = command.get_arguments().any(|arg| arg.get_long() == Some("json"));
+        let has_json = command
+            .get_arguments()
+            .any(|arg| arg.get_long() == Some("json"));
         assert!(
             has_json || acting.contains(&name) || generators.contains(&name),
             "{name}"

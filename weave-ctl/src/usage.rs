@@ -17,7 +17,10 @@ const GROUPS: [(&str, &[&str]); 4] = [
         "Containers",
         &["ls", "compose", "network", "attach", "service", "policy"],
     ),
-    ("Troubleshooting", &["doctor", "ping", "flows", "map", "status"]),
+    (
+        "Troubleshooting",
+        &["doctor", "ping", "flows", "map", "status"],
+    ),
 ];
 /// Commands of Weave Net that overlap with those above, or that only its scripts need.
 const WEAVE_NET: [&str; 12] = [
@@ -70,7 +73,12 @@ const WIDTH: usize = 80;
 /// Returns the text that `weave help` prints.
 pub fn text() -> String {
     let all = Command::command();
-    let about = |command: &clap::Command| command.get_about().map(ToString::to_string).unwrap_or_default();
+    let about = |command: &clap::Command| {
+        command
+            .get_about()
+            .map(ToString::to_string)
+            .unwrap_or_default()
+    };
     let mut text = format!(
         "{}\n\nUsage: weave COMMAND [ARGUMENTS]      'weave COMMAND --help' explains one\n",
         about(&all)
@@ -81,12 +89,17 @@ pub fn text() -> String {
             text += &format!("  {:<11} {}\n", command.get_name(), about(command));
         }
     }
-    let shown = all.get_subcommands().filter(|command| !command.is_hide_set());
+    let shown = all
+        .get_subcommands()
+        .filter(|command| !command.is_hide_set());
     let is_listed = |name: &&str| GROUPS.iter().any(|(_, names)| names.contains(name));
     let others = shown
         .map(clap::Command::get_name)
         .filter(|name| !is_listed(name) && !WEAVE_NET.contains(name));
-    text + &names_after("More:", others) + "\n" + &names_after("Weave Net compatibility:", WEAVE_NET) + "\n"
+    text + &names_after("More:", others)
+        + "\n"
+        + &names_after("Weave Net compatibility:", WEAVE_NET)
+        + "\n"
 }
 
 /// Returns a heading on a new line, followed by names that wrap at [`WIDTH`].
@@ -105,7 +118,8 @@ fn names_after<'a>(heading: &str, names: impl IntoIterator<Item = &'a str>) -> S
 }
 
 /// Last line of an error about wrong arguments. The usage text would scroll the reason out of sight.
-pub(crate) const HINT: &str = "'weave help' lists the commands, 'weave <command> --help' explains one.";
+pub(crate) const HINT: &str =
+    "'weave help' lists the commands, 'weave <command> --help' explains one.";
 
 /// Returns an error about wrong arguments.
 pub(crate) fn error(reason: &str) -> Failure {
@@ -127,7 +141,8 @@ mod tests {
             .filter(|command| !command.is_hide_set())
         {
             assert!(
-                text.split_whitespace().any(|word| word == command.get_name()),
+                text.split_whitespace()
+                    .any(|word| word == command.get_name()),
                 "{}",
                 command.get_name()
             );
@@ -158,10 +173,16 @@ mod tests {
         );
         let mut all = Command::command().term_width(100);
         all.build();
-        for command in all.get_subcommands_mut().filter(|command| !command.is_hide_set()) {
+        for command in all
+            .get_subcommands_mut()
+            .filter(|command| !command.is_hide_set())
+        {
             describe(command, &mut page);
         }
-        let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/reference/command-line.md");
+        let path = concat!(
+            env!("CARGO_MANIFEST_DIR"),
+            "/../docs/reference/command-line.md"
+        );
         if std::env::var_os("UPDATE_DOCS").is_some() {
             std::fs::write(path, &page).unwrap();
         }

@@ -19,7 +19,9 @@ use weave_common::aggregates::{
 use weave_common::ipv4_mapped;
 use weave_common::policy::{Direction, FIRST_CLIENT_PORT, ICMP, ICMPV6, SCTP, TCP, UDP};
 
-use crate::packet::{ETH_LEN, ETH_P_IP, ETH_P_IPV6, IPV4_NO_OPTIONS, header_at, protocol, read, word};
+use crate::packet::{
+    ETH_LEN, ETH_P_IP, ETH_P_IPV6, IPV4_NO_OPTIONS, header_at, protocol, read, word,
+};
 
 const ON_DEMAND: usize = BPF_F_NO_PREALLOC as usize;
 const SLOT_BITS: u32 = 15;
@@ -35,11 +37,16 @@ const SILENCE: u32 = 32 * SAMPLE;
 const DIRECTIONS: u32 = 3;
 
 #[btf_map]
-pub static AGGREGATES: HashMap<AggregateKey, AggregateCounts, { MAX_AGGREGATES as usize }, ON_DEMAND> =
-    HashMap::new();
+pub static AGGREGATES: HashMap<
+    AggregateKey,
+    AggregateCounts,
+    { MAX_AGGREGATES as usize },
+    ON_DEMAND,
+> = HashMap::new();
 
 #[btf_map]
-pub static AGGR_QUOTAS: HashMap<u32, AggregateQuota, { MAX_QUOTAS as usize }, ON_DEMAND> = HashMap::new();
+pub static AGGR_QUOTAS: HashMap<u32, AggregateQuota, { MAX_QUOTAS as usize }, ON_DEMAND> =
+    HashMap::new();
 
 /// [`WATCHED`] and [`ARMED`].
 #[btf_map]
@@ -59,7 +66,11 @@ pub static AGGR_FLOWS: Array<u64, { 1 << SLOT_BITS }> = Array::new();
 pub fn count(ctx: &TcContext, port: u32, direction: Direction, is_denied: bool) {
     // SAFETY: a call within BPF, with the context of this program.
     core::hint::black_box(unsafe {
-        count_aggregate(ctx.skb.skb, port, direction as u32 | u32::from(is_denied) << 1)
+        count_aggregate(
+            ctx.skb.skb,
+            port,
+            direction as u32 | u32::from(is_denied) << 1,
+        )
     });
 }
 
@@ -72,7 +83,9 @@ pub fn count(ctx: &TcContext, port: u32, direction: Direction, is_denied: bool) 
 #[inline(never)]
 pub unsafe extern "C" fn count_aggregate(skb: *mut __sk_buff, port: u32, flags: u32) -> u32 {
     let ctx = TcContext::new(skb);
-    (is_sampled(&ctx, port, flags as u8) != Some(true) && observe(&ctx, port, flags as u8).is_some()).into()
+    (is_sampled(&ctx, port, flags as u8) != Some(true)
+        && observe(&ctx, port, flags as u8).is_some())
+    .into()
 }
 
 /// Returns whether the frame needs no counting. This is a shortcut of [`observe`] for the most common ones.
@@ -82,7 +95,8 @@ fn is_sampled(ctx: &TcContext, ifindex: u32, flags: u8) -> Option<bool> {
     let frame = header_at::<[u8; PORTS + 14]>(ctx.data(), ctx.data_end(), 0)?;
     let number = frame[ETH_LEN + 9];
     let is_plain = protocol(ctx) == ETH_P_IP && frame[ETH_LEN] == IPV4_NO_OPTIONS;
-    if !is_plain || number != UDP && (number != TCP || u32::from(frame[PORTS + 13]) << 8 & SYN != 0) {
+    if !is_plain || number != UDP && (number != TCP || u32::from(frame[PORTS + 13]) << 8 & SYN != 0)
+    {
         return None;
     }
     // A later fragment has no ports, and is not counted whatever the result is.
@@ -161,14 +175,19 @@ fn observe(ctx: &TcContext, ifindex: u32, flags: u8) -> Option<()> {
                 return None;
             }
             let remote = ipv4_mapped(if is_sent { destination } else { source }.to_ne_bytes());
-            ((third >> 8) as u8, remote, ETH_LEN + (first as usize & 0xf) * 4)
+            (
+                (third >> 8) as u8,
+                remote,
+                ETH_LEN + (first as usize & 0xf) * 4,
+            )
         }
         ETH_P_IPV6 => {
             let [first, a, b, c, d] = read::<[u64; 5]>(ctx, ETH_LEN)?;
             // The first fragment has the ports behind a header of eight bytes.
             let (next, extension) = match (first >> 48) as u8 {
                 44 => (
-                    read::<u32>(ctx, ETH_LEN + Ipv6Hdr::LEN).filter(|word| word & 0xf8ff_0000 == 0)? as u8,
+                    read::<u32>(ctx, ETH_LEN + Ipv6Hdr::LEN)
+                        .filter(|word| word & 0xf8ff_0000 == 0)? as u8,
                     8,
                 ),
                 next => (next, 0),
@@ -247,7 +266,9 @@ fn observe(ctx: &TcContext, ifindex: u32, flags: u8) -> Option<()> {
         // The flow may be older than the entries. Its server is taken to have the lower port, if either has a low one. Only
         // the container's own packets show that it takes part.
         None if is_new
-            || flags == AggregateKey::OUTBOUND && tcp & SYN == 0 && key.port < FIRST_CLIENT_PORT =>
+            || flags == AggregateKey::OUTBOUND
+                && tcp & SYN == 0
+                && key.port < FIRST_CLIENT_PORT =>
         {
             add_aggregate(&key, is_new)?
         }
@@ -266,7 +287,8 @@ fn observe(ctx: &TcContext, ifindex: u32, flags: u8) -> Option<()> {
             (*counts).samples = (*counts).samples.wrapping_add(1);
         }
         let armed = AGGR_FLAGS.get_ptr_mut(ARMED)?;
-        let is_first = (*counts).connections == 0 && (*counts).samples.wrapping_add((*counts).accepted) == 1;
+        let is_first =
+            (*counts).connections == 0 && (*counts).samples.wrapping_add((*counts).accepted) == 1;
         if (is_new || is_first) && armed.read_volatile() != 0 {
             armed.write_volatile(0);
             let _ = AGGR_EVENTS.output(&ifindex, 0);

@@ -14,7 +14,9 @@ use aya_ebpf::programs::TcContext;
 use bytemuck::Pod;
 use network_types::eth::EthHdr;
 use network_types::ip::Ipv6Hdr;
-use weave_common::allowed::{Admission, Audience, Authority, Entry, Frame, Key, Packet, Route, Table};
+use weave_common::allowed::{
+    Admission, Audience, Authority, Entry, Frame, Key, Packet, Route, Table,
+};
 use weave_common::{Config, Ipv6, MAX_PEERS, MacEntry, Refusal};
 
 use crate::flow_cache::Entry::{Hit, Miss};
@@ -75,7 +77,9 @@ pub fn route(ctx: &TcContext, config: &Config, by_mac: u32) -> u32 {
     if peer == NOBODY {
         count!(ctx, drop_unallowed_destination);
         core::hint::black_box(record_refusal(by_mac, 1));
-    } else if peer != config.short_id && admit_packet(config.short_id, 0) == Admission::Refused as u32 {
+    } else if peer != config.short_id
+        && admit_packet(config.short_id, 0) == Admission::Refused as u32
+    {
         // The receiver decides, but the sender's operator should learn of it too.
         count!(ctx, sent_unallowed);
         core::hint::black_box(record_refusal(config.short_id, 0));
@@ -109,7 +113,10 @@ pub fn admit(ctx: &TcContext, config: &Config, src: u32, is_relayed: bool) -> Op
         core::hint::black_box(cached(ctx, question, admission));
     }
     if admission != Admission::Refused as u32 {
-        return Some(Authority::of(admission == Admission::Granted as u32, is_relayed));
+        return Some(Authority::of(
+            admission == Admission::Granted as u32,
+            is_relayed,
+        ));
     }
     if is_relayed {
         count!(flood_filtered);

@@ -1,6 +1,8 @@
 //! Decapsulation: VXLAN packets for containers on this host.
 
-use aya_ebpf::bindings::{BPF_F_ADJ_ROOM_FIXED_GSO, BPF_F_ADJ_ROOM_NO_CSUM_RESET, bpf_adj_room_mode};
+use aya_ebpf::bindings::{
+    BPF_F_ADJ_ROOM_FIXED_GSO, BPF_F_ADJ_ROOM_NO_CSUM_RESET, bpf_adj_room_mode,
+};
 use aya_ebpf::programs::TcContext;
 use weave_common::ecn::may_mark;
 

@@ -20,7 +20,8 @@ pub fn copied() -> u8 {
 /// Returns the traffic class of a frame without outer headers; 0 unless it is IP.
 #[inline(always)]
 pub fn class(ctx: &TcContext) -> u8 {
-    let start = header_at::<u16>(ctx.data(), ctx.data_end(), ETH_LEN).map_or(0, |start| u16::from_be(*start));
+    let start = header_at::<u16>(ctx.data(), ctx.data_end(), ETH_LEN)
+        .map_or(0, |start| u16::from_be(*start));
     match protocol(ctx) {
         ETH_P_IP => start as u8,
         ETH_P_IPV6 => (start >> ecn::shift(true)) as u8,
@@ -42,8 +43,12 @@ pub fn decapsulate(ctx: &TcContext, outer: u8) -> bool {
     };
     // The sum that a network card has computed over the packet must stay right. In IPv4 the two changes cancel out.
     if is_ipv6 {
-        return ctx.store(ETH_LEN, &new, BPF_F_RECOMPUTE_CSUM.into()).is_ok();
+        return ctx
+            .store(ETH_LEN, &new, BPF_F_RECOMPUTE_CSUM.into())
+            .is_ok();
     }
     let check = ETH_LEN + offset_of!(Ipv4Hdr, check);
-    ctx.l3_csum_replace(check, old.into(), new.into(), 2).is_ok() && ctx.store(ETH_LEN, &new, 0).is_ok()
+    ctx.l3_csum_replace(check, old.into(), new.into(), 2)
+        .is_ok()
+        && ctx.store(ETH_LEN, &new, 0).is_ok()
 }

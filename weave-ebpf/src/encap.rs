@@ -139,7 +139,9 @@ impl Tunnel {
         };
         // Kernels before 5.13 (commit d01b59c9ae94) do not know `ENCAP_L2_ETH`: they refuse and leave the frame as it
         // is.
-        grow(FLAGS_FOR_OFFLOAD).or_else(|_| grow(FLAGS)).or(Err(NEXT))?;
+        grow(FLAGS_FOR_OFFLOAD)
+            .or_else(|_| grow(FLAGS))
+            .or(Err(NEXT))?;
         let Some(outer) = start_mut::<Outer<I>>(ctx) else {
             count!(drop_error);
             return Err(DROP);
@@ -228,7 +230,11 @@ pub fn set_key(ctx: &TcContext, hop: &NextHop, vni: u32, ttl: u8, fragment: bool
             local_ipv6: key_address(&hop.local_ip, ipv6),
         },
     };
-    let df = if fragment { 0 } else { BPF_F_DONT_FRAGMENT as u64 };
+    let df = if fragment {
+        0
+    } else {
+        BPF_F_DONT_FRAGMENT as u64
+    };
     let family = if ipv6 { BPF_F_TUNINFO_IPV6 as u64 } else { 0 };
     let flags = BPF_F_ZERO_CSUM_TX as u64 | df | family;
     let key = core::ptr::from_mut(&mut key);

@@ -42,7 +42,9 @@ impl Decrypted {
     #[inline(always)]
     fn write(self, ctx: &TcContext) {
         // SAFETY: writes words of the context that tc programs may write, one at a time as the verifier demands.
-        let set = |index: usize, word| unsafe { (&raw mut (*ctx.skb.skb).cb[index]).write_volatile(word) };
+        let set = |index: usize, word| unsafe {
+            (&raw mut (*ctx.skb.skb).cb[index]).write_volatile(word)
+        };
         set(0, MAGIC);
         set(1, self.from);
         set(2, self.vni);
@@ -93,8 +95,9 @@ fn normalize(ctx: &TcContext) -> Option<()> {
     let from_ip = bpf_hdr_start_off::BPF_HDR_START_NET;
     let offset = core::mem::offset_of!(Ipv4Hdr, tot_len) as u32;
     // SAFETY: `ip_len` is writable for two bytes.
-    let error =
-        unsafe { bpf_skb_load_bytes_relative(skb.cast(), offset, (&raw mut ip_len).cast(), 2, from_ip) };
+    let error = unsafe {
+        bpf_skb_load_bytes_relative(skb.cast(), offset, (&raw mut ip_len).cast(), 2, from_ip)
+    };
     if error != 0 || protocol(ctx) != ETH_P_IP {
         return None;
     }
@@ -129,7 +132,8 @@ fn decapsulate(ctx: &TcContext) -> Option<()> {
     decrypted.write(ctx);
     let inner = eth_words(&outer.inner);
     let mode = bpf_adj_room_mode::BPF_ADJ_ROOM_MAC;
-    ctx.adjust_room(-(Headers::LEN as i32), mode, decap::FLAGS).ok()?;
+    ctx.adjust_room(-(Headers::LEN as i32), mode, decap::FLAGS)
+        .ok()?;
     set_eth_words(start_mut(ctx)?, inner);
     Some(())
 }

@@ -71,7 +71,12 @@ pub fn send_copies(ctx: &TcContext, origin: u32, from: u32, ttl: u8) {
 /// `skb` is the context of the running program.
 #[unsafe(no_mangle)]
 #[inline(never)]
-pub unsafe extern "C" fn flood_copy(skb: *mut __sk_buff, neighbour: u32, origin: u32, ttl: u32) -> i32 {
+pub unsafe extern "C" fn flood_copy(
+    skb: *mut __sk_buff,
+    neighbour: u32,
+    origin: u32,
+    ttl: u32,
+) -> i32 {
     let ctx = TcContext::new(skb);
     if neighbour == u32::from(FLOOD_SLEEVE) {
         copy_to_sleeve(&ctx, None, origin);

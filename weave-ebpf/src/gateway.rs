@@ -22,8 +22,8 @@ use weave_common::policy::mark;
 
 use crate::maps::{GATEWAYS, count, mac};
 use crate::packet::{
-    DROP, NEXT, eth, has_socket, ifindex, ingress_ifindex, is_group, priority, redirect, set_priority,
-    store_at,
+    DROP, NEXT, eth, has_socket, ifindex, ingress_ifindex, is_group, priority, redirect,
+    set_priority, store_at,
 };
 use crate::{networks, resolve};
 

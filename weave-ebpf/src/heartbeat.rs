@@ -38,7 +38,11 @@ pub fn send(ctx: &TcContext, eth: &EthHdr) -> i32 {
     }
     // No neighbour has this short ID, so the heartbeat does not count as traffic.
     hop.via = MAX_PEERS;
-    if !store_at(ctx, Heartbeat::HOP_OFFSET, &[0_u64; size_of::<NextHop>() / 8]) {
+    if !store_at(
+        ctx,
+        Heartbeat::HOP_OFFSET,
+        &[0_u64; size_of::<NextHop>() / 8],
+    ) {
         return DROP;
     }
     let vni = vni(neighbour, config.short_id);
@@ -63,7 +67,10 @@ pub fn report(ctx: &TcContext, eth: &EthHdr, outer_src: Ipv6, (dst, src): (u32, 
         count!(ctx, drop_malformed);
         return;
     }
-    let (Ok(uid), Ok(claimed)) = (ctx.load::<[u8; 8]>(ETH_LEN), ctx.load::<[u8; 2]>(ETH_LEN + 8)) else {
+    let (Ok(uid), Ok(claimed)) = (
+        ctx.load::<[u8; 8]>(ETH_LEN),
+        ctx.load::<[u8; 2]>(ETH_LEN + 8),
+    ) else {
         count!(ctx, drop_malformed);
         return;
     };

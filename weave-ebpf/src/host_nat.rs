@@ -66,7 +66,9 @@ pub fn observe(ctx: &TcContext, priority: u32) {
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub unsafe extern "C" fn bypass_flow(skb: *mut __sk_buff, start: u32, permit: u32) -> i32 {
-    i32::from(skips_bridge(&TcContext::new(skb), start as usize + ETH_LEN, permit != 0) == Some(true))
+    i32::from(
+        skips_bridge(&TcContext::new(skb), start as usize + ETH_LEN, permit != 0) == Some(true),
+    )
 }
 
 /// `at`: offset of the IP header, in bytes.
@@ -105,8 +107,10 @@ fn skips_bridge(ctx: &TcContext, at: usize, permit: bool) -> Option<bool> {
     };
     // The sum is the same for both directions.
     let end = |address, port: u32| mix(mix(address) ^ u64::from(port));
-    let hash =
-        mix(end(source, ports & 0xffff).wrapping_add(end(destination, ports >> 16)) ^ u64::from(protocol));
+    let hash = mix(
+        end(source, ports & 0xffff).wrapping_add(end(destination, ports >> 16))
+            ^ u64::from(protocol),
+    );
     let slot = BYPASS_FLOWS.get_ptr_mut(hash as u32 & ((1 << SLOT_BITS) - 1))?;
     // SAFETY: a plain helper call, and an aligned integer of the map, which all CPUs read and write as a whole.
     unsafe {

@@ -24,7 +24,9 @@ pub fn is_valid_source(ctx: &TcContext, address: [u8; 6]) -> bool {
 pub fn local(config: &Config, address: [u8; 6], ifindex: u32) -> bool {
     let mut port = ifindex;
     match mac(address) {
-        Some(known) if known.flags & MacEntry::LOCAL != 0 && (known.ifindex == ifindex || ifindex == 0) => {
+        Some(known)
+            if known.flags & MacEntry::LOCAL != 0 && (known.ifindex == ifindex || ifindex == 0) =>
+        {
             if !is_stale(config, known) {
                 return known.flags & MacEntry::LIMITED != 0;
             }
@@ -48,7 +50,13 @@ pub fn local(config: &Config, address: [u8; 6], ifindex: u32) -> bool {
 /// Learns that `address` is at peer `src`. Returns `false` and counts a drop if the address is invalid, if there is no
 /// such peer, or if the address belongs to a container on this host. `authority` decides whether other addresses move.
 #[inline(always)]
-pub fn remote(ctx: &TcContext, config: &Config, address: [u8; 6], src: u32, authority: Authority) -> bool {
+pub fn remote(
+    ctx: &TcContext,
+    config: &Config,
+    address: [u8; 6],
+    src: u32,
+    authority: Authority,
+) -> bool {
     if !is_valid_source(ctx, address) {
         return false;
     }
@@ -97,7 +105,12 @@ pub fn remote(ctx: &TcContext, config: &Config, address: [u8; 6], src: u32, auth
 /// Returns whether `address` is on this host, and a peer may not use it. That it belongs to the container behind its port is
 /// known only if the port's source addresses are checked.
 #[inline(always)]
-fn stays_local(config: &Config, known: Option<&MacEntry>, address: [u8; 6], authority: Authority) -> bool {
+fn stays_local(
+    config: &Config,
+    known: Option<&MacEntry>,
+    address: [u8; 6],
+    authority: Authority,
+) -> bool {
     if authority != Authority::Unchecked && address == config.bridge_mac {
         return true;
     }

@@ -60,7 +60,13 @@ impl Frame for XdpContext {
 #[inline(never)]
 unsafe extern "C" fn log_skb(skb: *mut __sk_buff, counter: u32) -> i32 {
     let ctx = TcContext::new(skb);
-    log(&ctx, ctx.data(), ctx.data_end(), packet::ifindex(&ctx), counter)
+    log(
+        &ctx,
+        ctx.data(),
+        ctx.data_end(),
+        packet::ifindex(&ctx),
+        counter,
+    )
 }
 
 /// # Safety

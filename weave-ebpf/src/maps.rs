@@ -7,8 +7,8 @@ use weave_common::allowed::{self, MAX_PREFIXES};
 use weave_common::multicast::{Listener, MAX_LISTENERS};
 use weave_common::networks::{Gateway, MAX_GATEWAYS, MAX_MEMBERS, MAX_SUBNETS, Member, NetworkId};
 use weave_common::{
-    Config, Counters, EVENT_RING_SIZE, FloodHops, Heartbeat, Ipv6, MAX_PEERS, MAX_SOURCES, MacEntry, MacKey,
-    NeighbourTraffic, NextHop, Owner, Refusal, Sender, Source,
+    Config, Counters, EVENT_RING_SIZE, FloodHops, Heartbeat, Ipv6, MAX_PEERS, MAX_SOURCES,
+    MacEntry, MacKey, NeighbourTraffic, NextHop, Owner, Refusal, Sender, Source,
 };
 
 use crate::packet::Size;
@@ -46,7 +46,8 @@ pub static FLOODS: HashMap<u32, FloodHops, { MAX_PEERS as usize }> = HashMap::ne
 
 /// Multicast groups of ports and neighbours; the values are 1.
 #[btf_map]
-pub static LISTENERS: HashMap<Listener, u32, { MAX_LISTENERS as usize }, ON_DEMAND> = HashMap::new();
+pub static LISTENERS: HashMap<Listener, u32, { MAX_LISTENERS as usize }, ON_DEMAND> =
+    HashMap::new();
 
 /// Neighbours, by the outer source address of their packets.
 #[btf_map]
@@ -78,11 +79,13 @@ pub static MEMBERS: HashMap<Member, u32, { MAX_MEMBERS as usize }, ON_DEMAND> = 
 
 /// Gateways on this host, by network.
 #[btf_map]
-pub static GATEWAYS: HashMap<NetworkId, Gateway, { MAX_GATEWAYS as usize }, ON_DEMAND> = HashMap::new();
+pub static GATEWAYS: HashMap<NetworkId, Gateway, { MAX_GATEWAYS as usize }, ON_DEMAND> =
+    HashMap::new();
 
 /// Addresses that each host may use. Read only with [`Config::CHECKS_ADDRESSES`].
 #[btf_map]
-pub static ALLOWED: LpmTrie<allowed::Key, allowed::Entry, { MAX_PREFIXES as usize }> = LpmTrie::new();
+pub static ALLOWED: LpmTrie<allowed::Key, allowed::Entry, { MAX_PREFIXES as usize }> =
+    LpmTrie::new();
 
 /// Latest address for which each host has lacked an entry in `ALLOWED`, by short ID.
 #[btf_map]

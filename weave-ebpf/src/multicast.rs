@@ -21,8 +21,9 @@ pub fn egress(ctx: &TcContext) -> i32 {
     let group = Listener::COMPLETE;
     let behind = Listener::PORT | u64::from(ifindex(ctx));
     // Only a multicast router needs such a report, and its port has no list.
-    let suppresses =
-        || is_old_report(ctx) == Some(true) && LISTENERS.get_ptr(Listener { group, behind }).is_some();
+    let suppresses = || {
+        is_old_report(ctx) == Some(true) && LISTENERS.get_ptr(Listener { group, behind }).is_some()
+    };
     if is_unwanted(ctx, behind) || suppresses() {
         return DROP;
     }
@@ -36,7 +37,9 @@ fn is_old_report(ctx: &TcContext) -> Option<bool> {
     let byte = |at: usize| ctx.load::<u8>(ETH_LEN + at).ok();
     Some(match ctx.load::<u16>(ETH_LEN - 2).ok()? {
         ETH_P_IP => byte(9)? == 2 && matches!(byte(usize::from(byte(0)? & 0xf) * 4)?, 0x12 | 0x16),
-        ETH_P_IPV6 => byte(6)? == 0 && byte(Ipv6Hdr::LEN)? == ICMPV6 && byte(Ipv6Hdr::LEN + 8)? == 131,
+        ETH_P_IPV6 => {
+            byte(6)? == 0 && byte(Ipv6Hdr::LEN)? == ICMPV6 && byte(Ipv6Hdr::LEN + 8)? == 131
+        }
         _ => false,
     })
 }

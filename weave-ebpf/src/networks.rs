@@ -158,11 +158,17 @@ extern "C" fn has_member(network: NetworkId, port: u32) -> u32 {
 unsafe extern "C" fn frame_network(skb: *mut __sk_buff, start: u32) -> NetworkId {
     let ctx = &TcContext::new(skb);
     let start = start as usize;
-    let Some(Ends { source, destination }) = read_ends(ctx, start) else {
+    let Some(Ends {
+        source,
+        destination,
+    }) = read_ends(ctx, start)
+    else {
         return DEFAULT;
     };
 
-    if is_gateway(source) && ctx.load(start + offset_of!(EthHdr, src_addr)) != Ok(gateway_mac(source)) {
+    if is_gateway(source)
+        && ctx.load(start + offset_of!(EthHdr, src_addr)) != Ok(gateway_mac(source))
+    {
         return NOBODY;
     }
 
@@ -213,7 +219,10 @@ fn read_ends(ctx: &TcContext, start: usize) -> Option<Ends> {
     };
     let source = network_at(ctx, protocol, at + source)?;
     let destination = network_at(ctx, protocol, at + destination).unwrap_or(OUTSIDE);
-    Some(Ends { source, destination })
+    Some(Ends {
+        source,
+        destination,
+    })
 }
 
 /// Returns whether the IPv6 packet at byte `at` is a neighbour advertisement for the address of a gateway.
@@ -252,7 +261,10 @@ extern "C" fn address_network(high: u64, low: u64) -> NetworkId {
         return *network;
     }
     let is_on_link = if high == 0 {
-        matches!(u64::from_be(low) as u32, 0 | 0xe000_0000..=0xefff_ffff | u32::MAX)
+        matches!(
+            u64::from_be(low) as u32,
+            0 | 0xe000_0000..=0xefff_ffff | u32::MAX
+        )
     } else {
         matches!(u64::from_be(high) >> 48, 0xfe80 | 0xff00..)
     };

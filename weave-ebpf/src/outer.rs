@@ -12,7 +12,8 @@ use network_types::vxlan::VxlanHdr;
 use weave_common::{Ipv6, NextHop, OVERHEAD, OVERHEAD_IPV6, ip_bytes, ipv4, ipv4_mapped, ipv6};
 
 use crate::packet::{
-    DONT_FRAGMENT, ETH_LEN, ETH_P_IP, ETH_P_IPV6, IPV4_NO_OPTIONS, fold, set_word, with_checksum, word,
+    DONT_FRAGMENT, ETH_LEN, ETH_P_IP, ETH_P_IPV6, IPV4_NO_OPTIONS, fold, set_word, with_checksum,
+    word,
 };
 
 /// TTL or hop limit of the outer packets that this host originates.

@@ -8,7 +8,9 @@ use crate::maps::{config, count, mac, source};
 use crate::packet::{DROP, NEXT, OK, eth, ifindex, is_group, redirect, redirect_peer};
 use crate::shortcut::Cleared;
 use crate::transmit::{Origin, pass_to_bridge, send_to_peer};
-use crate::{allowed, answer, gateway, host_nat, learn, networks, policy, resolve, spoof, substitute};
+use crate::{
+    allowed, answer, gateway, host_nat, learn, networks, policy, resolve, spoof, substitute,
+};
 
 #[inline(always)]
 pub fn ingress(ctx: &TcContext, cleared: Cleared) -> i32 {

@@ -73,7 +73,9 @@ pub fn deliver(
     }
     let authority = allowed::admit(ctx, config, src, is_relayed);
     match authority {
-        Some(authority) if !learn::remote(ctx, config, eth.src_addr, src, authority) => return DROP,
+        Some(authority) if !learn::remote(ctx, config, eth.src_addr, src, authority) => {
+            return DROP;
+        }
         Some(_) if resolve::is_message(ctx, eth, 0) => resolve::learn_owner(ctx, eth),
         // A flood that is not for this host may be for those behind it, which check it themselves.
         None if !is_for_group => return DROP,
@@ -106,7 +108,9 @@ pub fn deliver(
         count!(flood_relay);
         match transport {
             // The TTL decreases, so that a loop ends (wire.md 12.13).
-            Transport::Vxlan { from, ttl, .. } => flood::send_copies(ctx, src, from, ttl.saturating_sub(1)),
+            Transport::Vxlan { from, ttl, .. } => {
+                flood::send_copies(ctx, src, from, ttl.saturating_sub(1))
+            }
             Transport::Sleeve { leaf: false } => flood::send_copies(ctx, src, flood::CHECKED, TTL),
             Transport::Sleeve { leaf: true } => count!(flood_astray),
         }

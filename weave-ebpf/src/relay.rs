@@ -11,7 +11,13 @@ use crate::outer::{Outer, OuterIp, outer_eth};
 /// Returns the next hop towards peer `dst`. Returns `None` and counts a drop if the packet cannot be relayed. `from`
 /// is the short ID of the neighbour at `ip` that sent the packet with this `ttl`.
 #[inline(always)]
-pub fn next_hop(ctx: &TcContext, from: u32, ip: &Ipv6, ttl: u8, dst: u32) -> Option<&'static NextHop> {
+pub fn next_hop(
+    ctx: &TcContext,
+    from: u32,
+    ip: &Ipv6,
+    ttl: u8,
+    dst: u32,
+) -> Option<&'static NextHop> {
     let Some(hop) = usable_next_hop(dst) else {
         count!(ctx, drop_no_route);
         return None;

@@ -73,7 +73,11 @@ impl Message {
             } else {
                 ipv4_mapped(arp.spa)
             },
-            wanted: if is_request { ipv4_mapped(arp.tpa) } else { NONE },
+            wanted: if is_request {
+                ipv4_mapped(arp.tpa)
+            } else {
+                NONE
+            },
         })
     }
 
@@ -141,7 +145,8 @@ pub fn handle_local_message(ctx: &TcContext, eth: &mut EthHdr, may_answer: bool)
         return false;
     };
     message.learn(ctx, eth.src_addr);
-    if message.wanted == NONE || !is_group(eth.dst_addr) || !networks::includes(ctx, message.wanted) {
+    if message.wanted == NONE || !is_group(eth.dst_addr) || !networks::includes(ctx, message.wanted)
+    {
         return false;
     }
     let Some(owner) = OWNERS.get_ptr_mut(message.wanted) else {

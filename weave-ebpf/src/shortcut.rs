@@ -14,8 +14,8 @@ use crate::encap::{self, Tunnel};
 use crate::flow_cache::{self, Entry, Key, TX_CACHE};
 use crate::maps::{config, mac, source, usable_next_hop};
 use crate::packet::{
-    DROP, ETH_LEN, ETH_P_IP, ETH_P_IPV6, NEXT, eth_words, has_vlan_tag, header_at, ifindex, is_group,
-    protocol, vni, word,
+    DROP, ETH_LEN, ETH_P_IP, ETH_P_IPV6, NEXT, eth_words, has_vlan_tag, header_at, ifindex,
+    is_group, protocol, vni, word,
 };
 use crate::{allowed, host_nat, learn, networks, policy, spoof, spoof_ipv6, too_big};
 
@@ -119,7 +119,8 @@ fn check_networks(ctx: &TcContext, cleared: &mut Cleared) {
 fn find_tunnel(ctx: &TcContext, tunnel: &mut Tunnel) -> Option<()> {
     let start = header_at::<Start>(ctx.data(), ctx.data_end(), 0)?;
     let eth = header_at::<EthHdr>(ctx.data(), ctx.data_end(), 0)?;
-    let to = mac(eth.dst_addr).filter(|to| to.flags & MacEntry::LOCAL == 0 && !is_group(eth.dst_addr))?;
+    let to = mac(eth.dst_addr)
+        .filter(|to| to.flags & MacEntry::LOCAL == 0 && !is_group(eth.dst_addr))?;
     let peer = u32::from(to.peer);
     let hop = usable_next_hop(peer).filter(|hop| hop.flags & NextHop::NO_BYPASS == 0)?;
     // Without a VXLAN device in the configuration, Open vSwitch forwards all frames.

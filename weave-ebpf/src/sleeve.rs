@@ -11,8 +11,8 @@ use weave_common::{Config, LEAF_TAG, RELAYED_TAG, ROUTED, SleevePrefix};
 
 use crate::maps::{config, count};
 use crate::packet::{
-    DROP, OK, eth, has_vlan_tag, ifindex, priority, redirect, set_priority, set_tc_index, store, tc_index,
-    vni, vni_peers,
+    DROP, OK, eth, has_vlan_tag, ifindex, priority, redirect, set_priority, set_tc_index, store,
+    tc_index, vni, vni_peers,
 };
 use crate::receive::{self, Transport};
 use crate::transmit;
@@ -103,5 +103,12 @@ pub fn ingress(ctx: &TcContext) -> i32 {
     if !receive::accepts(ctx, config, src) {
         return DROP;
     }
-    receive::deliver(ctx, config, &eth, src, is_relayed, Transport::Sleeve { leaf })
+    receive::deliver(
+        ctx,
+        config,
+        &eth,
+        src,
+        is_relayed,
+        Transport::Sleeve { leaf },
+    )
 }

@@ -180,7 +180,10 @@ unsafe extern "C" fn check_payload(
         }
         // The header must lie within the IP packet: in a fragment, receivers replace any bytes after its end by the
         // next fragment.
-        let header = ctx.load::<[u8; 4]>(at).ok().filter(|_| at + MIN_HEADER <= end);
+        let header = ctx
+            .load::<[u8; 4]>(at)
+            .ok()
+            .filter(|_| at + MIN_HEADER <= end);
         let Some([after, len, offset, more]) = header else {
             return Verdict::SpoofedIp;
         };

@@ -89,7 +89,9 @@ unsafe extern "C" fn substitute_source(skb: *mut __sk_buff) -> u32 {
 #[inline(always)]
 fn discovery_option(ctx: &TcContext) -> Option<usize> {
     const VALUE: usize = ICMP + Icmpv6Hdr::LEN + 2;
-    if protocol(ctx) != ETH_P_IPV6 || ctx.load(ETH_LEN + offset_of!(Ipv6Hdr, next_hdr)) != Ok(ICMPV6) {
+    if protocol(ctx) != ETH_P_IPV6
+        || ctx.load(ETH_LEN + offset_of!(Ipv6Hdr, next_hdr)) != Ok(ICMPV6)
+    {
         return None;
     }
     match ctx.load::<u8>(ICMP).ok()? {

@@ -13,8 +13,8 @@ use weave_common::{IPV6_MIN_MTU, NextHop};
 
 use crate::maps::count;
 use crate::packet::{
-    DONT_FRAGMENT, DROP, ETH_LEN, ETH_P_IP, ETH_P_IPV6, IPV4_NO_OPTIONS, checksum, checksum_add, header_at,
-    ifindex, pseudo_header, redirect, store, with_checksum,
+    DONT_FRAGMENT, DROP, ETH_LEN, ETH_P_IP, ETH_P_IPV6, IPV4_NO_OPTIONS, checksum, checksum_add,
+    header_at, ifindex, pseudo_header, redirect, store, with_checksum,
 };
 
 /// Comparison of a frame with the path's MTU.
@@ -77,9 +77,15 @@ fn segment_len(ctx: &TcContext, ether_type: u16, ip: usize, gso_size: u32) -> u3
     let byte = |offset: usize| header_at::<u8>(ctx.data(), ctx.data_end(), offset).copied();
     let (l3, protocol) = if ether_type == ETH_P_IP {
         let vihl = byte(ip).unwrap_or(IPV4_NO_OPTIONS);
-        (u32::from(vihl & 0xf) * 4, byte(ip + offset_of!(Ipv4Hdr, proto)))
+        (
+            u32::from(vihl & 0xf) * 4,
+            byte(ip + offset_of!(Ipv4Hdr, proto)),
+        )
     } else {
-        (Ipv6Hdr::LEN as u32, byte(ip + offset_of!(Ipv6Hdr, next_hdr)))
+        (
+            Ipv6Hdr::LEN as u32,
+            byte(ip + offset_of!(Ipv6Hdr, next_hdr)),
+        )
     };
     let l4 = if protocol == Some(IpProto::Tcp as u8) {
         u32::from(byte(ip + l3 as usize + TCP_DATA_OFFSET).unwrap_or(0x50) >> 4) * 4

@@ -7,8 +7,8 @@ use weave_common::{Config, MacEntry, NextHop, VXLAN_PRIORITY};
 use crate::maps::{config, count, is_enabled, mac, usable_next_hop};
 use crate::outer::TTL;
 use crate::packet::{
-    DROP, ETH_P_IP, ETH_P_IPV6, NEXT, OK, SPANNING_TREE, eth, has_vlan_tag, ifindex, is_group, priority,
-    set_priority, vni,
+    DROP, ETH_P_IP, ETH_P_IPV6, NEXT, OK, SPANNING_TREE, eth, has_vlan_tag, ifindex, is_group,
+    priority, set_priority, vni,
 };
 use crate::too_big::Fit;
 use crate::{allowed, encap, flood, host_nat, learn, lease, policy, resolve, sleeve, too_big};
@@ -95,7 +95,13 @@ pub enum Origin {
 
 /// Sends a frame to peer `dst`.
 #[inline(always)]
-pub fn send_to_peer(ctx: &TcContext, config: &Config, eth: &EthHdr, dst: u32, origin: Origin) -> i32 {
+pub fn send_to_peer(
+    ctx: &TcContext,
+    config: &Config,
+    eth: &EthHdr,
+    dst: u32,
+    origin: Origin,
+) -> i32 {
     let from_port = origin == Origin::Port;
     let Some(hop) = usable_next_hop(dst) else {
         if from_port {

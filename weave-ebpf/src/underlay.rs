@@ -16,8 +16,8 @@ use crate::flow_cache::{self, Entry, Key, RX_CACHE};
 use crate::maps::{config, count, count_received, mac};
 use crate::outer::{Outer, OuterIp, can_relay_directly};
 use crate::packet::{
-    DROP, ETH_LEN, ETH_P_IP, ETH_P_IPV6, NEXT, Size, eth_words, header_at, ifindex, is_group, is_heartbeat,
-    protocol, store, store_at, vni_peers, word,
+    DROP, ETH_LEN, ETH_P_IP, ETH_P_IPV6, NEXT, Size, eth_words, header_at, ifindex, is_group,
+    is_heartbeat, protocol, store, store_at, vni_peers, word,
 };
 use crate::{allowed, heartbeat, host_nat, learn, networks, receive, relay, resolve, too_big};
 
@@ -43,12 +43,15 @@ fn handle_packet<I: OuterIp>(ctx: &TcContext) -> i32 {
         Some(outer) => outer,
         None => {
             // The headers are not in the linear part. Moving them there costs time, so only for the overlay's ports.
-            let Ok(port) = ctx.load::<[u8; 2]>(offset_of!(Outer<I>, udp) + offset_of!(UdpHdr, dst)) else {
+            let Ok(port) = ctx.load::<[u8; 2]>(offset_of!(Outer<I>, udp) + offset_of!(UdpHdr, dst))
+            else {
                 return NEXT;
             };
             // The flow cache also reads the inner IP header.
             let headers_len = ctx.len().min(outer_len + Ipv6Hdr::LEN as u32);
-            if !config.ports.contains(&u16::from_be_bytes(port)) || ctx.pull_data(headers_len).is_err() {
+            if !config.ports.contains(&u16::from_be_bytes(port))
+                || ctx.pull_data(headers_len).is_err()
+            {
                 return NEXT;
             }
             match header_at::<Outer<I>>(ctx.data(), ctx.data_end(), 0) {
@@ -132,7 +135,11 @@ fn cache_entry<I: OuterIp>(
 /// Validates the sender and learns the source address. Returns the container of an IP frame for this host, which depends
 /// only on the packet's [`Key`]. Handles all other packets completely, and returns their verdict.
 #[inline(always)]
-fn look_up<I: OuterIp>(ctx: &TcContext, config: &Config, outer: &Outer<I>) -> ControlFlow<i32, Delivery> {
+fn look_up<I: OuterIp>(
+    ctx: &TcContext,
+    config: &Config,
+    outer: &Outer<I>,
+) -> ControlFlow<i32, Delivery> {
     if !is_valid(&outer.vxlan) {
         count!(ctx, drop_malformed);
         return Break(DROP);

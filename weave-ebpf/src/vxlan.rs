@@ -11,8 +11,8 @@ use weave_common::{Config, Ipv6, NextHop, ROUTED, VXLAN_PRIORITY, ipv4_mapped};
 use crate::esp::{self, Decrypted};
 use crate::maps::{config, count, count_received, peer, sender};
 use crate::packet::{
-    DROP, ETH_P_IP, ETH_P_IPV6, OK, Size, eth, is_heartbeat, mark, protocol, set_priority, set_tc_index,
-    tc_index, vni_peers,
+    DROP, ETH_P_IP, ETH_P_IPV6, OK, Size, eth, is_heartbeat, mark, protocol, set_priority,
+    set_tc_index, tc_index, vni_peers,
 };
 use crate::receive::Transport;
 use crate::{ecn, encap, heartbeat, receive, relay, sleeve, too_big, transmit};
@@ -80,7 +80,9 @@ pub fn ingress(ctx: &TcContext) -> i32 {
 /// Returns whether the peer `src` is one of several neighbours at `ip`, whose packets cannot be told apart.
 #[inline(always)]
 fn shares_address(src: u32, ip: &Ipv6) -> bool {
-    peer(src).is_some_and(|hop| hop.flags & NextHop::SHARED != 0 && relay::is_same_ip(&hop.remote_ip, ip))
+    peer(src).is_some_and(|hop| {
+        hop.flags & NextHop::SHARED != 0 && relay::is_same_ip(&hop.remote_ip, ip)
+    })
 }
 
 /// Sets `arrival`, or returns `false` if the frame is refused or a heartbeat.
@@ -166,15 +168,17 @@ fn tunnel_key(ctx: &TcContext) -> Option<(bpf_tunnel_key, Ipv6)> {
     // SAFETY: all-zero is a valid value of this struct of integers.
     let mut key: bpf_tunnel_key = unsafe { core::mem::zeroed() };
     // SAFETY: `key` is valid for the size given. The kernel refuses if the packet has the other family.
-    let mut get =
-        |flags| unsafe { bpf_skb_get_tunnel_key(ctx.skb.skb, &mut key, encap::SHORT_KEY_LEN, flags) == 0 };
+    let mut get = |flags| unsafe {
+        bpf_skb_get_tunnel_key(ctx.skb.skb, &mut key, encap::SHORT_KEY_LEN, flags) == 0
+    };
     if get(0) {
         // SAFETY: the active field of an IPv4 key.
         let ip = unsafe { key.__bindgen_anon_1.remote_ipv4 };
         Some((key, ipv4_mapped(ip.to_be_bytes())))
     } else if get(BPF_F_TUNINFO_IPV6 as u64) {
         // SAFETY: the active field of an IPv6 key, in network byte order.
-        let ip = unsafe { core::mem::transmute::<[u32; 4], Ipv6>(key.__bindgen_anon_1.remote_ipv6) };
+        let ip =
+            unsafe { core::mem::transmute::<[u32; 4], Ipv6>(key.__bindgen_anon_1.remote_ipv6) };
         Some((key, ip))
     } else {
         None

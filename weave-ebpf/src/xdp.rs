@@ -25,7 +25,10 @@ pub fn run(ctx: &XdpContext) -> u32 {
 
 #[inline(always)]
 fn handle_packet<I: OuterIp>(ctx: &XdpContext) -> u32 {
-    let (Some(config), Some(outer)) = (config(), header_at::<Outer<I>>(ctx.data(), ctx.data_end(), 0)) else {
+    let (Some(config), Some(outer)) = (
+        config(),
+        header_at::<Outer<I>>(ctx.data(), ctx.data_end(), 0),
+    ) else {
         return XDP_PASS;
     };
     if !relay::is_vxlan_for_this_host(config, outer) || is_heartbeat(&outer.inner) {
@@ -37,7 +40,8 @@ fn handle_packet<I: OuterIp>(ctx: &XdpContext) -> u32 {
         return XDP_DROP;
     };
     let (dst, src) = vni_peers(outer.vxlan.vni());
-    let relays = config.flags & (Config::XDP_RELAY | Config::ENABLED) == Config::XDP_RELAY | Config::ENABLED;
+    let relays =
+        config.flags & (Config::XDP_RELAY | Config::ENABLED) == Config::XDP_RELAY | Config::ENABLED;
     // Everything else passes to the tc program, which also counts refusals.
     if !relays || dst == config.short_id || src == config.short_id || !outer.vxlan.vni_present() {
         return XDP_PASS;

@@ -45,7 +45,11 @@ pub fn run() -> Result<()> {
     let site = target().join("book");
     copy_sources(&source)?;
     let mut command = Command::new(setup::rust_program("mdbook", "0.5.2")?);
-    command.arg("build").arg(root()).arg("--dest-dir").arg(&site);
+    command
+        .arg("build")
+        .arg(root())
+        .arg("--dest-dir")
+        .arg(&site);
     command.env("MDBOOK_BOOK__SRC", &source);
     shell::run(&mut command)?;
     let start = site.join("index.html");
@@ -61,7 +65,10 @@ fn copy_sources(directory: &Path) -> Result<()> {
     }
     fs::create_dir_all(directory)?;
     let mut copy = Command::new("cp");
-    copy.arg("-R").args(SOURCES).arg(directory).current_dir(root());
+    copy.arg("-R")
+        .args(SOURCES)
+        .arg(directory)
+        .current_dir(root());
     shell::run(&mut copy)?;
     let summary = fs::read_to_string(root().join("docs/SUMMARY.md"))?;
     let summary = summary.replace("](", "](docs/") + PROJECT_PAGES;

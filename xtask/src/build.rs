@@ -54,7 +54,11 @@ pub fn embedded() -> Result<()> {
 pub fn release(arch: Arch) -> Result<PathBuf> {
     cross::set_up(arch)?;
     let directory = target().join(triple(arch));
-    ebpf::build(&setup::pinned_compiler()?, arch, &directory.join("embedded"))?;
+    ebpf::build(
+        &setup::pinned_compiler()?,
+        arch,
+        &directory.join("embedded"),
+    )?;
     let mut flags = remapped_paths();
     flags.push("-Ctarget-feature=+crt-static".to_owned());
     // Packed relocations save 1.5 MB. A static program applies them itself, which glibc does since 2.36.

@@ -16,7 +16,10 @@ const AMD64_PROGRAMS: [Program; 2] = [
 ];
 const ARM64_PROGRAMS: [Program; 2] = [
     Program::new("aarch64-linux-gnu-gcc", "gcc-aarch64-linux-gnu"),
-    Program::new("/usr/aarch64-linux-gnu/lib/libc.so", "libc6-dev-arm64-cross"),
+    Program::new(
+        "/usr/aarch64-linux-gnu/lib/libc.so",
+        "libc6-dev-arm64-cross",
+    ),
 ];
 
 /// Returns the name of Rust's target for an architecture.
@@ -29,7 +32,10 @@ fn c_compiler(arch: Arch) -> String {
 }
 
 fn has_standard_library(arch: Arch) -> bool {
-    let library = output_of("rustc", &["--print", "target-libdir", "--target", &triple(arch)]);
+    let library = output_of(
+        "rustc",
+        &["--print", "target-libdir", "--target", &triple(arch)],
+    );
     library.is_some_and(|directory| Path::new(&directory).exists())
 }
 

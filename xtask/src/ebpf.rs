@@ -43,7 +43,10 @@ pub fn build(compiler: &Compiler, arch: Arch, directory: &Path) -> Result<()> {
     let linker = setup::linker(compiler)?;
     let built = target().join("ebpf/bpfel-unknown-none/release/weave-ebpf");
     compile(command(compiler, &linker).args(["--features", "log"]))?;
-    update(&directory.join("weave-debug.bpf.o"), &stripped(compiler, &built)?)?;
+    update(
+        &directory.join("weave-debug.bpf.o"),
+        &stripped(compiler, &built)?,
+    )?;
     compile(&mut command(compiler, &linker))?;
     update(&directory.join("weave.bpf.o"), &stripped(compiler, &built)?)?;
     let linker = output_of(&linker, &["--version"]).unwrap_or_default();
@@ -94,7 +97,10 @@ fn command(compiler: &Compiler, linker: &Path) -> Command {
         .env("RUSTC", &compiler.rustc)
         // Allows unstable flags with a compiler of any channel.
         .env("RUSTC_BOOTSTRAP", "1")
-        .env("CARGO_ENCODED_RUSTFLAGS", flags(compiler, linker).join("\x1f"));
+        .env(
+            "CARGO_ENCODED_RUSTFLAGS",
+            flags(compiler, linker).join("\x1f"),
+        );
     command
 }
 

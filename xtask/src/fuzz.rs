@@ -32,14 +32,20 @@ pub fn run(arguments: &Arguments) -> Result<()> {
         "--features=weave-fuzz/libfuzzer",
         "--locked",
     ]);
-    compile(build.env("RUSTC_WORKSPACE_WRAPPER", root().join("tests/fuzz/instrument.sh")))?;
+    compile(build.env(
+        "RUSTC_WORKSPACE_WRAPPER",
+        root().join("tests/fuzz/instrument.sh"),
+    ))?;
     let program = target().join("debug/weave-fuzz");
     let all = String::from_utf8(Command::new(&program).output()?.stdout)?;
     let names = Vec::from_iter(
         all.lines()
             .filter(|name| arguments.name.as_ref().is_none_or(|wanted| wanted == name)),
     );
-    ensure!(!names.is_empty(), "there is no such target; these exist:\n{all}");
+    ensure!(
+        !names.is_empty(),
+        "there is no such target; these exist:\n{all}"
+    );
     for name in names {
         let corpus = target().join("fuzz").join(name);
         let _missing = fs::remove_dir_all(&corpus);
@@ -71,7 +77,10 @@ pub fn run(arguments: &Arguments) -> Result<()> {
         );
         println!(
             "{name:<17} {}",
-            lines.iter().find(|line| line.contains("DONE")).unwrap_or(&"")
+            lines
+                .iter()
+                .find(|line| line.contains("DONE"))
+                .unwrap_or(&"")
         );
     }
     Ok(())

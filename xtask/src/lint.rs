@@ -39,7 +39,9 @@ pub fn run(is_strict: bool) -> Results {
         Err(error) => results.optional(Err(error)),
     });
     results.stage("Lints", |_| in_idle_time(clippy()));
-    results.stage("Documentation of the code", |_| in_idle_time(documentation()));
+    results.stage("Documentation of the code", |_| {
+        in_idle_time(documentation())
+    });
     results
 }
 
@@ -65,7 +67,10 @@ fn lower_priority(command: &mut Command) {
         command.pre_exec(|| {
             libc::prctl(libc::PR_SET_PDEATHSIG, libc::SIGKILL);
             libc::setpriority(libc::PRIO_PROCESS, 0, 19);
-            let group = libc::open(c"/proc/self/autogroup".as_ptr(), libc::O_WRONLY | libc::O_CLOEXEC);
+            let group = libc::open(
+                c"/proc/self/autogroup".as_ptr(),
+                libc::O_WRONLY | libc::O_CLOEXEC,
+            );
             if group >= 0 && libc::setsid() >= 0 {
                 libc::write(group, c"19".as_ptr().cast(), 2);
             }
@@ -77,7 +82,14 @@ fn lower_priority(command: &mut Command) {
 fn clippy() -> Command {
     let mut command = cargo();
     // `--all-targets` would also check the crates with `test = false` a second time, as benchmarks.
-    command.args(["clippy", "--workspace", "--lib", "--bins", "--tests", "--locked"]);
+    command.args([
+        "clippy",
+        "--workspace",
+        "--lib",
+        "--bins",
+        "--tests",
+        "--locked",
+    ]);
     command.args(["--", warnings()]);
     command
 }

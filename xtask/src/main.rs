@@ -81,7 +81,9 @@ enum Task {
     /// Run stages of checks: the gate before a merge, the nightly tier, or the long ones before a release
     Qualify(qualify::Arguments),
     /// Run a shell command in a virtual machine, or two commands in two connected machines
-    #[command(after_help = "Example:\n  cargo xtask vm --kernel 6.1 'uname -r' 'ping -c 3 172.30.0.1'")]
+    #[command(
+        after_help = "Example:\n  cargo xtask vm --kernel 6.1 'uname -r' 'ping -c 3 172.30.0.1'"
+    )]
     Vm {
         /// Debian's kernel of this version
         #[arg(long)]
@@ -129,7 +131,9 @@ fn main() -> ExitCode {
                 }
             })
             .and_then(|()| kubernetes.map_or(Ok(()), setup_kubernetes::run)),
-        Task::BuildEbpf => build::program("weave-ctl").map(|program| println!("built {}", program.display())),
+        Task::BuildEbpf => {
+            build::program("weave-ctl").map(|program| println!("built {}", program.display()))
+        }
         Task::Test {
             name,
             tier,
@@ -141,7 +145,9 @@ fn main() -> ExitCode {
         } => {
             let mut results = test::Results::new(strict);
             match name.as_deref() {
-                name if !kernel.is_empty() => test::kernels::run(&mut results, &kernel, arch, name, table),
+                name if !kernel.is_empty() => {
+                    test::kernels::run(&mut results, &kernel, arch, name, table)
+                }
                 Some(name) => test::run(&mut results, Scope::Named(name)),
                 None => test::run(&mut results, Scope::Tier(tier)),
             }

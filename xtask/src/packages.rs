@@ -188,20 +188,29 @@ fn install_with_apt(packages: &[String]) -> Result<()> {
             failed.push(package.as_str());
         }
     }
-    ensure!(failed.is_empty(), "apt could not install {}", failed.join(" "));
+    ensure!(
+        failed.is_empty(),
+        "apt could not install {}",
+        failed.join(" ")
+    );
     Ok(())
 }
 
 fn install_together(packages: &[String]) -> Result<()> {
     // apt must not remove installed packages in favour of new ones.
-    apt("install -qq -y --no-install-recommends --no-remove", packages)?;
+    apt(
+        "install -qq -y --no-install-recommends --no-remove",
+        packages,
+    )?;
 
     if find("systemctl").is_none() {
         return Ok(());
     }
     for (package, services) in SERVICES {
         if packages.iter().any(|installed| installed == package) {
-            run(as_root("systemctl")?.args(["--quiet", "disable"]).args(services))?;
+            run(as_root("systemctl")?
+                .args(["--quiet", "disable"])
+                .args(services))?;
         }
     }
     Ok(())

@@ -102,7 +102,11 @@ fn list_stages() -> String {
 fn print_results(results: &[StageResult]) {
     println!("{:<20}{:<8}{:>7}", "STAGE", "RESULT", "TIME");
     for result in results {
-        let outcome = if result.has_passed { "passed" } else { "FAILED" };
+        let outcome = if result.has_passed {
+            "passed"
+        } else {
+            "FAILED"
+        };
         let seconds = result.time.as_secs();
         let details = result.last_lines.join("; ");
         println!("{:<20}{outcome:<8}{seconds:>5} s  {details}", result.name);
@@ -177,7 +181,9 @@ fn xtask_command(stage: &Stage, arguments: &str) -> Result<Command> {
     let program = env::args_os().next().context("this program has no name")?;
 
     let mut command = Command::new(program);
-    command.args(AssumeYes::argument()).args(arguments.split(' '));
+    command
+        .args(AssumeYes::argument())
+        .args(arguments.split(' '));
     // A stage that has left checks out must not count as passed.
     if matches!(arguments.split(' ').next(), Some("test" | "lint")) {
         command.arg("--strict");

@@ -120,8 +120,9 @@ pub fn rust_component(component: &str, subcommand: &str) -> Result<()> {
         return Ok(());
     }
     println!("  installing {component} through rustup");
-    crate::shell::run(Command::new("rustup").args(["component", "add", component]))
-        .with_context(|| format!("{component} is missing; install it: rustup component add {component}"))
+    crate::shell::run(Command::new("rustup").args(["component", "add", component])).with_context(
+        || format!("{component} is missing; install it: rustup component add {component}"),
+    )
 }
 
 /// Finds or installs a compiler for BPF: an installed one, else through rustup, else from Debian.
@@ -223,7 +224,9 @@ fn install_linker(compiler: &Compiler) -> Result<PathBuf> {
     );
     let root = toolchain::linker_root(compiler.llvm);
     let library = compiler.llvm_library()?;
-    let directory = library.parent().context("the LLVM library has no directory")?;
+    let directory = library
+        .parent()
+        .context("the LLVM library has no directory")?;
     let prefix = root.join("llvm");
     fs::create_dir_all(prefix.join("lib"))?;
     link(&library, &prefix.join("lib/libLLVM.so"))?;

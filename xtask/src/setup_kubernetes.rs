@@ -65,7 +65,9 @@ pub fn run(source: Option<Source>) -> Result<()> {
 /// Fills the cache of a source unless it is complete. Returns the directory with the programs.
 pub fn install(source: Source) -> Result<PathBuf> {
     let home = || Some(Path::new(&env::var_os("HOME")?).join(".cache"));
-    let cache = env::var_os("XDG_CACHE_HOME").map(PathBuf::from).or_else(home);
+    let cache = env::var_os("XDG_CACHE_HOME")
+        .map(PathBuf::from)
+        .or_else(home);
     let cache = cache
         .context("set HOME or XDG_CACHE_HOME")?
         .join("weave-kubernetes");
@@ -110,6 +112,13 @@ fn from_debian(directory: &Path) -> Result<()> {
         directory.display()
     );
     fs::create_dir_all(directory)?;
-    fs::write(directory.join("build.sh"), include_str!("build-kubernetes.sh"))?;
-    run_command(Command::new("sh").args(["-e", "build.sh"]).current_dir(directory))
+    fs::write(
+        directory.join("build.sh"),
+        include_str!("build-kubernetes.sh"),
+    )?;
+    run_command(
+        Command::new("sh")
+            .args(["-e", "build.sh"])
+            .current_dir(directory),
+    )
 }

@@ -59,7 +59,9 @@ pub fn heading(text: &str) {
 /// Runs a command to its end and shows its output.
 pub fn run(command: &mut Command) -> Result<()> {
     let line = display(command);
-    let status = command.status().with_context(|| format!("cannot run `{line}`"))?;
+    let status = command
+        .status()
+        .with_context(|| format!("cannot run `{line}`"))?;
     ensure!(status.success(), "`{line}` failed: {status}");
     Ok(())
 }
@@ -124,8 +126,12 @@ pub fn remove_cargo_env(command: &mut Command) -> &mut Command {
             "CARGO_REGISTR",
             "CARGO_BUILD_JOBS",
         ];
-        let of_cargo = text.starts_with("CARGO") && !kept.iter().any(|prefix| text.starts_with(prefix));
-        if of_cargo || text.starts_with("RUSTC") || ["RUSTFLAGS", "LD_LIBRARY_PATH"].contains(&&*text) {
+        let of_cargo =
+            text.starts_with("CARGO") && !kept.iter().any(|prefix| text.starts_with(prefix));
+        if of_cargo
+            || text.starts_with("RUSTC")
+            || ["RUSTFLAGS", "LD_LIBRARY_PATH"].contains(&&*text)
+        {
             command.env_remove(name);
         }
     }

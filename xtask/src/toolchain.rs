@@ -85,7 +85,10 @@ impl Compiler {
 
     fn inspect(rustc: &Path) -> Option<Self> {
         let sysroot = PathBuf::from(output_of(rustc, &["--print", "sysroot"])?);
-        if !sysroot.join("lib/rustlib/src/rust/library/Cargo.lock").is_file() {
+        if !sysroot
+            .join("lib/rustlib/src/rust/library/Cargo.lock")
+            .is_file()
+        {
             return None;
         }
         let verbose = output_of(rustc, &["-vV"])?;
@@ -130,7 +133,10 @@ impl Compiler {
     pub fn llvm_library(&self) -> Result<PathBuf> {
         let libraries = output_of(
             "ldd",
-            &[self.rustc.to_str().context("the path of rustc is not UTF-8")?],
+            &[self
+                .rustc
+                .to_str()
+                .context("the path of rustc is not UTF-8")?],
         )
         .unwrap_or_default();
         let line = libraries
@@ -186,8 +192,8 @@ pub fn linker_root(llvm: u32) -> PathBuf {
 /// Returns the bpf-linker for this LLVM: `$BPF_LINKER`, or the one that `setup` installed. A linker that does not
 /// start is ignored: an update of the toolchain may have removed its LLVM.
 pub fn linker(llvm: u32) -> Option<PathBuf> {
-    let path =
-        env::var_os("BPF_LINKER").map_or_else(|| linker_root(llvm).join("bin/bpf-linker"), PathBuf::from);
+    let path = env::var_os("BPF_LINKER")
+        .map_or_else(|| linker_root(llvm).join("bin/bpf-linker"), PathBuf::from);
     output_of(&path, &["--version"]).map(|_| path)
 }
 

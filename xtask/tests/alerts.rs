@@ -35,9 +35,10 @@ fn the_queries_of_the_dashboard_are_valid() -> Result<()> {
     let text = fs::read_to_string(root().join("contrib/grafana-dashboard.json"))?;
     let dashboard: Value = serde_json::from_str(&text.replace("$__rate_interval", "5m"))?;
     let panels = dashboard["panels"].as_array().into_iter().flatten();
-    let queries = panels.filter_map(|panel| panel["targets"].as_array()).flatten();
-    let rule =
-        |(number, query): (usize, &Value)| json!({"record": format!("query{number}"), "expr": query["expr"]});
+    let queries = panels
+        .filter_map(|panel| panel["targets"].as_array())
+        .flatten();
+    let rule = |(number, query): (usize, &Value)| json!({"record": format!("query{number}"), "expr": query["expr"]});
     let rules = Vec::from_iter(queries.enumerate().map(rule));
     ensure!(!rules.is_empty(), "the dashboard has no queries");
     let file = Path::new(env!("CARGO_TARGET_TMPDIR")).join("dashboard-queries.json");

@@ -12,15 +12,17 @@ use anyhow::{Context, Result, ensure};
 /// Documents in `docs/spec` with numbered sections.
 const SPECIFICATION: [&str; 3] = ["wire.md", "control.md", "cli.md"];
 /// Extensions of the files that are checked.
-const EXTENSIONS: [&str; 9] = ["md", "rs", "toml", "go", "py", "txt", "yml", "service", "socket"];
+const EXTENSIONS: [&str; 9] = [
+    "md", "rs", "toml", "go", "py", "txt", "yml", "service", "socket",
+];
 /// Other words for sections, which the checks would not recognise.
 const OTHER_FORMS: [&str; 5] = ["section", "sections", "Section", "Appendix", "chapter"];
 
 /// Returns the root directory of the repository.
 fn root() -> PathBuf {
     // Read at run time, so that the same binary can check another copy.
-    let package =
-        std::env::var_os("CARGO_MANIFEST_DIR").map_or(env!("CARGO_MANIFEST_DIR").into(), PathBuf::from);
+    let package = std::env::var_os("CARGO_MANIFEST_DIR")
+        .map_or(env!("CARGO_MANIFEST_DIR").into(), PathBuf::from);
     package.join("..")
 }
 
@@ -66,7 +68,9 @@ fn sections(text: &str) -> Result<BTreeMap<String, String>> {
     let mut sections: BTreeMap<String, String> = BTreeMap::new();
     let mut current = String::new();
     for line in prose(text).lines() {
-        let heading = line.strip_prefix("##").map(|rest| rest.trim_start_matches('#'));
+        let heading = line
+            .strip_prefix("##")
+            .map(|rest| rest.trim_start_matches('#'));
         let first = heading.and_then(|heading| heading.split_whitespace().next());
         if let Some(number) = first.and_then(|word| number(word.trim_end_matches('.'))) {
             let before = sections.insert(number.to_owned(), String::new());
@@ -159,7 +163,8 @@ fn sections_that_are_named_exist() -> Result<()> {
                 if before.ends_with(|c: char| c.is_alphanumeric() || c == '-') {
                     continue;
                 }
-                let mut complain = |what: String| wrong.push(format!("{}: {name} {what}", path.display()));
+                let mut complain =
+                    |what: String| wrong.push(format!("{}: {name} {what}", path.display()));
                 let next = rest
                     .trim_start_matches(['`', ' '])
                     .split(' ')
@@ -196,7 +201,9 @@ fn sections_that_are_named_exist() -> Result<()> {
 /// Returns GitHub's anchor for a heading.
 fn anchor(heading: &str) -> String {
     let kept = heading.trim().to_lowercase();
-    let kept = kept.chars().filter(|c| c.is_alphanumeric() || " -_".contains(*c));
+    let kept = kept
+        .chars()
+        .filter(|c| c.is_alphanumeric() || " -_".contains(*c));
     kept.map(|c| if c == ' ' { '-' } else { c }).collect()
 }
 
@@ -258,7 +265,11 @@ fn links_lead_somewhere() -> Result<()> {
             }
         }
     }
-    ensure!(wrong.is_empty(), "links that lead nowhere:\n{}", wrong.join("\n"));
+    ensure!(
+        wrong.is_empty(),
+        "links that lead nowhere:\n{}",
+        wrong.join("\n")
+    );
     ensure!(right > 40, "only {right} links found: is this test blind?");
     Ok(())
 }
@@ -277,7 +288,9 @@ fn broken_tables(text: &str) -> Vec<String> {
             continue;
         };
         let fault = match &block[start..] {
-            rows @ [header, rule, ..] if is_rule(rule) => rows.iter().find(|row| bars(row) != bars(header)),
+            rows @ [header, rule, ..] if is_rule(rule) => {
+                rows.iter().find(|row| bars(row) != bars(header))
+            }
             rows => rows.first(),
         };
         broken.extend(fault.map(ToString::to_string));
@@ -316,9 +329,9 @@ fn each_page_is_in_the_table_of_contents() -> Result<()> {
     for link in links(files.get(summary).context("no docs/SUMMARY.md")?) {
         listed.insert(target(Path::new("docs"), &link));
     }
-    let pages = files
-        .keys()
-        .filter(|path| path.starts_with("docs") && path.extension().is_some_and(|kind| kind == "md"));
+    let pages = files.keys().filter(|path| {
+        path.starts_with("docs") && path.extension().is_some_and(|kind| kind == "md")
+    });
     let missing = Vec::from_iter(pages.filter(|page| !listed.contains(*page)));
     ensure!(missing.is_empty(), "add to docs/SUMMARY.md: {missing:?}");
     Ok(())
@@ -326,10 +339,13 @@ fn each_page_is_in_the_table_of_contents() -> Result<()> {
 
 /// Returns the paths from the root of the repository that a page names in backquotes.
 fn paths<'a>(text: &'a str, directories: &BTreeSet<String>) -> Vec<&'a str> {
-    let quoted = text.lines().flat_map(|line| line.split('`').skip(1).step_by(2));
+    let quoted = text
+        .lines()
+        .flat_map(|line| line.split('`').skip(1).step_by(2));
     let is_path = |text: &&str| {
         let first = text.split_once('/').map(|(first, _)| first);
-        first.is_some_and(|first| directories.contains(first)) && !text.contains([' ', '*', '{', '…'])
+        first.is_some_and(|first| directories.contains(first))
+            && !text.contains([' ', '*', '{', '…'])
     };
     quoted.filter(is_path).collect()
 }
@@ -355,8 +371,15 @@ fn files_that_are_named_exist() -> Result<()> {
             }
         }
     }
-    ensure!(wrong.is_empty(), "files that do not exist:\n{}", wrong.join("\n"));
-    ensure!(right > 30, "only {right} files are named: is this test blind?");
+    ensure!(
+        wrong.is_empty(),
+        "files that do not exist:\n{}",
+        wrong.join("\n")
+    );
+    ensure!(
+        right > 30,
+        "only {right} files are named: is this test blind?"
+    );
     Ok(())
 }
 
@@ -365,9 +388,9 @@ fn files_that_are_named_exist() -> Result<()> {
 fn each_file_of_tests_is_part_of_its_program() -> Result<()> {
     let files = files()?;
     for directory in ["tests/tests", "tests/sim/tests", "tests/units/tests"].map(Path::new) {
-        let sources = files
-            .keys()
-            .filter(|path| path.starts_with(directory) && path.extension().is_some_and(|kind| kind == "rs"));
+        let sources = files.keys().filter(|path| {
+            path.starts_with(directory) && path.extension().is_some_and(|kind| kind == "rs")
+        });
         for path in sources.filter(|path| **path != directory.join("main.rs")) {
             let mut module = path.with_extension("");
             if module.ends_with("mod") {
@@ -384,7 +407,8 @@ fn each_file_of_tests_is_part_of_its_program() -> Result<()> {
                 .iter()
                 .filter_map(|parent| files.get(parent))
                 .flat_map(|source| source.lines());
-            let is_declared = lines.any(|line| line.ends_with(&declaration) && !line.contains("//"));
+            let is_declared =
+                lines.any(|line| line.ends_with(&declaration) && !line.contains("//"));
             ensure!(
                 is_declared,
                 "{} is never compiled: add `{declaration}` to its parent module",

@@ -84,11 +84,17 @@ fn no_crate_imports_what_it_must_not_know() -> Result<()> {
             crates.insert(package.name.as_str(), (layer, &package.dependencies));
         }
     }
-    ensure!(crates.contains_key("weave-node"), "the crates were not found");
+    ensure!(
+        crates.contains_key("weave-node"),
+        "the crates were not found"
+    );
 
     let mut violations = Vec::new();
     for (name, (layer, dependencies)) in &crates {
-        for dependency in dependencies.iter().filter(|dependency| dependency.kind.is_none()) {
+        for dependency in dependencies
+            .iter()
+            .filter(|dependency| dependency.kind.is_none())
+        {
             if let Some((imported, _)) = crates.get(dependency.name.as_str())
                 && !may_import(*layer, *imported)
             {

@@ -59,7 +59,9 @@ impl World<Daemon> {
         let up = self.running_nodes();
         for &from in &up {
             for &to in up.iter().filter(|to| **to != from) {
-                if self.is_on_demand(from, to) && self.nodes[from].mesh().connection_to(name(to)).is_none() {
+                if self.is_on_demand(from, to)
+                    && self.nodes[from].mesh().connection_to(name(to)).is_none()
+                {
                     continue;
                 }
                 let via = self.nodes[from]
@@ -72,14 +74,20 @@ impl World<Daemon> {
                     match self.shares_session(from, to) {
                         Some(true) => continue,
                         shared => {
-                            return Err(format!("peer {from} has no key in common with {to}: {shared:?}"));
+                            return Err(format!(
+                                "peer {from} has no key in common with {to}: {shared:?}"
+                            ));
                         }
                     }
                 }
                 let is_fast = [from, via]
                     .iter()
                     .all(|node| self.nodes[*node].launch.has_fast_path);
-                let best = if is_fast { Overlay::Fastdp } else { Overlay::Sleeve };
+                let best = if is_fast {
+                    Overlay::Fastdp
+                } else {
+                    Overlay::Sleeve
+                };
                 let overlay = self.overlay(from, to);
                 if overlay != Some(best) {
                     return Err(format!(
@@ -93,7 +101,10 @@ impl World<Daemon> {
 
     /// Returns whether the DNS server of a host answers for a name.
     pub(crate) fn resolves(&self, node: usize, name: &str) -> bool {
-        let answers = self.nodes[node].zone().lookup(name, DOMAIN).unwrap_or_default();
+        let answers = self.nodes[node]
+            .zone()
+            .lookup(name, DOMAIN)
+            .unwrap_or_default();
         answers.iter().any(|answer| answer.reachable)
     }
 
@@ -148,7 +159,9 @@ impl World<Daemon> {
                 ));
             }
         }
-        let ports = hosts.iter().flat_map(|node| &self.nodes[*node].containers.ports);
+        let ports = hosts
+            .iter()
+            .flat_map(|node| &self.nodes[*node].containers.ports);
         let holders: BTreeMap<IpAddr, &String> = ports
             .map(|(id, (_, addr))| (Ipv4Addr::from(*addr).into(), id))
             .collect();
@@ -161,7 +174,9 @@ impl World<Daemon> {
         };
         for node in hosts {
             if documents(node) != documents(first) {
-                return Err(format!("peers {first} and {node} enforce different documents"));
+                return Err(format!(
+                    "peers {first} and {node} enforce different documents"
+                ));
             }
             let containers = &self.nodes[node].containers;
             let Some(world) = &containers.enforced else {
@@ -177,7 +192,8 @@ impl World<Daemon> {
                     "peer {node} enforces rules for {known:?} instead of {holders:?}"
                 ));
             }
-            let indexes = BTreeSet::from_iter(containers.ports.values().map(|(ifindex, _)| ifindex));
+            let indexes =
+                BTreeSet::from_iter(containers.ports.values().map(|(ifindex, _)| ifindex));
             if !world.ports.keys().eq(indexes) {
                 return Err(format!("peer {node} enforces rules at the wrong ports"));
             }

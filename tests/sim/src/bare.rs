@@ -112,7 +112,10 @@ impl<A: Application> MeshWorld<A> {
         let mut world = Self::empty(settings);
         for node in 0..world.settings.peers {
             let mesh = world.fresh_mesh(node);
-            world.add_host(BareMesh { mesh, app: app(node) });
+            world.add_host(BareMesh {
+                mesh,
+                app: app(node),
+            });
             world.start(node);
         }
         world
@@ -155,7 +158,11 @@ impl<A: Application> MeshWorld<A> {
     }
 
     /// Runs `act` on the application of a peer, and handles the results.
-    pub fn act<R>(&mut self, node: usize, act: impl FnOnce(&mut A, &mut dyn ChannelContext) -> R) -> R {
+    pub fn act<R>(
+        &mut self,
+        node: usize,
+        act: impl FnOnce(&mut A, &mut dyn ChannelContext) -> R,
+    ) -> R {
         let unix_time = self.unix_time(node);
         let BareMesh { mesh, app } = &mut self.nodes[node].process;
         let (result, outputs) = mesh.with_context(self.now, unix_time, A::CHANNEL, app, act);
@@ -170,7 +177,11 @@ impl<A: Application> MeshWorld<A> {
                 Output::Added { conn, .. } => {
                     for (side, host) in self.start_reading(conn).into_iter().flatten().enumerate() {
                         let wait = Duration::from_millis(self.rng.random_range(1..700));
-                        self.post(host, wait, Event::Established(conn_id(end_of(conn).0, side)));
+                        self.post(
+                            host,
+                            wait,
+                            Event::Established(conn_id(end_of(conn).0, side)),
+                        );
                     }
                 }
                 Output::Close { conn, reason } => {

@@ -143,7 +143,9 @@ impl<P: Process> World<P> {
             while let Some(at) = worklist.pop() {
                 for hop in self.nodes[at].broadcast_hops(name(origin)) {
                     if !reached.insert(index[&hop]) {
-                        return Err(format!("a broadcast from peer {origin} reaches {hop} twice"));
+                        return Err(format!(
+                            "a broadcast from peer {origin} reaches {hop} twice"
+                        ));
                     }
                     worklist.push(index[&hop]);
                 }

@@ -21,7 +21,10 @@ impl Cluster {
     pub(crate) fn send_client_requests(&mut self) {
         for _ in 0..1 + self.world.nodes.len() / 32 {
             let node = self.random_peer();
-            if self.world.nodes[node].up && self.world.nodes[node].is_serving() && !self.leaving[node] {
+            if self.world.nodes[node].up
+                && self.world.nodes[node].is_serving()
+                && !self.leaving[node]
+            {
                 self.use_addresses(node);
                 self.use_names_or_policy(node);
             }
@@ -33,7 +36,9 @@ impl Cluster {
         let range = self.allocation_range.host_range();
         let id = format!(
             "c{node}.{}",
-            world.rng.random_range(0..CLIENT_IDS[usize::from(node % 8 == 7)])
+            world
+                .rng
+                .random_range(0..CLIENT_IDS[usize::from(node % 8 == 7)])
         );
         let request = match world.rng.random_range(0..10) {
             0..3 => ClientRequest::Release(id),
@@ -51,7 +56,9 @@ impl Cluster {
         let is_change = |request: &ClientRequest| {
             matches!(
                 request,
-                ClientRequest::Name { .. } | ClientRequest::Document(..) | ClientRequest::SaveDocument(..)
+                ClientRequest::Name { .. }
+                    | ClientRequest::Document(..)
+                    | ClientRequest::SaveDocument(..)
             )
         };
         if world.ledger.waiting_at(node).any(is_change) {
@@ -83,8 +90,10 @@ impl Cluster {
     /// document would keep those rules, and wait for an operator.
     pub(crate) fn apply_lasting_document(&mut self) {
         if let Some(node) = self.world.policy_hosts().first() {
-            self.world
-                .send_request(*node, ClientRequest::Document("lasting".to_owned(), Some(1)));
+            self.world.send_request(
+                *node,
+                ClientRequest::Document("lasting".to_owned(), Some(1)),
+            );
             self.world.run_until("a lasting document", 60, |world| {
                 world.ledger.all_answered()?;
                 world.policies_agree()

@@ -73,7 +73,8 @@ impl Cluster {
         let mut world = World::with_daemons(settings, launch);
         world.replay = format!("to repeat: {options}");
         for node in 0..peers {
-            world.nodes[node].is_weave_net = world.rng.random_range(0..100) < options.weave_net_percent;
+            world.nodes[node].is_weave_net =
+                world.rng.random_range(0..100) < options.weave_net_percent;
             world.launch(node, &[]);
         }
         let targets = (0..peers)

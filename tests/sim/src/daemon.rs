@@ -23,8 +23,8 @@ use weave_mesh::handshake::{Dialect, Features};
 use weave_mesh::message::Message;
 use weave_names::zone::SharedZone;
 use weave_node::{
-    AddressConfig, Config, ConnectionCommand, Handshake, HandshakeConfig, HostKey, Input, Node, Output,
-    Saved, Targets, Time, policy,
+    AddressConfig, Config, ConnectionCommand, Handshake, HandshakeConfig, HostKey, Input, Node,
+    Output, Saved, Targets, Time, policy,
 };
 use weave_paths::mtu::Mtu;
 use weave_paths::sleeve::headers::Headers;
@@ -147,7 +147,11 @@ impl Daemon {
         let config = self.handshake_config();
         NodeIdentity {
             name: config.features.name,
-            key: config.node_key.as_ref().expect("the host is a node").public(),
+            key: config
+                .node_key
+                .as_ref()
+                .expect("the host is a node")
+                .public(),
         }
     }
 
@@ -200,14 +204,15 @@ impl Process for Daemon {
         let uses_keys = [credentials(node), remote]
             .iter()
             .all(|one| one.is_some_and(|one| one.own().is_some()));
-        let session =
-            (uses_keys || passwords.is_some()).then(|| SessionKey::new([end_of(mesh.conn).0 as u8; 32]));
+        let session = (uses_keys || passwords.is_some())
+            .then(|| SessionKey::new([end_of(mesh.conn).0 as u8; 32]));
         let proofs = if uses_keys {
             None
         } else {
             session.as_ref().zip(passwords)
         };
-        let node_key = other.and_then(|other| world.nodes[other].handshake_config().node_key.as_ref());
+        let node_key =
+            other.and_then(|other| world.nodes[other].handshake_config().node_key.as_ref());
         if let Some(((session, passwords), key)) = proofs.zip(node_key)
             && mesh.features.dialect() == Dialect::Weave
         {
@@ -223,8 +228,14 @@ impl Process for Daemon {
             world.underlay.source(node, mesh.remote.ip())
         };
         let handshake = Handshake {
-            proofs: proofs.map(|(key, passwords)| Proofs::new(key, mesh.outbound, &passwords.current)),
-            key: key_holder.map(|theirs| (theirs.key.public(), theirs.roster.chain(theirs.key.public()))),
+            proofs: proofs
+                .map(|(key, passwords)| Proofs::new(key, mesh.outbound, &passwords.current)),
+            key: key_holder.map(|theirs| {
+                (
+                    theirs.key.public(),
+                    theirs.roster.chain(theirs.key.public()),
+                )
+            }),
             mesh,
             local,
             session,
@@ -256,7 +267,10 @@ impl Process for Daemon {
             Event::Saved => world.finish_save(node),
             Event::FoundAttached => {
                 let host = &world.nodes[node];
-                world.tell(node, Input::Attached(host.containers.attached(host.launch.range)));
+                world.tell(
+                    node,
+                    Input::Attached(host.containers.attached(host.launch.range)),
+                );
             }
             Event::Enforced(snapshot) => world.finish_enforcing(node, snapshot),
             Event::DataPath(event) => world.on_data_path(node, event),
@@ -295,7 +309,8 @@ impl World<Daemon> {
         let config = self.config(node, to, &saved);
         let created = Node::new(self.time(node), config, saved);
         self.nodes[node].memory = Some(Memory {
-            node: created.unwrap_or_else(|error| self.fail(&format!("peer {node} cannot start: {error}"))),
+            node: created
+                .unwrap_or_else(|error| self.fail(&format!("peer {node} cannot start: {error}"))),
             handshake_config: None,
             zone: SharedZone::default(),
             crash_after: None,
@@ -338,7 +353,9 @@ impl World<Daemon> {
                 }
                 None => HostKey::None,
             },
-            node_key: host.is_node.then(|| Hex::hash_of(&seed.to_be_bytes()).into()),
+            node_key: host
+                .is_node
+                .then(|| Hex::hash_of(&seed.to_be_bytes()).into()),
             passwords: launch.has_password.then(|| Passwords {
                 current: Password::new(b"secret".into()),
                 previous: None,
@@ -363,14 +380,18 @@ impl World<Daemon> {
                 name: saved.identity.name,
                 port: PORT,
                 is_encrypted: sealed,
-                no_fastdp: (!launch.has_fast_path).then_some(weave_types::fallback::Fallback::Unavailable),
+                no_fastdp: (!launch.has_fast_path)
+                    .then_some(weave_types::fallback::Fallback::Unavailable),
                 has_sleeve: true,
                 has_aes: true,
                 is_open_vswitch: false,
                 trusted_subnets: Default::default(),
                 mtu: Mtu::auto(
                     Some((INTERFACE_MTU.into(), "eth0")),
-                    Headers { ipv6: false, sealed },
+                    Headers {
+                        ipv6: false,
+                        sealed,
+                    },
                 ),
                 inherited: host.data_path.next_hops().clone(),
                 rekey_after: host.rekey_after,
@@ -383,7 +404,12 @@ impl World<Daemon> {
     /// Stops a daemon like SIGTERM: it ends when it has saved everything.
     pub fn stop(&mut self, node: usize) {
         self.nodes[node].memory_mut().is_stopping = true;
-        self.tell(node, Input::Stop { will_restart: false });
+        self.tell(
+            node,
+            Input::Stop {
+                will_restart: false,
+            },
+        );
     }
 
     /// Keeps a daemon from handling anything until [`Self::resume`].
@@ -428,7 +454,8 @@ impl World<Daemon> {
         Time {
             now: self.now,
             since_boot: self.now,
-            unix_ms: self.unix_time(node).unsigned_abs() * 1000 + u64::from(self.now.subsec_millis()),
+            unix_ms: self.unix_time(node).unsigned_abs() * 1000
+                + u64::from(self.now.subsec_millis()),
         }
     }
 
@@ -518,7 +545,9 @@ impl World<Daemon> {
                     }
                     self.write(conn, body);
                 }
-                ConnectionCommand::SendAndClose(conn, _) | ConnectionCommand::Close(conn) => self.close(conn),
+                ConnectionCommand::SendAndClose(conn, _) | ConnectionCommand::Close(conn) => {
+                    self.close(conn)
+                }
                 ConnectionCommand::HandshakeConfig(handshake_config) => {
                     self.nodes[node].memory_mut().handshake_config = Some(handshake_config)
                 }
@@ -539,7 +568,10 @@ impl World<Daemon> {
             }
             Output::AllowedAddresses(allowed) => self.nodes[node].allowed = allowed,
             Output::AddressUse(allowed) => self.nodes[node].containers.allowed = Some(allowed),
-            Output::OwnRanges(_) | Output::GivenPeers(_) | Output::Multicast(_) | Output::Unicast(..) => {}
+            Output::OwnRanges(_)
+            | Output::GivenPeers(_)
+            | Output::Multicast(_)
+            | Output::Unicast(..) => {}
             Output::Renamed => self.fail(&format!(
                 "{} gives up its name, which no other peer has",
                 name(node)

@@ -1,7 +1,9 @@
 //! Ephemeral hosts that come and go in a cluster with host keys.
 
 use weave_ipam::mode::InitMode;
-use weave_membership::roster::{Applicant, Credentials, Hex, Purpose, Roster, SecretKey, Statement};
+use weave_membership::roster::{
+    Applicant, Credentials, Hex, Purpose, Roster, SecretKey, Statement,
+};
 use weave_node::{AddressUse, TrustRequest};
 use weave_types::address::Address;
 
@@ -45,7 +47,11 @@ impl World<Daemon> {
 
     /// Like [`Self::with_ephemeral_token`], with this `--full-mesh-limit` on all hosts.
     #[must_use]
-    pub fn with_ephemeral_token_and_limit(seed: u64, ephemeral: usize, full_mesh_limit: usize) -> Self {
+    pub fn with_ephemeral_token_and_limit(
+        seed: u64,
+        ephemeral: usize,
+        full_mesh_limit: usize,
+    ) -> Self {
         let mut world = Self::with_members(seed, (PERMANENT, ephemeral), full_mesh_limit);
         let invite = TrustRequest::Invite {
             projects: Vec::new(),
@@ -56,14 +62,21 @@ impl World<Daemon> {
             is_admin: false,
             absence: Some(ABSENCE),
         };
-        world.send_request(0, ClientRequest::Trust(serde_json::to_string(&invite).unwrap()));
+        world.send_request(
+            0,
+            ClientRequest::Trust(serde_json::to_string(&invite).unwrap()),
+        );
         world.run(1);
         world
     }
 
     /// Launches the permanent hosts of a cluster with host keys, each with a container. The first is the admin.
     #[must_use]
-    pub fn with_members(seed: u64, (permanent, ephemeral): (usize, usize), full_mesh_limit: usize) -> Self {
+    pub fn with_members(
+        seed: u64,
+        (permanent, ephemeral): (usize, usize),
+        full_mesh_limit: usize,
+    ) -> Self {
         let settings = Settings {
             seed,
             peers: permanent + ephemeral,
@@ -81,7 +94,8 @@ impl World<Daemon> {
         for host in &mut world.nodes {
             host.default_subnet = "10.32.0.0/13".parse().unwrap();
         }
-        let created = Roster::create(&Hex([7; 32]).into(), (key(0).public(), applicant(0))).unwrap();
+        let created =
+            Roster::create(&Hex([7; 32]).into(), (key(0).public(), applicant(0))).unwrap();
         let admit = |node| {
             key(0).sign(
                 Purpose::Roster,
@@ -117,7 +131,9 @@ impl World<Daemon> {
         self.send_request(node, ClientRequest::Allocate(id.to_owned()));
         let address = self.wait_briefly("an address", |world| {
             let mut owned = world.ledger.addresses_owned_at(node);
-            owned.find(|(_, owner)| *owner == id).map(|(address, _)| address)
+            owned
+                .find(|(_, owner)| *owner == id)
+                .map(|(address, _)| address)
         });
         self.attach(node, id, address);
         address

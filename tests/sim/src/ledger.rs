@@ -122,12 +122,19 @@ pub struct Ledger {
 
 impl Ledger {
     /// Records a request. What it gives up or changes is no longer promised.
-    pub(crate) fn record_request(&mut self, node: usize, request: ClientRequest, since: Now) -> RequestId {
+    pub(crate) fn record_request(
+        &mut self,
+        node: usize,
+        request: ClientRequest,
+        since: Now,
+    ) -> RequestId {
         match &request {
             ClientRequest::Release(id) => self.release(node, |owner| owner == id),
             ClientRequest::Depart => self.release(node, |_| true),
             ClientRequest::Name { name, .. } => drop(self.names.insert(name.clone(), (node, None))),
-            ClientRequest::Document(name, _) => drop(self.documents.insert(name.clone(), (node, None))),
+            ClientRequest::Document(name, _) => {
+                drop(self.documents.insert(name.clone(), (node, None)))
+            }
             _ => {}
         }
         self.next += 1;
@@ -146,7 +153,11 @@ impl Ledger {
     fn release(&mut self, node: usize, is_released: impl Fn(&str) -> bool) {
         self.owners
             .retain(|_, (host, id)| *host != node || !is_released(id));
-        for pending in self.open.values_mut().filter(|pending| pending.node == node) {
+        for pending in self
+            .open
+            .values_mut()
+            .filter(|pending| pending.node == node)
+        {
             pending.is_withdrawn |= pending.request.new_owner().is_some_and(&is_released);
         }
     }
@@ -195,7 +206,9 @@ impl Ledger {
         }
         let owner = (node, id);
         match self.owners.entry(addr).or_insert_with(|| owner.clone()) {
-            first if *first != owner => Err(format!("{addr:#x} was allocated to {first:?} and to {owner:?}")),
+            first if *first != owner => Err(format!(
+                "{addr:#x} was allocated to {first:?} and to {owner:?}"
+            )),
             _ => Ok(()),
         }
     }
@@ -214,20 +227,30 @@ impl Ledger {
         for (_, exists) in self.names.values_mut().filter(|(host, _)| *host == node) {
             *exists = Some(false);
         }
-        for (_, edition) in self.documents.values_mut().filter(|(host, _)| *host == node) {
+        for (_, edition) in self
+            .documents
+            .values_mut()
+            .filter(|(host, _)| *host == node)
+        {
             *edition = None;
         }
     }
 
     /// Checks and records the allocated addresses on a peer's disk.
-    pub(crate) fn record_saved(&mut self, node: usize, now: BTreeSet<Address>) -> Result<(), String> {
+    pub(crate) fn record_saved(
+        &mut self,
+        node: usize,
+        now: BTreeSet<Address>,
+    ) -> Result<(), String> {
         let before = self.saved.remove(&node).unwrap_or_default();
         for addr in before.difference(&now) {
             self.disks.remove(addr);
         }
         for addr in now.difference(&before) {
             if let Some(other) = self.disks.insert(*addr, node) {
-                return Err(format!("{addr:#x} is on the disks of peers {other} and {node}"));
+                return Err(format!(
+                    "{addr:#x} is on the disks of peers {other} and {node}"
+                ));
             }
         }
         self.saved.insert(node, now);

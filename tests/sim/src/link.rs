@@ -130,7 +130,9 @@ impl<P: Process> World<P> {
             return;
         }
         let Header {
-            protocol, to: target, ..
+            protocol,
+            to: target,
+            ..
         } = dial.header;
         dial.attempts += 1;
         let reached = self.underlay.connect(self.now, node, &dial.header);
@@ -171,7 +173,9 @@ impl<P: Process> World<P> {
 
     fn open_pipe(&mut self, dial: &Dial, other: usize, mut source: SocketAddr) {
         let Header {
-            protocol, to: target, ..
+            protocol,
+            to: target,
+            ..
         } = dial.header;
         if protocol == Protocol::Tcp {
             source.set_port(source.port() + (self.next_pipe % 40_000) as u16);
@@ -270,7 +274,8 @@ impl<P: Process> World<P> {
                 .is_ok();
         }
         let header = Header::new(Protocol::Udp, sender.remote);
-        self.underlay.connect(self.now, sender.node, &header) == Ok((receiver.node, receiver.remote))
+        self.underlay.connect(self.now, sender.node, &header)
+            == Ok((receiver.node, receiver.remote))
     }
 
     pub(super) fn on_arrived(&mut self, pipe: usize, side: usize, body: Vec<u8>) {
@@ -435,7 +440,8 @@ impl<P: Process> World<P> {
     /// Returns whether an end is open, and has written all its messages.
     pub(super) fn is_idle(&mut self, conn: ConnId) -> bool {
         let (pipe, side) = end_of(conn);
-        self.running_end(pipe, side).is_some_and(|end| end.writing == 0)
+        self.running_end(pipe, side)
+            .is_some_and(|end| end.writing == 0)
     }
 
     /// Writes a message after the earlier ones, unless this end is closed.
@@ -446,8 +452,8 @@ impl<P: Process> World<P> {
             return;
         };
         end.writing += 1;
-        end.written =
-            end.written.max(now) + Duration::from_micros(20 + body.len() as u64 * 1_000_000 / BANDWIDTH);
+        end.written = end.written.max(now)
+            + Duration::from_micros(20 + body.len() as u64 * 1_000_000 / BANDWIDTH);
         let node = end.node;
         let written = end.written;
         self.nodes[node].sent += body.len() as u64;

@@ -90,7 +90,12 @@ impl Router {
     }
 
     /// Returns the source port with which a host's packet leaves the site.
-    pub(crate) fn outbound(&mut self, now: Now, host: usize, header: &Header) -> Result<u16, Dropped> {
+    pub(crate) fn outbound(
+        &mut self,
+        now: Now,
+        host: usize,
+        header: &Header,
+    ) -> Result<u16, Dropped> {
         self.admit(now, header.protocol)?;
         let own_port = header.protocol.source_port();
         if self.nat == Nat::OneToOne || header.protocol == Protocol::Tcp {

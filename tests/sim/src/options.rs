@@ -48,7 +48,10 @@ impl Options {
     pub fn small(seed: u64) -> Self {
         Self {
             conn_limit: if seed % 4 == 3 { 6 } else { 0 },
-            weave_net_percent: [0, 20, 50, 100].get(seed as usize % 4).copied().unwrap_or(0),
+            weave_net_percent: [0, 20, 50, 100]
+                .get(seed as usize % 4)
+                .copied()
+                .unwrap_or(0),
             ..Self::new(seed, 8 + (seed as usize * 5) % 7)
         }
     }

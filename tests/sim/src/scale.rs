@@ -67,8 +67,7 @@ pub struct Figures {
 
 impl Figures {
     /// Heading of the table whose lines [`fmt::Display`] writes.
-    pub const HEADING: &str =
-        "hosts  containers  neighbours (most)  idle B/s a host  new name s  third dead s  partition s";
+    pub const HEADING: &str = "hosts  containers  neighbours (most)  idle B/s a host  new name s  third dead s  partition s";
 }
 
 impl fmt::Display for Figures {
@@ -117,7 +116,9 @@ impl Scale {
             if self.verbose {
                 let (real, memory) = (started.elapsed().as_secs(), resident_memory() >> 20);
                 let (simulated, events) = (world.now.as_secs(), world.handled);
-                eprintln!("{simulated:>5} s  {what} ({real} s of real time, {events} events, {memory} MB)");
+                eprintln!(
+                    "{simulated:>5} s  {what} ({real} s of real time, {events} events, {memory} MB)"
+                );
             }
         };
         let world = &mut self.world();
@@ -148,20 +149,29 @@ impl Scale {
             world.ledger.names.retain(|_, (owner, _)| *owner != node);
         }
         let after_deaths = world.run_until("agreement after deaths", LIMIT, World::agrees);
-        log(world, &format!("the survivors agree after {after_deaths:?}"));
+        log(
+            world,
+            &format!("the survivors agree after {after_deaths:?}"),
+        );
 
         world.partition(|node| node % 2);
         world.run(self.partition);
         // Each side has news for the other.
         for side in 0..2 {
-            let node = world.running_nodes().into_iter().find(|node| node % 2 == side);
+            let node = world
+                .running_nodes()
+                .into_iter()
+                .find(|node| node % 2 == side);
             world.add_name(node.unwrap(), &format!("side{side}"));
         }
         world.run(2);
         log(world, "the partition ends");
         world.partition(|_| 0);
         let after_partition = world.run_until("agreement after a partition", LIMIT, World::agrees);
-        log(world, &format!("both sides agree after {after_partition:?}"));
+        log(
+            world,
+            &format!("both sides agree after {after_partition:?}"),
+        );
         Figures {
             hosts: self.hosts,
             containers: self.containers,
@@ -182,7 +192,8 @@ impl Scale {
         world.run_until("addresses", LIMIT, |world| world.ledger.all_answered());
         for node in 0..self.hosts {
             let owned = world.ledger.addresses_owned_at(node);
-            for (address, id) in Vec::from_iter(owned.map(|(address, id)| (address, id.to_owned()))) {
+            for (address, id) in Vec::from_iter(owned.map(|(address, id)| (address, id.to_owned())))
+            {
                 world.attach(node, &id, address);
                 world.add_name(node, &id);
             }

@@ -46,7 +46,9 @@ fn join(cluster: &mut Cluster) {
     let pause = Duration::from_secs(JOIN_TIME) / order.len() as u32;
     for node in order {
         let targets = cluster.targets[node].clone();
-        cluster.world.send_request(node, ClientRequest::Connect(targets));
+        cluster
+            .world
+            .send_request(node, ClientRequest::Connect(targets));
         cluster.world.run_for(pause);
     }
     cluster.log("all peers have started");

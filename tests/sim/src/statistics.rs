@@ -56,7 +56,11 @@ impl PartialEq for RunStatistics {
         let deterministic = |statistics: &Self| {
             let phases = statistics.phases.iter();
             let phases = phases.map(|p| (p.what, p.agreed_after, p.time, p.traffic.clone()));
-            (phases.collect::<Vec<_>>(), statistics.events, statistics.answers)
+            (
+                phases.collect::<Vec<_>>(),
+                statistics.events,
+                statistics.answers,
+            )
         };
         deterministic(self) == deterministic(other)
     }
@@ -85,7 +89,8 @@ impl fmt::Display for RunStatistics {
                 kilobytes,
                 kilobytes / seconds * 60.0
             )?;
-            for ((tag, channel), sent) in phase.traffic.iter().filter(|(_, sent)| sent.messages > 0) {
+            for ((tag, channel), sent) in phase.traffic.iter().filter(|(_, sent)| sent.messages > 0)
+            {
                 writeln!(
                     f,
                     "  tag {tag:<2} {channel:<12} {:>11} {:>14.1} {:>14.1}",

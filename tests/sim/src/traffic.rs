@@ -68,7 +68,9 @@ fn kind(body: &[u8]) -> Kind {
     }
     let mut decoder = Decoder::new(payload);
     let value = decoder.require("channel").ok();
-    let channel = value.as_ref().and_then(|value| value.as_str("channel").ok());
+    let channel = value
+        .as_ref()
+        .and_then(|value| value.as_str("channel").ok());
     let known = [
         TOPOLOGY,
         CHANNEL,

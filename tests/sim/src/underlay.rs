@@ -152,7 +152,8 @@ impl Underlay {
     fn place(&mut self, node: usize, ip: IpAddr) {
         self.is_routed = true;
         self.owners.remove(&self.addresses[node]);
-        self.owners.insert(ip, Owner::Host(node, Interface::Primary));
+        self.owners
+            .insert(ip, Owner::Host(node, Interface::Primary));
         self.addresses[node] = ip;
         self.delays[node] = Duration::from_millis(5);
     }
@@ -170,15 +171,20 @@ impl Underlay {
         self.owners.insert(ip, Owner::Router(site));
         for &node in hosts {
             self.sites.insert(node, site);
-            self.place(node, IpAddr::from([192, 168, hosts[0] as u8, 100 + node as u8]));
+            self.place(
+                node,
+                IpAddr::from([192, 168, hosts[0] as u8, 100 + node as u8]),
+            );
         }
     }
 
     /// Gives a host a second address. The members of the VPN name each other by these addresses at launch.
     pub fn join_vpn(&mut self, node: usize) {
         self.vpn.insert(node);
-        self.owners
-            .insert(self.ip(node, Interface::Vpn), Owner::Host(node, Interface::Vpn));
+        self.owners.insert(
+            self.ip(node, Interface::Vpn),
+            Owner::Host(node, Interface::Vpn),
+        );
     }
 
     /// Returns the router of a host that is behind NAT.
@@ -272,7 +278,10 @@ impl Underlay {
             addr: SocketAddr::new(ip, 0),
             port_given: false,
         };
-        nodes.iter().map(|to| resolved(self.target(from, *to))).collect()
+        nodes
+            .iter()
+            .map(|to| resolved(self.target(from, *to)))
+            .collect()
     }
 
     /// Returns the interface of a host's route to an address.
@@ -289,7 +298,12 @@ impl Underlay {
     }
 
     /// Takes a packet out of its sender's site.
-    pub(crate) fn depart(&mut self, now: Now, from: usize, header: &Header) -> Result<Transit, Dropped> {
+    pub(crate) fn depart(
+        &mut self,
+        now: Now,
+        from: usize,
+        header: &Header,
+    ) -> Result<Transit, Dropped> {
         let interface = self.interface(from, header.to.ip());
         let mut source = SocketAddr::new(self.ip(from, interface), header.protocol.source_port());
         if header
@@ -337,7 +351,12 @@ impl Underlay {
     }
 
     /// Takes a packet into its receiver's site, and returns the receiver.
-    pub(crate) fn arrive(&mut self, now: Now, header: &Header, transit: &Transit) -> Result<usize, Dropped> {
+    pub(crate) fn arrive(
+        &mut self,
+        now: Now,
+        header: &Header,
+        transit: &Transit,
+    ) -> Result<usize, Dropped> {
         let (node, port) = match transit.site {
             Some(site) => self.routers[site].inbound(now, transit.source, header)?,
             None => (transit.towards, header.to.port()),
@@ -368,7 +387,12 @@ impl Underlay {
     }
 
     /// Returns the link of an established TCP connection, which needs both directions. Routers never forget one.
-    pub(crate) fn tcp_link(&self, from: usize, to: usize, interface: Interface) -> Result<Link, Dropped> {
+    pub(crate) fn tcp_link(
+        &self,
+        from: usize,
+        to: usize,
+        interface: Interface,
+    ) -> Result<Link, Dropped> {
         let link = self.link(from, to, interface);
         let back = self.link(to, from, interface);
         if link.blocked.contains(&Protocol::Tcp) || back.blocked.contains(&Protocol::Tcp) {

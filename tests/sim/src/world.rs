@@ -203,7 +203,9 @@ impl<P: Process> World<P> {
     /// Returns the indexes of all running peers.
     #[must_use]
     pub fn running_nodes(&self) -> Vec<usize> {
-        (0..self.nodes.len()).filter(|n| self.nodes[*n].up).collect()
+        (0..self.nodes.len())
+            .filter(|n| self.nodes[*n].up)
+            .collect()
     }
 
     /// Ends a peer's process. The other ends of its connections notice this within three seconds.
@@ -246,9 +248,14 @@ impl<P: Process> World<P> {
         for (n, node) in self.nodes.iter_mut().enumerate() {
             node.group = group(n);
         }
-        let apart =
-            |ends: &[super::link::End; 2]| self.nodes[ends[0].node].group != self.nodes[ends[1].node].group;
-        let cut = self.pipes.iter().filter(|(_, p)| apart(&p.ends)).map(|(n, _)| *n);
+        let apart = |ends: &[super::link::End; 2]| {
+            self.nodes[ends[0].node].group != self.nodes[ends[1].node].group
+        };
+        let cut = self
+            .pipes
+            .iter()
+            .filter(|(_, p)| apart(&p.ends))
+            .map(|(n, _)| *n);
         for pipe in cut.collect::<Vec<_>>() {
             self.break_connection(pipe, 20_000, "i/o timeout");
         }
@@ -350,7 +357,10 @@ impl<P: Process> World<P> {
     #[allow(clippy::panic, reason = "ends a failed run")]
     pub fn fail(&self, why: &str) -> ! {
         let at = self.now.as_secs_f64();
-        panic!("seed {} at {at:.3} s: {why}\n{}", self.settings.seed, self.replay)
+        panic!(
+            "seed {} at {at:.3} s: {why}\n{}",
+            self.settings.seed, self.replay
+        )
     }
 
     /// Runs the simulation for the given number of seconds.
@@ -361,7 +371,11 @@ impl<P: Process> World<P> {
     /// Runs the simulation for the given time.
     pub fn run_for(&mut self, time: Duration) {
         let end = self.now + time;
-        while self.queue.peek().is_some_and(|Reverse((when, ..))| *when <= end) {
+        while self
+            .queue
+            .peek()
+            .is_some_and(|Reverse((when, ..))| *when <= end)
+        {
             let Reverse((when, _, slot)) = self.queue.pop().unwrap();
             let event = self.slots[slot].take().unwrap();
             self.free_slots.push(slot);

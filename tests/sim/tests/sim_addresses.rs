@@ -36,14 +36,20 @@ fn joined(settings: Settings) -> World {
 fn announced_addresses_reach_all_peers() {
     let mut world = joined(settings(1, 4));
     world.run_until("a full mesh", 120, World::full_mesh);
-    let addresses = ["192.168.1.2:6783", "[fd00::2]:6783"].map(|text| text.parse::<SocketAddr>().unwrap());
+    let addresses =
+        ["192.168.1.2:6783", "[fd00::2]:6783"].map(|text| text.parse::<SocketAddr>().unwrap());
     let own = OwnAddresses {
         interfaces: addresses.iter().map(SocketAddr::ip).collect(),
         ..OwnAddresses::default()
     };
     world.input(3, Input::OwnAddresses(own));
     world.run_until("the announcement", 2, World::converged);
-    assert!(world.nodes[1].mesh.addresses_of(name(3)).ends_with(&addresses));
+    assert!(
+        world.nodes[1]
+            .mesh
+            .addresses_of(name(3))
+            .ends_with(&addresses)
+    );
 }
 
 /// A bare mesh starts at version 0, as after a step of the clock, so it has to overtake its earlier record.

@@ -86,9 +86,10 @@ impl Boot {
     }
 
     fn wait_for_answers(&mut self) {
-        self.world.run_until("all requests to be answered", 60, |world| {
-            world.ledger.all_answered()
-        });
+        self.world
+            .run_until("all requests to be answered", 60, |world| {
+                world.ledger.all_answered()
+            });
     }
 
     /// Returns whether all peers are connected, directly or through others.
@@ -193,7 +194,12 @@ enum Return {
     Backup,
 }
 
-const RETURNS: [Return; 4] = [Return::Resumed, Return::Reset, Return::Removed, Return::Backup];
+const RETURNS: [Return; 4] = [
+    Return::Resumed,
+    Return::Reset,
+    Return::Removed,
+    Return::Backup,
+];
 
 impl Boot {
     /// Stops a peer and starts it again in the given way. It receives requests immediately.
@@ -217,7 +223,8 @@ impl Boot {
         self.world.run(60);
         if let Return::Removed = how {
             let successor = others[self.world.rng.random_range(0..others.len())];
-            self.world.send_request(successor, ClientRequest::Remove(node));
+            self.world
+                .send_request(successor, ClientRequest::Remove(node));
             self.world.run(3);
         }
         for _ in 0..20 {
@@ -240,7 +247,8 @@ impl Boot {
             .map(|(addr, id)| (addr, id.to_owned()))
             .collect();
         for (addr, id) in attached {
-            self.world.send_request(node, ClientRequest::Claim(id, addr));
+            self.world
+                .send_request(node, ClientRequest::Claim(id, addr));
         }
         for id in 0..8 {
             self.world

@@ -10,7 +10,10 @@ const START: u32 = 0x0a20_0000;
 
 /// Launches a host of a chain, in which each one knows only the next.
 fn launch(world: &mut World<Daemon>, node: usize) {
-    world.launch(node, &Vec::from_iter(Some(node + 1).filter(|next| *next < PEERS)));
+    world.launch(
+        node,
+        &Vec::from_iter(Some(node + 1).filter(|next| *next < PEERS)),
+    );
 }
 
 /// Returns a cluster whose daemons have crashed. Its containers have the addresses that a new ring would give out first.
@@ -40,7 +43,10 @@ fn crashed_cluster(seed: u64) -> World<Daemon> {
     for node in usize::from(seed.is_multiple_of(3))..PEERS {
         for share in [0, 64, 85, 128, 170, 192] {
             let addr = START + share + (PEERS - node) as u32 - u32::from(share > 0);
-            world.send_request(node, ClientRequest::Claim(format!("old{node}-{share}"), addr));
+            world.send_request(
+                node,
+                ClientRequest::Claim(format!("old{node}-{share}"), addr),
+            );
             world.run_until("a claim", 60, |world| world.ledger.all_answered());
         }
     }

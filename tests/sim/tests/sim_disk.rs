@@ -60,13 +60,20 @@ fn change_the_ring(world: &mut World<Daemon>) {
 #[test]
 fn gossip_goes_on_however_long_a_disk_is_broken() {
     for seed in 0..SEEDS {
-        let mut world = cluster(seed, [DiskHealth::Hangs, DiskHealth::Fails][seed as usize / 2]);
+        let mut world = cluster(
+            seed,
+            [DiskHealth::Hangs, DiskHealth::Fails][seed as usize / 2],
+        );
         change_the_ring(&mut world);
         world.send_request(0, ClientRequest::Document("news".to_owned(), Some(1)));
-        world.run_until("a document from the peer with the broken disk", 2, |world| {
-            let lacks = (0..PEERS).find(|node| !world.enforces(*node, "news", Some(1)));
-            lacks.map_or(Ok(()), |node| Err(format!("peer {node} lacks it")))
-        });
+        world.run_until(
+            "a document from the peer with the broken disk",
+            2,
+            |world| {
+                let lacks = (0..PEERS).find(|node| !world.enforces(*node, "news", Some(1)));
+                lacks.map_or(Ok(()), |node| Err(format!("peer {node} lacks it")))
+            },
+        );
         world.set_disk(0, DiskHealth::Works);
         wait_agreement(&mut world);
     }
@@ -83,8 +90,9 @@ fn a_peer_whose_disk_hangs_makes_new_connections() {
             world.run_until("a full mesh", 20, World::full_mesh);
         }
         world.run(20);
-        let conns =
-            |world: &World<Daemon>| [1, 2, 3].map(|node| world.nodes[0].mesh().connection_to(name(node)));
+        let conns = |world: &World<Daemon>| {
+            [1, 2, 3].map(|node| world.nodes[0].mesh().connection_to(name(node)))
+        };
         let before = conns(&world);
         world.run(90);
         assert_eq!(conns(&world), before);

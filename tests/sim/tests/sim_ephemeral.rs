@@ -39,7 +39,11 @@ fn wait_takeover(world: &mut World<Daemon>, address: Address) {
         assert!(world.now < end, "seed {}: no takeover", world.settings.seed);
         world.run_for(Duration::from_millis(100));
     }
-    assert!(!world.may_use(GUEST, address), "seed {}", world.settings.seed);
+    assert!(
+        !world.may_use(GUEST, address),
+        "seed {}",
+        world.settings.seed
+    );
 }
 
 /// `cargo xtask soak` does the same with 5,000 hosts.
@@ -120,7 +124,10 @@ fn a_revoked_host_loses_its_addresses_and_burns_the_token() {
         host: format!("host{GUEST}"),
         recovery: None,
     };
-    world.send_request(0, ClientRequest::Trust(serde_json::to_string(&revoke).unwrap()));
+    world.send_request(
+        0,
+        ClientRequest::Trust(serde_json::to_string(&revoke).unwrap()),
+    );
     world.run(3 * u64::from(ABSENCE));
     assert!(!is_owner(&world, 1, GUEST));
     let admin = world.nodes[0].saved_credentials().unwrap();
@@ -139,7 +146,8 @@ fn a_frozen_host_on_the_route_to_the_lessor_ends_no_lease() {
     for guest in guests.clone() {
         world.join_ephemeral(guest);
     }
-    let addresses = Vec::from_iter(guests.map(|guest| (guest, world.start_container(guest, "job"))));
+    let addresses =
+        Vec::from_iter(guests.map(|guest| (guest, world.start_container(guest, "job"))));
     world.run(60);
     let relay_of = |(guest, _): &(usize, Address)| {
         let next_hop = world.nodes[*guest].node().mesh().unicast_next_hop(name(0));
@@ -150,7 +158,10 @@ fn a_frozen_host_on_the_route_to_the_lessor_ends_no_lease() {
     for _ in 0..2 * ABSENCE {
         world.run(1);
         for (guest, address) in addresses.iter().filter(|(guest, _)| *guest != relay) {
-            assert!(world.may_use(*guest, *address), "host {guest} has lost its lease");
+            assert!(
+                world.may_use(*guest, *address),
+                "host {guest} has lost its lease"
+            );
         }
     }
 }
@@ -166,7 +177,10 @@ fn a_removed_host_that_boots_with_its_old_ring_allocates_nothing_from_it() {
         world.power_off(GUEST);
         wait_takeover(&mut world, address);
         world.join_ephemeral(GUEST + 1);
-        world.send_request(GUEST + 1, ClientRequest::Claim("successor".to_owned(), address));
+        world.send_request(
+            GUEST + 1,
+            ClientRequest::Claim("successor".to_owned(), address),
+        );
         world.run(5);
         // The host stops waiting for its neighbours' rings before it meets one.
         world.partition(|node| usize::from(node == GUEST));

@@ -148,7 +148,8 @@ fn forgeries(world: &mut MeshWorld<Host>) -> Vec<(&'static str, Vec<u8>)> {
     summary.version += 1 << 62;
     all.push((TOPOLOGY, encode_topology(&[summary])));
 
-    let mut state = State::decode(&world.act(0, |host, out| full_state(&mut host.ipam, out))).unwrap();
+    let mut state =
+        State::decode(&world.act(0, |host, out| full_state(&mut host.ipam, out))).unwrap();
     for entry in &mut state.ring.as_mut().unwrap().entries {
         entry.peer = name(STRANGER);
         entry.version += 1 << 30;
@@ -162,7 +163,9 @@ fn forgeries(world: &mut MeshWorld<Host>) -> Vec<(&'static str, Vec<u8>)> {
         ));
         let forged = world.act(STRANGER, |_, out| {
             let mut names = Names::new(name(victim), DOMAIN);
-            names.register(out, "c", [10, 32, 0, 9].into(), "forged").unwrap();
+            names
+                .register(out, "c", [10, 32, 0, 9].into(), "forged")
+                .unwrap();
             full_state(&mut names, out)
         });
         all.push((names::CHANNEL, forged));
@@ -175,11 +178,14 @@ fn forgeries(world: &mut MeshWorld<Host>) -> Vec<(&'static str, Vec<u8>)> {
     };
     let containers =
         |bucket: usize, endpoint| json!({"endpoints": {"bucket": bucket, "endpoints": [endpoint]}});
-    let filed =
-        |name, file| json!({"document": {"id": document(name).id, "file": file, "source": source(name)}});
+    let filed = |name, file| json!({"document": {"id": document(name).id, "file": file, "source": source(name)}});
     // Claims to an address in the name of its owner, of the stranger, and of a host that does not exist.
     for (origin, version) in [(1, highest_timestamp(now)), (STRANGER, now), (9, now)] {
-        record(origin, version, containers(0, endpoint(1, "forged", u64::MAX)));
+        record(
+            origin,
+            version,
+            containers(0, endpoint(1, "forged", u64::MAX)),
+        );
     }
     // A file that its host does not have, and versions of one document that would beat each other in a circle.
     record(1, now, filed("unfiled", "f"));
@@ -191,7 +197,10 @@ fn forgeries(world: &mut MeshWorld<Host>) -> Vec<(&'static str, Vec<u8>)> {
         record(origin, version, filed("circle", "f"));
     }
     // More than there is room for, in ever smaller pieces.
-    let sizes = [2_000_000; 38].into_iter().chain([60_000; 40]).chain([1; 200]);
+    let sizes = [2_000_000; 38]
+        .into_iter()
+        .chain([60_000; 40])
+        .chain([1; 200]);
     for (number, size) in sizes.enumerate() {
         record(
             20 + number / 16,
@@ -208,7 +217,10 @@ fn check(world: &mut MeshWorld<Host>, documents: &[&str]) -> Result<(), String> 
         let mesh = &world.nodes[node].mesh;
         let host = &world.nodes[node].app;
         let records = &host.policy.records;
-        let standing = |host| mesh.peer(host).map_or(Standing::Stranger, |_| Standing::Present);
+        let standing = |host| {
+            mesh.peer(host)
+                .map_or(Standing::Stranger, |_| Standing::Present)
+        };
         let endpoints = records.credible_endpoints(0, standing, (|_| None, None), |_| true);
         let live = host.names.entries().filter(|(_, state)| state.is_live());
         let in_force = records
@@ -222,7 +234,8 @@ fn check(world: &mut MeshWorld<Host>, documents: &[&str]) -> Result<(), String> 
             ),
             (
                 "names",
-                live.map(|(id, _)| id.hostname()).eq(["real.weave.local."; 3]),
+                live.map(|(id, _)| id.hostname())
+                    .eq(["real.weave.local."; 3]),
             ),
             (
                 "containers",
@@ -298,5 +311,7 @@ fn every_channel_recovers_from_forged_records() {
             .delete(now_ms(out), vec![document("circle").id])
             .unwrap();
     });
-    world.run_until("the operator's changes", 300, |world| check(world, &["new"]));
+    world.run_until("the operator's changes", 300, |world| {
+        check(world, &["new"])
+    });
 }

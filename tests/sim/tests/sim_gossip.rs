@@ -61,7 +61,10 @@ fn reconciling_peers_send_no_full_state_and_little_when_idle() {
     world.run(300);
     let rest = world.traffic.since(&before);
     let each = sent_of(&rest, RECONCILE).bytes / 24 / 5;
-    assert!(each < 2000, "{each} bytes per peer and minute without changes");
+    assert!(
+        each < 2000,
+        "{each} bytes per peer and minute without changes"
+    );
     assert_eq!(sent_of(&world.traffic, TOPOLOGY), Sent::default());
     check_no_skipped(&world);
 }
@@ -99,7 +102,11 @@ fn meshes_with_originals_settle() {
         let discovery = seed % 2 == 0;
         let mut world = world(seed, 15, discovery, |n| n % 3 == seed as usize % 3);
         join(&mut world, 0);
-        world.run_until("a converged mesh with Weave Net peers", 120, World::converged);
+        world.run_until(
+            "a converged mesh with Weave Net peers",
+            120,
+            World::converged,
+        );
         for _ in 0..4 {
             let node = world.rng.random_range(1..15);
             world.crash(node);
@@ -116,7 +123,8 @@ fn meshes_with_originals_settle() {
         );
         world.run(120);
         assert!(
-            sent_of(&world.traffic, TOPOLOGY).messages > 0 && sent_of(&world.traffic, RECONCILE).messages > 0
+            sent_of(&world.traffic, TOPOLOGY).messages > 0
+                && sent_of(&world.traffic, RECONCILE).messages > 0
         );
         check_no_skipped(&world);
     }
@@ -188,7 +196,11 @@ fn peers_at_their_connection_limit_accept_isolated_peers() {
         world.crash(4);
         world.run(60);
         world.restart(4, TestChannels::default(), &[7]);
-        world.run_until("a converged mesh with the restarted peer", 120, World::converged);
+        world.run_until(
+            "a converged mesh with the restarted peer",
+            120,
+            World::converged,
+        );
         for node in &world.nodes {
             assert!(node.mesh.own().unwrap().connections.len() <= 4);
         }
@@ -223,7 +235,8 @@ fn the_rate_of_relayed_messages_is_limited() {
         world.run_for(Duration::from_millis(10));
     }
     let relayed = world.traffic.since(&before);
-    let relayed = sent_of(&relayed, (5, "other")).messages + sent_of(&relayed, (6, "other")).messages;
+    let relayed =
+        sent_of(&relayed, (5, "other")).messages + sent_of(&relayed, (6, "other")).messages;
     assert!(
         (1000..3000).contains(&relayed),
         "{relayed} of 40000 messages were relayed"

@@ -21,8 +21,9 @@ fn forged_summary(rng: &mut SmallRng) -> PeerSummary {
     let links = rng.random_range(0..12);
     let link = |rng: &mut SmallRng| ConnectionSummary {
         name: name(rng.random_range(0..20)),
-        remote_addr: ["", "10.0.0.3:6783", "[::1]:1", "nonsense", "10.0.0.1:6783"][rng.random_range(0..5)]
-            .to_owned(),
+        remote_addr: ["", "10.0.0.3:6783", "[::1]:1", "nonsense", "10.0.0.1:6783"]
+            [rng.random_range(0..5)]
+        .to_owned(),
         outbound: rng.random(),
         established: rng.random(),
         on_demand: false,
@@ -45,7 +46,9 @@ fn forged_summary(rng: &mut SmallRng) -> PeerSummary {
 }
 
 fn forged_message(rng: &mut SmallRng) -> Message {
-    let summaries: Vec<PeerSummary> = (0..rng.random_range(0..4)).map(|_| forged_summary(rng)).collect();
+    let summaries: Vec<PeerSummary> = (0..rng.random_range(0..4))
+        .map(|_| forged_summary(rng))
+        .collect();
     let mut payload = encode_topology(&summaries);
     if rng.random_range(0..20) == 0 {
         payload.truncate(rng.random_range(0..=payload.len()));
@@ -153,7 +156,10 @@ fn check_consistent(world: &mut MeshWorld<TestChannels>) {
             .all(|n| mesh.connection_to(*n).is_some() && mesh.peer(*n).is_some())
     );
     for id in (0..8).filter_map(ShortId::new) {
-        let claimants = mesh.peers().filter(|p| p.short_id == Some(id)).map(|p| p.name);
+        let claimants = mesh
+            .peers()
+            .filter(|p| p.short_id == Some(id))
+            .map(|p| p.name);
         let far = |name| name != own.name && mesh.connection_to(name).is_none();
         assert_eq!(
             mesh.short_id_owner(id),
@@ -193,9 +199,14 @@ fn false_input_does_not_corrupt_the_state() {
             node.mesh.handle(world.now, unix_time, input, &mut node.app);
             if rng.random() {
                 let conn = ConnId(rng.random_range(0..12));
-                while node.mesh.poll_send(conn, unix_time, &mut node.app).is_some() {}
+                while node
+                    .mesh
+                    .poll_send(conn, unix_time, &mut node.app)
+                    .is_some()
+                {}
             }
-            node.mesh.handle(world.now, unix_time, Input::Tick, &mut node.app);
+            node.mesh
+                .handle(world.now, unix_time, Input::Tick, &mut node.app);
             check_consistent(&mut world);
         }
     }

@@ -70,7 +70,11 @@ fn answers(world: &mut World<Daemon>, from: usize, to: usize) -> bool {
 /// Checks that these nodes have nothing to do with the deleted one.
 fn check_out(world: &mut World<Daemon>, nodes: &[usize]) {
     for &node in nodes {
-        let is_known = world.nodes[node].node().mesh().peer(name(DELETED)).is_some();
+        let is_known = world.nodes[node]
+            .node()
+            .mesh()
+            .peer(name(DELETED))
+            .is_some();
         assert!(
             !is_known && world.sessions(node, DELETED).is_empty(),
             "{}",

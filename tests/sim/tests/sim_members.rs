@@ -36,7 +36,10 @@ fn a_member_gets_half_of_a_subnet_unless_its_quota_is_lifted() {
     let subnet = create_network(&mut world);
     let allocate = |world: &mut World<Daemon>, prefix: &str, count| {
         for number in 0..count {
-            world.send_request(1, ClientRequest::AllocateIn(format!("{prefix}{number}"), subnet));
+            world.send_request(
+                1,
+                ClientRequest::AllocateIn(format!("{prefix}{number}"), subnet),
+            );
         }
         world.run_until("answers", 120, |world| world.ledger.all_answered());
         let owned = world.ledger.addresses_owned_at(1);
@@ -126,7 +129,10 @@ fn a_member_keeps_a_reserve_while_the_admin_is_down() {
     world.crash(0);
     world.run(5);
     for number in 0..100 {
-        world.send_request(2, ClientRequest::AllocateIn(format!("greedy{number}"), subnet));
+        world.send_request(
+            2,
+            ClientRequest::AllocateIn(format!("greedy{number}"), subnet),
+        );
     }
     world.run(30);
     world.send_request(1, ClientRequest::AllocateIn("modest".to_owned(), subnet));
@@ -159,7 +165,12 @@ fn a_name_outside_the_domain_does_not_count() {
         authority.check(&id.unwrap(), DOMAIN)
     };
     assert_eq!(check("web.weave.local."), Ok(()));
-    for hostname in ["trusted.example.com.", "localhost.", "notweave.local.", DOMAIN] {
+    for hostname in [
+        "trusted.example.com.",
+        "localhost.",
+        "notweave.local.",
+        DOMAIN,
+    ] {
         assert_eq!(check(hostname), Err(Refusal::Never), "{hostname}");
     }
 }
@@ -229,8 +240,10 @@ fn replicas_on_a_host_with_a_scope_count_for_their_network_but_hide_no_project()
     let zone = SharedZone::default();
     zone.write().members = Some(Arc::new(members));
     zone.write().networks = Arc::new(Networks::new(None, None, networks.into()));
-    zone.write()
-        .set("db.weave.local.", vec![own.clone(), neighbour.clone(), impostor]);
+    zone.write().set(
+        "db.weave.local.",
+        vec![own.clone(), neighbour.clone(), impostor],
+    );
 
     let lookup = |name| zone.lookup(name, "weave.local.").unwrap();
     assert_eq!(lookup("db.back.weave.local."), [own.clone(), neighbour]);

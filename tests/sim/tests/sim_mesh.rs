@@ -73,7 +73,11 @@ fn discovery_makes_a_large_full_mesh() {
     world.run_until("a large full mesh", 120, World::full_mesh);
     world.lose_connections(20);
     world.run(2);
-    world.run_until("a large full mesh after lost connections", 600, World::full_mesh);
+    world.run_until(
+        "a large full mesh after lost connections",
+        600,
+        World::full_mesh,
+    );
 }
 
 /// Restarts some peers with their original targets, and closes some connections.
@@ -103,7 +107,11 @@ fn a_sparse_mesh_of_a_hundred_peers_recovers_from_faults() {
         world.partition(|n| n / 50);
         world.run(40);
         world.partition(|_| 0);
-        world.run_until("a converged sparse mesh after a partition", 900, World::converged);
+        world.run_until(
+            "a converged sparse mesh after a partition",
+            900,
+            World::converged,
+        );
     }
 }
 
@@ -127,7 +135,11 @@ fn connection_limits_are_kept_without_isolating_peers() {
             conn_limit: 5,
             ..settings(seed, 16)
         });
-        world.run_until("a converged mesh with a connection limit", 300, World::converged);
+        world.run_until(
+            "a converged mesh with a connection limit",
+            300,
+            World::converged,
+        );
         let node = world.rng.random_range(1..16);
         world.crash(node);
         world.run(40);
@@ -212,7 +224,11 @@ fn all_peers_forget_a_stopped_peer() {
         world.run_until("a full mesh", 120, World::full_mesh);
         world.crash(3);
         world.crash(7);
-        world.run_until("a full mesh without the stopped peers", 60, World::full_mesh);
+        world.run_until(
+            "a full mesh without the stopped peers",
+            60,
+            World::full_mesh,
+        );
         for node in world.nodes.iter().filter(|n| n.up) {
             let gone: BTreeSet<_> = node
                 .app
@@ -239,7 +255,9 @@ fn a_full_mesh_returns_after_a_partition() {
         world.partition(|n| n % 2);
         for half in 0..2 {
             let group: Vec<usize> = (0..10).filter(|n| n % 2 == half).collect();
-            world.run_until("a converged half of the mesh", 120, |w| w.converged_among(&group));
+            world.run_until("a converged half of the mesh", 120, |w| {
+                w.converged_among(&group)
+            });
         }
         world.run(seed * 20);
         world.partition(|_| 0);
@@ -270,7 +288,9 @@ fn peers_relay_messages_of_unknown_channels() {
                     out.unicast(name(to), vec![from as u8, to as u8]).unwrap()
                 });
             }
-            world.act(from, |_, out| out.broadcast(test_channel::data([from as u64])));
+            world.act(from, |_, out| {
+                out.broadcast(test_channel::data([from as u64]))
+            });
         }
         world.run(5);
         for &here in &with_channel {
@@ -356,7 +376,11 @@ fn a_channel_error_closes_the_connection_with_its_reason() {
                 .as_ref()
                 .is_some_and(|error| error.to_string() == "the test channel rejects this payload")
         });
-        if found { Ok(()) } else { Err(format!("{status:?}")) }
+        if found {
+            Ok(())
+        } else {
+            Err(format!("{status:?}"))
+        }
     });
 }
 

@@ -96,11 +96,20 @@ fn filters(world: &mut World, node: usize) -> Filters {
 }
 
 /// Waits until `node` sends these groups to its neighbour `to`; `None` for all.
-fn wait_sends(world: &mut World, seconds: u64, (node, to): (usize, usize), expected: Option<&[u32]>) {
+fn wait_sends(
+    world: &mut World,
+    seconds: u64,
+    (node, to): (usize, usize),
+    expected: Option<&[u32]>,
+) {
     let expected = expected.map(|numbers| groups(numbers.iter().copied()));
     world.run_until("the filter", seconds, |world| {
-        let found = filters(world, node).remove(&name(to)).map(|(_, groups)| groups);
-        (found == expected).then_some(()).ok_or(format!("{found:?}"))
+        let found = filters(world, node)
+            .remove(&name(to))
+            .map(|(_, groups)| groups);
+        (found == expected)
+            .then_some(())
+            .ok_or(format!("{found:?}"))
     });
 }
 
@@ -130,7 +139,8 @@ fn the_owner_corrects_a_forged_record() {
         first + (1 << 63),
         u64::MAX - 1,
     ] {
-        let record = json!({"peer": name(3), "uid": uid(&world, 3), "version": version, "groups": []});
+        let record =
+            json!({"peer": name(3), "uid": uid(&world, 3), "version": version, "groups": []});
         let message = Message::Gossip(Envelope {
             channel: CHANNEL.to_owned(),
             source: name(1),
@@ -138,7 +148,11 @@ fn the_owner_corrects_a_forged_record() {
         });
         let conn = world.nodes[0].mesh.connection_to(name(1)).unwrap();
         world.input(0, Input::Received { conn, message });
-        assert_eq!(filters(&mut world, 0)[&name(1)].1, groups([1, 2]), "no effect");
+        assert_eq!(
+            filters(&mut world, 0)[&name(1)].1,
+            groups([1, 2]),
+            "no effect"
+        );
         wait_sends(&mut world, 120, (0, 1), Some(&[1, 2, 3]));
     }
 }
@@ -160,11 +174,12 @@ fn peers_for_whose_groups_there_is_no_room_get_all() {
     }
     world.run(10);
     for node in 1..fitting + 2 {
-        let record =
-            json!({"peer": name(node), "uid": uid(&world, node), "version": 1, "groups": groups(0..most)});
+        let record = json!({"peer": name(node), "uid": uid(&world, node), "version": 1, "groups": groups(0..most)});
         world.act(0, |host, out| {
             let channel = host.channel.as_mut().unwrap();
-            channel.on_gossip(out, record.to_string().as_bytes()).unwrap();
+            channel
+                .on_gossip(out, record.to_string().as_bytes())
+                .unwrap();
         });
     }
     assert_eq!(filters(&mut world, 0).len(), fitting);

@@ -73,7 +73,9 @@ fn world(seed: u64, peers: usize, is_weave_net: impl Fn(usize) -> bool) -> (Worl
 
 fn add(world: &mut World, model: &mut Model, node: usize, what: &str) {
     world.act(node, |dns, out| {
-        dns.names.register(out, "c", [10, 0, 0, 1].into(), what).unwrap()
+        dns.names
+            .register(out, "c", [10, 0, 0, 1].into(), what)
+            .unwrap()
     });
     model.insert((node, format!("{what}.{DOMAIN}")));
 }
@@ -90,7 +92,11 @@ fn delete(world: &mut World, model: &mut Model, node: usize, what: &str) {
 /// Checks that all running peers know exactly the names of running peers.
 fn check_names(world: &World, model: &Model) -> Result<(), String> {
     let up = world.running_nodes();
-    let expected: Model = model.iter().filter(|(n, _)| up.contains(n)).cloned().collect();
+    let expected: Model = model
+        .iter()
+        .filter(|(n, _)| up.contains(n))
+        .cloned()
+        .collect();
     for node in up.into_iter().filter(|node| !world.nodes[*node].app.off) {
         let live = world.nodes[node].app.names.entries();
         let live = live.filter(|(_, state)| state.is_live()).map(|(id, _)| id);
@@ -199,7 +205,12 @@ fn changes_of_names_spread_within_seconds() {
             add(&mut world, &mut model, round, "new");
             wait_names(&mut world, &model, "all peers to know the new name", 3);
             delete(&mut world, &mut model, round, "new");
-            wait_names(&mut world, &model, "all peers to forget the deleted name", 3);
+            wait_names(
+                &mut world,
+                &model,
+                "all peers to forget the deleted name",
+                3,
+            );
         }
     }
 }
@@ -226,7 +237,12 @@ fn peers_without_dns_relay_names() {
     }
     wait_names(&mut world, &model, "both ends to know all names", 30);
     delete(&mut world, &mut model, 4, "own4");
-    wait_names(&mut world, &model, "both ends to forget the deleted name", 30);
+    wait_names(
+        &mut world,
+        &model,
+        "both ends to forget the deleted name",
+        30,
+    );
     // No message is relayed in circles.
     let before = world.traffic.clone();
     world.run(300);

@@ -66,8 +66,8 @@ impl Cluster {
     fn senders(&self, node: usize, subnet: &str) -> BTreeSet<PeerName> {
         let subnet: IpNetwork = subnet.parse().unwrap();
         let owners = self.0.nodes[node].allowed.as_ref().unwrap().owners.iter();
-        let inside =
-            owners.filter(|(prefix, _)| subnet.contains(prefix.ip()) || prefix.contains(subnet.ip()));
+        let inside = owners
+            .filter(|(prefix, _)| subnet.contains(prefix.ip()) || prefix.contains(subnet.ip()));
         inside.map(|(_, owner)| *owner).collect()
     }
 
@@ -103,7 +103,8 @@ impl Cluster {
     }
 
     fn detach(&mut self, node: usize, name: &str) {
-        self.0.send_request(node, ClientRequest::Release(name.to_owned()));
+        self.0
+            .send_request(node, ClientRequest::Release(name.to_owned()));
     }
 
     /// Waits for all answers, and returns the refusals among them.
@@ -221,7 +222,10 @@ fn a_name_from_both_sides_of_a_partition_is_one_network_once_its_containers_are_
             }
         }
         cluster.0.partition(|_| 0);
-        assert_eq!(cluster.conflicts(), [("both".to_owned(), State::Superseded)]);
+        assert_eq!(
+            cluster.conflicts(),
+            [("both".to_owned(), State::Superseded)]
+        );
         cluster.detach(2, "both");
         cluster.attach(2, "both");
         cluster.succeed();
@@ -257,7 +261,9 @@ fn subnets_never_overlap_whatever_hosts_do_in_partitions() {
         cluster.0.partition(|_| 0);
         let conflicts = cluster.conflicts();
         assert!(
-            conflicts.iter().all(|(_, state)| *state == State::Superseded),
+            conflicts
+                .iter()
+                .all(|(_, state)| *state == State::Superseded),
             "seed {seed}: {conflicts:?}"
         );
     }
@@ -286,7 +292,10 @@ fn a_network_can_be_created_right_after_the_lock() {
         }
         world.run(5);
         let create = TrustRequest::Create(Hex([7; 32]).into());
-        world.send_request(0, ClientRequest::Trust(serde_json::to_string(&create).unwrap()));
+        world.send_request(
+            0,
+            ClientRequest::Trust(serde_json::to_string(&create).unwrap()),
+        );
         world.run(5);
 
         // The admin restarts, and one of its peers doesn't answer.
@@ -295,7 +304,10 @@ fn a_network_can_be_created_right_after_the_lock() {
         world.launch(0, &[1, 2]);
         world.run(1);
         let lock = TrustRequest::Lock { force: false };
-        world.send_request(0, ClientRequest::Trust(serde_json::to_string(&lock).unwrap()));
+        world.send_request(
+            0,
+            ClientRequest::Trust(serde_json::to_string(&lock).unwrap()),
+        );
         world.run(1);
 
         let mut cluster = Cluster(world);
@@ -389,14 +401,17 @@ fn forged_records_do_no_lasting_harm() {
     let uses = json!([{"created": 0, "network": network, "holders": ["user"]}]);
     // Host 1 has no record yet, and host 9 does not exist.
     for (host, version) in [(2, 1_u64 << 62), (2, 1 << 63), (1, u64::MAX), (9, 1)] {
-        let record =
-            json!({"peer": name(host), "nickname": "", "version": version, "uses": uses, "occupied": []});
+        let record = json!({"peer": name(host), "nickname": "", "version": version, "uses": uses, "occupied": []});
         let message = Message::Gossip(Envelope {
             channel: CHANNEL.to_owned(),
             source: name(1),
             payload: record.to_string().into_bytes(),
         });
-        let conn = cluster.0.nodes[0].node().mesh().connection_to(name(1)).unwrap();
+        let conn = cluster.0.nodes[0]
+            .node()
+            .mesh()
+            .connection_to(name(1))
+            .unwrap();
         cluster.0.input(0, Input::Received { conn, message });
         assert_eq!(cluster.agree(), real);
     }
@@ -411,7 +426,12 @@ fn two_hundred_networks_have_addresses_on_every_host() {
     }
     cluster.succeed();
     cluster.0.run(10);
-    let subnets = BTreeSet::from_iter(cluster.agree().into_iter().map(|(network, _)| network.subnet));
+    let subnets = BTreeSet::from_iter(
+        cluster
+            .agree()
+            .into_iter()
+            .map(|(network, _)| network.subnet),
+    );
     assert_eq!(subnets.len(), 200);
     cluster.0.partition(|node| node);
     for name in &names {
@@ -454,7 +474,13 @@ fn an_external_subnet_exists_only_for_the_hosts_that_accept_it() {
     cluster.agree();
     let inside = "172.22.1.7".parse().unwrap();
     for bystander in [0, 2] {
-        assert!(cluster.0.nodes[bystander].node().networks().at(inside).is_none());
+        assert!(
+            cluster.0.nodes[bystander]
+                .node()
+                .networks()
+                .at(inside)
+                .is_none()
+        );
         assert_eq!(cluster.senders(bystander, EXTERNAL), [].into());
         assert!(
             cluster.0.nodes[1]
@@ -557,7 +583,12 @@ fn a_custom_subnet_returns_without_the_admin() {
 
 #[test]
 fn external_networks_never_mix_or_double_an_address_in_partitions_and_crashes() {
-    const SUBNETS: [&str; 4] = [EXTERNAL, "172.22.1.128/25", "172.22.0.0/16", "192.168.7.0/26"];
+    const SUBNETS: [&str; 4] = [
+        EXTERNAL,
+        "172.22.1.128/25",
+        "172.22.0.0/16",
+        "192.168.7.0/26",
+    ];
     for seed in 0..6 {
         let mut cluster = Cluster::migrated(seed, 4);
         for step in 0..100 {

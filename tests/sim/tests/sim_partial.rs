@@ -30,7 +30,9 @@ fn is_sparse(world: &mut World<Daemon>) -> Result<(), String> {
     for node in world.running_nodes() {
         let count = world.neighbours(node).len();
         // A host keeps neighbours that have too few others.
-        if !(MIN_NEIGHBOURS..=MAX_NEIGHBOURS + 3).contains(&count) || !world.nodes[node].mesh().is_partial() {
+        if !(MIN_NEIGHBOURS..=MAX_NEIGHBOURS + 3).contains(&count)
+            || !world.nodes[node].mesh().is_partial()
+        {
             return Err(format!("peer {node} has {count} neighbours"));
         }
     }
@@ -47,8 +49,9 @@ fn sparse_cluster(seed: u64, hosts: usize) -> World<Daemon> {
 
 /// Requires that no connection begins or ends for some seconds.
 fn stays_calm(world: &mut World<Daemon>, seconds: u64) {
-    let all =
-        |world: &World<Daemon>| Vec::from_iter(world.nodes.iter().map(|host| host.mesh().own().cloned()));
+    let all = |world: &World<Daemon>| {
+        Vec::from_iter(world.nodes.iter().map(|host| host.mesh().own().cloned()))
+    };
     let before = all(world);
     world.run(seconds);
     assert!(before == all(world), "the topology has changed");
@@ -57,7 +60,10 @@ fn stays_calm(world: &mut World<Daemon>, seconds: u64) {
 #[test]
 fn the_costs_of_a_host_do_not_grow_with_the_cluster() {
     let [small, large] = [20, 50].map(|hosts| scale(1, hosts).measure());
-    assert!(large.idle_bytes < small.idle_bytes * 3 / 2, "{small:?} {large:?}");
+    assert!(
+        large.idle_bytes < small.idle_bytes * 3 / 2,
+        "{small:?} {large:?}"
+    );
     assert!(large.most_neighbours <= MAX_NEIGHBOURS + 1, "{large:?}");
     assert!(large.new_name.as_secs() < 2, "{large:?}");
     assert!(large.after_deaths.as_secs() <= 30, "{large:?}");
@@ -86,7 +92,12 @@ fn a_growing_cluster_prunes_its_full_mesh_without_a_failure() {
     launch(&mut world, LIMIT + 2..30);
     world.run_until("all hosts", 9, World::knows_all_hosts);
     let failures = |world: &World<Daemon>| {
-        Vec::from_iter(world.nodes.iter().map(|host| host.mesh().termination_count()))
+        Vec::from_iter(
+            world
+                .nodes
+                .iter()
+                .map(|host| host.mesh().termination_count()),
+        )
     };
     let before = failures(&world);
     for _ in 0..60 {
@@ -127,7 +138,12 @@ fn the_highest_limit_applies_and_weave_net_has_none() {
 fn a_restarted_host_gets_few_connections_although_all_hosts_are_its_targets() {
     let mut world = scale(4, 40).world();
     let all = Vec::from_iter(0..40);
-    let most = |world: &World<Daemon>| (0..40).map(|node| world.neighbours(node).len()).max().unwrap();
+    let most = |world: &World<Daemon>| {
+        (0..40)
+            .map(|node| world.neighbours(node).len())
+            .max()
+            .unwrap()
+    };
     for node in 0..40 {
         world.launch(node, &all);
     }
@@ -138,7 +154,11 @@ fn a_restarted_host_gets_few_connections_although_all_hosts_are_its_targets() {
     world.launch(7, &all);
     for _ in 0..15 {
         world.run(1);
-        assert!(most(&world) <= 2 * MAX_NEIGHBOURS, "{:?}", world.neighbours(7));
+        assert!(
+            most(&world) <= 2 * MAX_NEIGHBOURS,
+            "{:?}",
+            world.neighbours(7)
+        );
     }
     world.run_until("a sparse mesh after the restart", 60, is_sparse);
 }
@@ -213,5 +233,8 @@ fn no_route_leads_through_a_frozen_host_long_before_tcp_gives_up() {
     world.stall(5, Stall::Paused);
     world.run(42);
     let routed = Vec::from_iter(world.nodes[0].mesh().unicast_routes().map(|(peer, _)| peer));
-    assert!(routed.len() == 17 && !routed.contains(&name(5)), "{routed:?}");
+    assert!(
+        routed.len() == 17 && !routed.contains(&name(5)),
+        "{routed:?}"
+    );
 }

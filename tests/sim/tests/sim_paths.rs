@@ -37,7 +37,10 @@ fn fall_back_and_return(mut net: Net, order: &[Path]) {
 
 #[test]
 fn an_unencrypted_pair_falls_back_in_order_and_returns() {
-    fall_back_and_return(Net::new(0, 2, Security::Open), &[BYPASS, VXLAN, SLEEVE, TCP]);
+    fall_back_and_return(
+        Net::new(0, 2, Security::Open),
+        &[BYPASS, VXLAN, SLEEVE, TCP],
+    );
 }
 
 #[test]
@@ -243,7 +246,9 @@ fn blocked_paths_back_off_but_are_not_given_up() {
         net.world.run(1200);
         let count = sent(&net) - before;
         if count > 40 {
-            net.fail(&format!("{count} probes on two blocked paths in 20 minutes"));
+            net.fail(&format!(
+                "{count} probes on two blocked paths in 20 minutes"
+            ));
         }
         net.block(&[]);
         net.reach(path, 120);
@@ -273,7 +278,9 @@ fn disturb(net: &mut Net) {
             net.note(&format!("new NAT ports for {}", node % 2));
             net.world.underlay.router(node % 2).rebind();
         }
-        4 => net.shape([node, other], Interface::Primary, |link| link.loss_percent = 40),
+        4 => net.shape([node, other], Interface::Primary, |link| {
+            link.loss_percent = 40
+        }),
         _ => {
             let count = rng.random_range(1..=Protocol::ALL.len());
             let blocked = &Protocol::ALL[..count];

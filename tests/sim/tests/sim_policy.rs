@@ -55,7 +55,11 @@ fn attach(world: &mut World<Daemon>, container: &str, addr: Address) -> u64 {
     world.attach(0, container, addr);
     while world.ledger.all_answered().is_err() {
         world.run_for(Duration::from_millis(1));
-        assert!(world.now < start + Duration::from_secs(2), "{}", world.replay);
+        assert!(
+            world.now < start + Duration::from_secs(2),
+            "{}",
+            world.replay
+        );
     }
     let holder = world.enforced_holder(1, addr).map(str::to_owned);
     // Late confirmations count too.
@@ -116,7 +120,11 @@ fn may_send(world: &World<Daemon>, node: usize) -> bool {
 
 fn check_quarantine_ends(world: &mut World<Daemon>) {
     assert_eq!(world.enforced_holder(SERVER, address(11)), Some("client"));
-    assert!(!may_send(world, SERVER) && may_send(world, 5), "{}", world.replay);
+    assert!(
+        !may_send(world, SERVER) && may_send(world, 5),
+        "{}",
+        world.replay
+    );
     world.resume(SERVER);
     world.run_until("the end of the quarantine", 120, |world| {
         may_send(world, SERVER).then_some(()).ok_or(String::new())
@@ -222,7 +230,11 @@ fn the_bridge_is_allocated_an_address_that_needs_no_confirmation() {
 fn a_host_that_forwards_must_confirm_a_reused_address() {
     const RELAY: usize = HOSTS - 1;
     // The relay would judge the new container as the client or as the target of a service.
-    for document in ["server-from-client", "client-from-other", "guest-from-other"] {
+    for document in [
+        "server-from-client",
+        "client-from-other",
+        "guest-from-other",
+    ] {
         let mut world = cluster(0, &[document]);
         let ends = [address(11), allocate(&mut world, RELAY, EXPOSE)];
         world.attach(0, "client", address(11));

@@ -72,7 +72,8 @@ fn record() -> Value {
 
 #[test]
 fn the_recorded_sample_of_this_protocol_version_is_understood() {
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("../data/protocol-{}.json", DIALECT.1));
+    let path =
+        Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("../data/protocol-{}.json", DIALECT.1));
     if !path.exists() {
         assert!(
             std::env::var_os("RECORD_SAMPLES").is_some(),
@@ -83,8 +84,9 @@ fn the_recorded_sample_of_this_protocol_version_is_understood() {
     let sample: Value = fs::read_to_string(path).unwrap().parse().unwrap();
     assert_eq!(sample["token"], token().encode());
     let transcript = sample["transcript"].as_array().unwrap().iter();
-    let transcript =
-        Vec::from_iter(transcript.map(|body| BASE64.decode(body.as_str().unwrap().as_bytes()).unwrap()));
+    let transcript = Vec::from_iter(
+        transcript.map(|body| BASE64.decode(body.as_str().unwrap().as_bytes()).unwrap()),
+    );
     let (node, outputs) = cluster().replay(&transcript, sample["time"].as_u64().unwrap());
 
     assert!(node.mesh().peer(name(0)).unwrap().version > 0);
@@ -137,7 +139,12 @@ const RECORD_CHANNELS: [&str; 5] = [
     weave_node::trust::CHANNEL,
 ];
 /// Channels of messages to single hosts.
-const MESSAGE_CHANNELS: [&str; 4] = ["weave-ask", "weave-paths", "weave-restore", "weave-takeover"];
+const MESSAGE_CHANNELS: [&str; 4] = [
+    "weave-ask",
+    "weave-paths",
+    "weave-restore",
+    "weave-takeover",
+];
 
 /// Adds a field of a later version to an object.
 fn later(mut object: Value) -> Value {
@@ -174,7 +181,8 @@ fn every_channel_is_tested_with_the_fields_of_later_versions() {
     let counted = world.nodes[0].node().mesh().gossip_traffic();
     let mut channels = BTreeSet::from_iter(counted.map(|(channel, _)| channel));
     // Weave Net's channels have fixed formats, and the last name counts unknown channels.
-    channels.retain(|channel| !["topology", "IPallocation", "nameserver", "other"].contains(channel));
+    channels
+        .retain(|channel| !["topology", "IPallocation", "nameserver", "other"].contains(channel));
     let tested = BTreeSet::from_iter(RECORD_CHANNELS.into_iter().chain(MESSAGE_CHANNELS));
     assert_eq!(channels, tested);
 }
@@ -192,7 +200,8 @@ fn every_channel_of_messages_tolerates_the_fields_of_later_versions() {
             "{channel} is not relayed"
         );
 
-        let mut answer = |message: Value| reaction(&mut world, channel, Some(1), &message.to_string());
+        let mut answer =
+            |message: Value| reaction(&mut world, channel, Some(1), &message.to_string());
         let is_understood = match channel {
             // The node only carries these. weave-inspect reads them, and has the test.
             "weave-ask" => continue,
@@ -228,12 +237,12 @@ fn every_channel_of_json_records_relays_the_fields_of_later_versions() {
     let range = world.nodes[0].node().allocator().unwrap().managed()[0].range();
     let revoked = world.nodes[3].saved_credentials().unwrap().key.public();
 
-    let networks = json!({"peer": peer, "version": version, "nickname": "", "uses": [], "occupied": []});
+    let networks =
+        json!({"peer": peer, "version": version, "nickname": "", "uses": [], "occupied": []});
     let multicast = json!({"peer": peer, "version": version, "uid": 1, "groups": []});
     let endpoints = json!({"endpoints": {"bucket": 0, "endpoints": [], "run": 1}});
     let policy = json!({"origin": peer, "version": version, "content": endpoints});
-    let delegation =
-        json!({"of": range, "kind": "delegation", "assignments": [[range.start + 9, 1, name(2), 7, null]]});
+    let delegation = json!({"of": range, "kind": "delegation", "assignments": [[range.start + 9, 1, name(2), 7, null]]});
     let revocation = json!({"kind": "revoke", "key": revoked, "keeps": []});
     let lines: [String; RECORD_CHANNELS.len()] = [
         of_host(Subject::Networks, networks),

@@ -67,13 +67,15 @@ fn restarts_change_no_answer_and_the_names_of_dead_hosts_expire() {
         has_password: true,
         has_fast_path: true,
     });
-    let launch =
-        |world: &mut World<Daemon>, node: usize| world.launch(node, if node == 0 { &[] } else { &[0] });
+    let launch = |world: &mut World<Daemon>, node: usize| {
+        world.launch(node, if node == 0 { &[] } else { &[0] })
+    };
     // Whether each address counts as reachable; `None` while the query is held back.
     let answer = |world: &World<Daemon>, node: usize| {
         let zone = world.nodes[node].zone();
         let answers = zone.lookup("web", DOMAIN).unwrap();
-        (!zone.expects("web", DOMAIN)).then(|| Vec::from_iter(answers.iter().map(|one| one.reachable)))
+        (!zone.expects("web", DOMAIN))
+            .then(|| Vec::from_iter(answers.iter().map(|one| one.reachable)))
     };
     let watch = |world: &mut World<Daemon>, seconds: u32| {
         for _ in 0..seconds * 200 {

@@ -112,9 +112,9 @@ impl Cluster {
                     .map(|saved| saved.roster.clone())
             });
             let rosters = Vec::from_iter(rosters);
-            let is_right = rosters
-                .iter()
-                .all(|one| *one == rosters[0] && one.as_ref().is_some_and(|one| one.names() == names));
+            let is_right = rosters.iter().all(|one| {
+                *one == rosters[0] && one.as_ref().is_some_and(|one| one.names() == names)
+            });
             is_right.then_some(()).ok_or(format!(
                 "{:?}",
                 Vec::from_iter(rosters.iter().flatten().map(|one| one.names()))
@@ -137,7 +137,8 @@ impl Cluster {
             self.world
                 .run_for(Duration::from_millis(self.rng.random_range(1..3000)));
             for node in 0..PEERS {
-                let now = BTreeSet::from_iter(self.saved(node).roster.evicted().into_iter().map(node_of));
+                let now =
+                    BTreeSet::from_iter(self.saved(node).roster.evicted().into_iter().map(node_of));
                 if let Some(seen) = &mut self.seen_revoked
                     && !std::mem::replace(&mut seen[node], now).is_subset(&seen[node])
                 {
@@ -152,19 +153,20 @@ impl Cluster {
     fn check_end(&mut self, members: &[usize]) {
         self.wait_members(members);
         let names = BTreeSet::from_iter(members.iter().copied().map(name));
-        self.world.run_until("a cluster of the members", 300, |world| {
-            for node in members {
-                let host = world.nodes[*node].node();
-                let peers = BTreeSet::from_iter(host.mesh().peers().map(|peer| peer.name));
-                let owners = host.allocator().unwrap().ring().owners();
-                if peers != names || !owners.is_subset(&names) {
-                    return Err(format!(
-                        "host {node} has the peers {peers:?} and the owners {owners:?}"
-                    ));
+        self.world
+            .run_until("a cluster of the members", 300, |world| {
+                for node in members {
+                    let host = world.nodes[*node].node();
+                    let peers = BTreeSet::from_iter(host.mesh().peers().map(|peer| peer.name));
+                    let owners = host.allocator().unwrap().ring().owners();
+                    if peers != names || !owners.is_subset(&names) {
+                        return Err(format!(
+                            "host {node} has the peers {peers:?} and the owners {owners:?}"
+                        ));
+                    }
                 }
-            }
-            Ok(())
-        });
+                Ok(())
+            });
         for (member, other) in members
             .iter()
             .flat_map(|member| (0..PEERS).map(move |other| (*member, other)))
@@ -223,7 +225,8 @@ fn a_revocation_ends_the_next_hops_at_once_and_the_others_keep_theirs() {
                 cluster.world.forwards(2, 4) && cluster.world.forwards(4, 0),
                 "seed {seed}"
             );
-            let passes = |other| cluster.world.forwards(3, other) || cluster.world.forwards(other, 3);
+            let passes =
+                |other| cluster.world.forwards(3, other) || cluster.world.forwards(other, 3);
             assert!(
                 step < 200 || ![0, 1, 2, 4, 5, 6].into_iter().any(passes),
                 "seed {seed}"

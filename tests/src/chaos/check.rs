@@ -25,7 +25,11 @@ const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(240);
 pub(crate) fn converged(lab: &Lab) -> Result<Duration> {
     let start = Instant::now();
     wait_for("all daemons to agree", CONVERGENCE_TIMEOUT, || {
-        let reports: Vec<Report> = lab.hosts().iter().map(http::report).collect::<Result<_>>()?;
+        let reports: Vec<Report> = lab
+            .hosts()
+            .iter()
+            .map(http::report)
+            .collect::<Result<_>>()?;
         agree(lab, &reports).map(Some)
     })?;
     Ok(start.elapsed())
@@ -43,7 +47,8 @@ fn agree(lab: &Lab, reports: &[Report]) -> Result<()> {
             .map(String::as_str)
             .filter(|n| *n != host.peer_name())
             .collect();
-        check_report(report, ring, &names, &others).with_context(|| format!("on {}", host.name()))?;
+        check_report(report, ring, &names, &others)
+            .with_context(|| format!("on {}", host.name()))?;
     }
     Ok(())
 }
@@ -95,7 +100,11 @@ fn check_report(
         .fast_datapath
         .as_ref()
         .context("the fast path is not in use")?;
-    let hops: BTreeSet<&str> = fastdp.next_hops.iter().map(|hop| hop.peer.as_str()).collect();
+    let hops: BTreeSet<&str> = fastdp
+        .next_hops
+        .iter()
+        .map(|hop| hop.peer.as_str())
+        .collect();
     ensure!(hops == *others, "next hops: {hops:?}");
     let ipam = report
         .ipam
@@ -123,7 +132,9 @@ fn check_report(
         .find(|entry| !names.contains(&entry.peer) || !entry.is_known_peer);
     ensure!(unknown.is_none(), "an unknown peer owns {unknown:?}");
     ensure!(
-        ipam.pending_claims.is_empty() && ipam.pending_allocates.is_empty() && ipam.conflicts.is_empty(),
+        ipam.pending_claims.is_empty()
+            && ipam.pending_allocates.is_empty()
+            && ipam.conflicts.is_empty(),
         "unfinished requests or conflicts: {:?} {:?} {:?}",
         ipam.pending_claims,
         ipam.pending_allocates,
@@ -177,18 +188,20 @@ pub(crate) fn reachability(lab: &Lab, members: &[Member]) -> Result<usize> {
                 scope.spawn(move || {
                     for from in members.iter().filter(|member| member.host == host) {
                         for to in members.iter().filter(|to| to.address != from.address) {
-                            from.container
-                                .wait_ping(to.address)
-                                .with_context(|| format!("from {} on h{}", from.address, host + 1))?;
+                            from.container.wait_ping(to.address).with_context(|| {
+                                format!("from {} on h{}", from.address, host + 1)
+                            })?;
                         }
                     }
                     anyhow::Ok(())
                 })
             })
             .collect();
-        threads
-            .into_iter()
-            .try_for_each(|thread| thread.join().map_err(|_| anyhow!("a pinging thread panicked"))?)
+        threads.into_iter().try_for_each(|thread| {
+            thread
+                .join()
+                .map_err(|_| anyhow!("a pinging thread panicked"))?
+        })
     })?;
     Ok(members.len() * members.len().saturating_sub(1))
 }
@@ -215,7 +228,9 @@ pub struct HostUsage {
 pub fn measure(lab: &Lab, members: &[Member]) -> Result<Vec<HostUsage>> {
     let on = |index: usize| members.iter().filter(|member| member.host == index).count();
     let hosts = lab.hosts().iter().enumerate();
-    hosts.map(|(index, host)| host_usage(host, on(index))).collect()
+    hosts
+        .map(|(index, host)| host_usage(host, on(index)))
+        .collect()
 }
 
 fn host_usage(host: &Host, containers: usize) -> Result<HostUsage> {
@@ -227,12 +242,16 @@ fn host_usage(host: &Host, containers: usize) -> Result<HostUsage> {
         .exec(&["ip", "-o", "link", "show", "master", "weave"])?
         .ok()?;
     // The counters of rules are omitted, because they grow.
-    let rules = host.exec(&["nft", "--stateless", "list", "ruleset"])?.ok()?;
+    let rules = host
+        .exec(&["nft", "--stateless", "list", "ruleset"])?
+        .ok()?;
     // The pinned BPF links of ports are counted instead of assuming one for each container: older kernels have no such
     // links, and a new port has none in its first seconds.
     let mut pins = files(host.bpf_dir())?.0;
     for prefix in ["port-", "netkit-"] {
-        let links = fs::read_dir(host.bpf_dir().join("links")).into_iter().flatten();
+        let links = fs::read_dir(host.bpf_dir().join("links"))
+            .into_iter()
+            .flatten();
         let is_port = |link: &fs::DirEntry| link.file_name().to_string_lossy().starts_with(prefix);
         let ports = links.flatten().filter(is_port).count();
         ensure!(
@@ -288,14 +307,23 @@ pub fn leaks(lab: &Lab, before: &[HostUsage], after: &[HostUsage]) -> Result<()>
 
 fn check_leaks(before: &HostUsage, after: &HostUsage) -> Result<()> {
     let (early, late) = (before.usage, after.usage);
-    ensure!(late.memory <= early.memory * 1.25 + MAX_GROWTH, "memory grows");
+    ensure!(
+        late.memory <= early.memory * 1.25 + MAX_GROWTH,
+        "memory grows"
+    );
     late.check_released(early)?;
-    ensure!(after.pins == before.pins, "BPF maps or links were not removed");
+    ensure!(
+        after.pins == before.pins,
+        "BPF maps or links were not removed"
+    );
     ensure!(
         after.ports == before.ports,
         "ports of the bridge were not removed"
     );
-    ensure!(after.rules == before.rules, "nftables rules were not removed");
+    ensure!(
+        after.rules == before.rules,
+        "nftables rules were not removed"
+    );
     ensure!(
         after.database <= before.database.max(MAX_DATABASE),
         "the database grows"

@@ -83,7 +83,12 @@ impl Client {
 
     /// Increments a counter in Redis over one connection, which must not break.
     pub(super) fn of_database(namespace: &str, server: Ipv4Addr) -> Result<Self> {
-        let connect = || Ok(Some(TcpStream::connect_timeout(&(server, 6379).into(), TIMEOUT)?));
+        let connect = || {
+            Ok(Some(TcpStream::connect_timeout(
+                &(server, 6379).into(),
+                TIMEOUT,
+            )?))
+        };
         let stream = wait_for("Redis", LIMIT, || netns::inside(namespace, connect))?;
         stream.set_read_timeout(Some(2 * LIMIT))?;
         let mut stream = BufReader::new(stream);
@@ -163,7 +168,9 @@ impl Client {
 }
 
 fn get_page(namespace: &str, server: SocketAddr, timeout: Duration) -> Result<()> {
-    let mut stream = netns::inside(namespace, || Ok(TcpStream::connect_timeout(&server, timeout)?))?;
+    let mut stream = netns::inside(namespace, || {
+        Ok(TcpStream::connect_timeout(&server, timeout)?)
+    })?;
     stream.set_read_timeout(Some(timeout))?;
     stream.write_all(b"GET / HTTP/1.0\r\n\r\n")?;
     let mut response = String::new();

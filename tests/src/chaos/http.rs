@@ -26,7 +26,8 @@ pub fn request(host: &Host, method: &'static str, path: &str, limit: Duration) -
 /// As [`request`].
 pub fn report(host: &Host) -> Result<Report> {
     let text = request(host, "GET", "/report", Duration::from_secs(20))?;
-    serde_json::from_str(&text).with_context(|| format!("the report of {} cannot be parsed", host.name()))
+    serde_json::from_str(&text)
+        .with_context(|| format!("the report of {} cannot be parsed", host.name()))
 }
 
 /// Returns all addresses that are allocated on the host, with their owners.
@@ -45,7 +46,10 @@ pub fn owned(host: &Host) -> Result<Vec<(String, Ipv4Addr)>> {
             .unwrap_or_default();
         let addresses = owner.get("addrs").and_then(|all| all.as_array());
         for address in addresses.into_iter().flatten() {
-            found.push((id.to_owned(), address_of(address.as_str().unwrap_or_default())?));
+            found.push((
+                id.to_owned(),
+                address_of(address.as_str().unwrap_or_default())?,
+            ));
         }
     }
     Ok(found)

@@ -70,7 +70,9 @@ pub(super) fn install_both(lab: &Lab) -> Result<[Systemd<'_>; 2]> {
     std::thread::scope(|scope| {
         let second = scope.spawn(|| install(&hosts[1], &package, one));
         install(&hosts[0], &package, two)?;
-        second.join().map_err(|_| anyhow!("the installation panicked"))?
+        second
+            .join()
+            .map_err(|_| anyhow!("the installation panicked"))?
     })?;
     Ok(hosts)
 }
@@ -86,7 +88,10 @@ fn install(host: &Systemd<'_>, package: &Path, other: &Host) -> Result<()> {
 
 pub(super) fn start_cluster([one, two]: &[Systemd<'_>; 2]) -> Result<()> {
     one.sh("weave init")?;
-    two.sh(&format!("weave join {}", one.sh("weave invite --token-only")?))?;
+    two.sh(&format!(
+        "weave join {}",
+        one.sh("weave invite --token-only")?
+    ))?;
     for host in [one, two] {
         wait_for("Docker's network", LIMIT, || {
             host.sh("docker network inspect weave").map(Some)
@@ -112,9 +117,13 @@ impl Clients {
         let mut clients = Self::default();
         for (near, far) in [(one, two), (two, one)] {
             let pid = inspect(near, &format!("web-{}", near.host().name()), "State.Pid")?;
-            let namespace = near.file(&format!("/proc/{pid}/ns/net"))?.display().to_string();
+            let namespace = near
+                .file(&format!("/proc/{pid}/ns/net"))?
+                .display()
+                .to_string();
             let [web, db] = ["web", "db"].map(|kind| format!("{kind}-{}", far.host().name()));
-            let address: Ipv4Addr = inspect(far, &db, "NetworkSettings.Networks.weave.IPAddress")?.parse()?;
+            let address: Ipv4Addr =
+                inspect(far, &db, "NetworkSettings.Networks.weave.IPAddress")?.parse()?;
             clients
                 .resolvers
                 .push(Client::of_nameserver(&namespace, &db, address)?);
@@ -154,6 +163,8 @@ impl Clients {
 }
 
 fn inspect(host: &Systemd<'_>, container: &str, field: &str) -> Result<String> {
-    let value = host.sh(&format!("docker inspect --format '{{{{.{field}}}}}' {container}"))?;
+    let value = host.sh(&format!(
+        "docker inspect --format '{{{{.{field}}}}}' {container}"
+    ))?;
     Ok(value.trim().to_owned())
 }

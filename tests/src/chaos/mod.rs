@@ -77,7 +77,10 @@ pub struct Summary {
 impl fmt::Display for Summary {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self {
-            seed, hosts, actions, ..
+            seed,
+            hosts,
+            actions,
+            ..
         } = self;
         let (launch, end) = self.converged;
         let most = |uses: &[HostUsage], pick: fn(&Usage) -> f64| {
@@ -105,7 +108,12 @@ impl fmt::Display for Summary {
             most(&self.after, |u| u.descriptors as f64),
             most(&self.before, |u| u.threads as f64),
             most(&self.after, |u| u.threads as f64),
-            self.before.iter().map(|one| one.database).max().unwrap_or(0) >> 10,
+            self.before
+                .iter()
+                .map(|one| one.database)
+                .max()
+                .unwrap_or(0)
+                >> 10,
             self.after.iter().map(|one| one.database).max().unwrap_or(0) >> 10,
         )
     }
@@ -184,7 +192,10 @@ impl Chaos {
 /// Returns the number of pings that were lost without a known fault. Fails if a pair of hosts has lost more than is
 /// tolerated.
 fn check_pings(ping_results: &[PingResult], known_faults: &KnownFaults) -> Result<usize> {
-    ensure!(ping_results.iter().any(|ping| ping.sent > 0), "no ping was sent");
+    ensure!(
+        ping_results.iter().any(|ping| ping.sent > 0),
+        "no ping was sent"
+    );
 
     let mut total = 0;
     for ping in ping_results {

@@ -114,18 +114,23 @@ impl PackagedChaos {
             Fault::RestartService => host.sh("systemctl restart weave")?,
             Fault::Kill => host.sh(&format!("kill -KILL {old}"))?,
             Fault::Freeze => host.sh(&format!("kill -STOP {old}; {use_docker}"))?,
-            Fault::StopAndResume => host.sh(&format!("weave stop; {use_docker}; weave launch --resume"))?,
+            Fault::StopAndResume => {
+                host.sh(&format!("weave stop; {use_docker}; weave launch --resume"))?
+            }
             Fault::CannotStart => {
                 let failures = || anyhow::Ok(host.log()?.matches(KEY_FILE).count());
                 let before = failures()?;
-                let each_copy = format!("for file in $(find /run/weave /var/lib/weave -name {KEY_FILE}); do");
+                let each_copy =
+                    format!("for file in $(find /run/weave /var/lib/weave -name {KEY_FILE}); do");
                 host.sh(&format!(
                     "kill -STOP {old}; {each_copy} cp -p $file $file.good; : > $file; done; kill -KILL {old}"
                 ))?;
                 wait_for("two failed starts", LIMIT, || {
                     Ok((failures()? >= before + 2).then_some(()))
                 })?;
-                host.sh(&format!("{use_docker}; {each_copy} mv $file.good $file; done"))?
+                host.sh(&format!(
+                    "{use_docker}; {each_copy} mv $file.good $file; done"
+                ))?
             }
         };
         let process = host.file(&format!("/proc/{old}"))?;

@@ -16,7 +16,9 @@ const CLOCK_TOLERANCE: f64 = 2.0;
 
 /// Returns the time in seconds since 1970, like the timestamps of ping.
 pub fn now() -> f64 {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    let since = SystemTime::now()
+        .duration_since(UNIX_EPOCH)
+        .unwrap_or_default();
     since.as_secs_f64()
 }
 
@@ -69,7 +71,9 @@ pub struct PingResult {
 }
 
 fn transmitted(printed: &str) -> u32 {
-    let line = printed.lines().find(|line| line.contains("packets transmitted"));
+    let line = printed
+        .lines()
+        .find(|line| line.contains("packets transmitted"));
     line.and_then(|line| line.split(' ').next()?.parse().ok())
         .unwrap_or(0)
 }
@@ -207,7 +211,8 @@ impl KnownFaults {
                 }
             }
             let inside = at >= one.from - CLOCK_TOLERANCE && at <= end + CLOCK_TOLERANCE;
-            let switching = at <= one.from + one.margin + CLOCK_TOLERANCE || at >= to - CLOCK_TOLERANCE;
+            let switching =
+                at <= one.from + one.margin + CLOCK_TOLERANCE || at >= to - CLOCK_TOLERANCE;
             inside && (whole || switching)
         })
     }
@@ -258,7 +263,13 @@ mod tests {
 
     #[test]
     fn a_blocked_fast_path_explains_losses_during_the_change_of_the_path() {
-        let block = past_fault(Scope::Pair(0, 1), 100.0, 150.0, OVERLAY_SWITCH_SECONDS, true);
+        let block = past_fault(
+            Scope::Pair(0, 1),
+            100.0,
+            150.0,
+            OVERLAY_SWITCH_SECONDS,
+            true,
+        );
         let mut known_faults = KnownFaults {
             faults: vec![block],
             stopped_daemons: Vec::new(),

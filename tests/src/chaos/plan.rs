@@ -95,7 +95,10 @@ impl fmt::Display for Action {
             Self::Kill(host) => write!(f, "kill -9 on {}", h(host)),
             Self::Stop { host, keep: false } => write!(f, "stop on {}", h(host)),
             Self::Stop { host, keep: true } => write!(f, "stop --keep-traffic on {}", h(host)),
-            Self::Launch { host, resume: false } => write!(f, "launch on {}", h(host)),
+            Self::Launch {
+                host,
+                resume: false,
+            } => write!(f, "launch on {}", h(host)),
             Self::Launch { host, resume: true } => write!(f, "launch --resume on {}", h(host)),
             Self::Reset(host) => write!(f, "reset on {}", h(host)),
             Self::Lose(host) => write!(f, "kill -9 and reset --force on {}", h(host)),
@@ -120,7 +123,12 @@ impl fmt::Display for Action {
                     h(b)
                 )
             }
-            Self::Unblock { a, b } => write!(f, "fast path between {} and {} no longer blocked", h(a), h(b)),
+            Self::Unblock { a, b } => write!(
+                f,
+                "fast path between {} and {} no longer blocked",
+                h(a),
+                h(b)
+            ),
             Self::Pause(host) => write!(f, "daemon of {} stopped by SIGSTOP", h(host)),
             Self::Continue(host) => write!(f, "daemon of {} continued", h(host)),
             Self::DeleteInterfaces(host) => write!(f, "interfaces deleted on {}", h(host)),
@@ -221,8 +229,9 @@ impl Planner {
         }
         let kind = self.random.below(100);
         let faulty_hosts = (0..self.hosts).filter(|host| !self.is_free(*host)).count();
-        let can_start_fault =
-            self.is_free(host) && self.membership_change_until < self.step && faulty_hosts * 2 < self.hosts;
+        let can_start_fault = self.is_free(host)
+            && self.membership_change_until < self.step
+            && faulty_hosts * 2 < self.hosts;
         match kind {
             0..15 if can_start_fault => {
                 let resume = self.random.chance(50);
@@ -352,7 +361,11 @@ mod tests {
                     Action::Partition(_) => parted += 1,
                     Action::Heal => parted -= 1,
                     Action::Reset(_) | Action::Lose(_) => {
-                        assert_eq!((down, paused, cut, parted, gone), (0, 0, 0, 0, 0), "seed {seed}");
+                        assert_eq!(
+                            (down, paused, cut, parted, gone),
+                            (0, 0, 0, 0, 0),
+                            "seed {seed}"
+                        );
                         gone += 1;
                     }
                     Action::Join(_) => gone -= 1,

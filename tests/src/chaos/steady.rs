@@ -83,7 +83,10 @@ fn run_rounds(hosts: &[Systemd<'_>; 2], time: Duration) -> Result<()> {
     start_cluster(hosts)?;
     let clients = Clients::start(hosts)?;
     let mut histories = [History::new(&hosts[0])?, History::new(&hosts[1])?];
-    println!("minute  round  host  {}", GAUGES.map(|(name, _)| name).join("  "));
+    println!(
+        "minute  round  host  {}",
+        GAUGES.map(|(name, _)| name).join("  ")
+    );
     let start = Instant::now();
     let mut printed = None;
     for round in (0..usize::MAX).take_while(|round| *round < MIN_ROUNDS || start.elapsed() < time) {
@@ -187,7 +190,10 @@ impl<'a> History<'a> {
 fn levels(samples: &[Sample]) -> (Sample, Sample) {
     let warm = &samples[samples.len() / 2..];
     let window = warm.len().div_ceil(3);
-    (median(&warm[..window]), median(&warm[warm.len() - window..]))
+    (
+        median(&warm[..window]),
+        median(&warm[warm.len() - window..]),
+    )
 }
 
 fn median(samples: &[Sample]) -> Sample {

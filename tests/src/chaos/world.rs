@@ -169,7 +169,10 @@ impl<'a> World<'a> {
             Action::Lose(host) => {
                 self.leave(*host)?;
                 self.host(*host)?.kill_daemon()?;
-                self.host(*host)?.weave(&["reset", "--force"])?.ok().map(drop)
+                self.host(*host)?
+                    .weave(&["reset", "--force"])?
+                    .ok()
+                    .map(drop)
             }
             Action::Remove { by, gone } => self.remove(*by, *gone),
             Action::Join(host) => {
@@ -185,7 +188,8 @@ impl<'a> World<'a> {
             }
             Action::Reconnect(host) => {
                 self.lab.link(self.host(*host)?, true)?;
-                self.disconnected.retain(|disconnected| disconnected != host);
+                self.disconnected
+                    .retain(|disconnected| disconnected != host);
                 self.end_interruption(*host);
                 Ok(())
             }
@@ -242,7 +246,10 @@ impl<'a> World<'a> {
                     let links = on.exec(&["ip", "-o", "link"])?.ok()?;
                     let ours = links.lines().filter(|line| line.contains(": v"));
                     let is_attached = |line: &str| line.contains("master weave");
-                    ensure!(links.contains(": weave:") && ours.clone().count() > 2, "{links}");
+                    ensure!(
+                        links.contains(": weave:") && ours.clone().count() > 2,
+                        "{links}"
+                    );
                     ensure!(ours.clone().all(is_attached), "{links}");
                     Ok(Some(()))
                 })?;
@@ -298,8 +305,11 @@ impl<'a> World<'a> {
         let container = on.container(&format!("c{}", self.last_id))?;
         let id = container.id();
         let attempt = || {
-            let printed =
-                process::run(on.command("weave-ctl")?.args(["attach", &id]), REQUEST_LIMIT)?.ok()?;
+            let printed = process::run(
+                on.command("weave-ctl")?.args(["attach", &id]),
+                REQUEST_LIMIT,
+            )?
+            .ok()?;
             http::address_of(&printed).map(Some)
         };
         let attached = std::thread::scope(|scope| {
@@ -329,11 +339,19 @@ impl<'a> World<'a> {
     fn change_address(&self, host: usize, away: bool) -> Result<()> {
         let on = self.host(host)?;
         let [a, b, c, d] = on.ipv4()?.octets();
-        let (first, second) = (Ipv4Addr::from([a, b, c, d]), Ipv4Addr::from([a, b, c, d + 100]));
-        let (old, new) = if away { (first, second) } else { (second, first) };
+        let (first, second) = (
+            Ipv4Addr::from([a, b, c, d]),
+            Ipv4Addr::from([a, b, c, d + 100]),
+        );
+        let (old, new) = if away {
+            (first, second)
+        } else {
+            (second, first)
+        };
         for (change, address) in [("del", old), ("add", new)] {
             let address = format!("{address}/24");
-            on.exec(&["ip", "addr", change, &address, "dev", "eth0"])?.ok()?;
+            on.exec(&["ip", "addr", change, &address, "dev", "eth0"])?
+                .ok()?;
         }
         Ok(())
     }
@@ -351,7 +369,10 @@ impl<'a> World<'a> {
         self.known_faults.start_outage(Scope::Host(host));
         self.end_pings(|(a, b)| a == host || b == host)?;
         self.allocations.retain(|(holder, _), _| *holder != host);
-        let (gone, stay) = self.members.drain(..).partition(|member| member.host == host);
+        let (gone, stay) = self
+            .members
+            .drain(..)
+            .partition(|member| member.host == host);
         self.members = stay;
         let gone: Vec<Member> = gone;
         for member in gone {
@@ -411,7 +432,11 @@ impl<'a> World<'a> {
     }
 
     fn detach(&mut self, host: usize) -> Result<()> {
-        let Some(at) = self.members.iter().rposition(|m| m.host == host && !m.first) else {
+        let Some(at) = self
+            .members
+            .iter()
+            .rposition(|m| m.host == host && !m.first)
+        else {
             return Ok(());
         };
         let member = self.members.remove(at);

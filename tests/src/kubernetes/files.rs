@@ -64,7 +64,8 @@ pub(super) fn write(lab: &Lab, directory: &Path, programs: &Path) -> Result<()> 
     // The token of a user is simply its name, which is safe because only root can enter the lab's network.
     for (name, user, group) in lab.hosts().iter().map(node).chain([admin]) {
         tokens += &format!("{name},{user},{user},{group}\n");
-        let cluster = json!({"server": server, "certificate-authority": directory.join("pki/apiserver.crt")});
+        let cluster =
+            json!({"server": server, "certificate-authority": directory.join("pki/apiserver.crt")});
         let config = json!({
             "apiVersion": "v1", "kind": "Config", "current-context": "lab",
             "contexts": [{"name": "lab", "context": {"cluster": "lab", "user": name}}],
@@ -91,8 +92,15 @@ pub(super) fn images(host: &Host, directory: &Path) -> Result<()> {
         chroot "$1" /bin/busybox --install -s /bin"#;
     host.exec(&["sh", "-c", script, "sh", &busybox.display().to_string()])?
         .ok()?;
-    let sleep = json!({"Env": ["PATH=/bin"], "Cmd": ["sleep", "2147483647"], "StopSignal": "SIGKILL"});
-    image::archive(&busybox, BOX, HOST_ARCH, &sleep, &directory.join("busybox.tar"))?;
+    let sleep =
+        json!({"Env": ["PATH=/bin"], "Cmd": ["sleep", "2147483647"], "StopSignal": "SIGKILL"});
+    image::archive(
+        &busybox,
+        BOX,
+        HOST_ARCH,
+        &sleep,
+        &directory.join("busybox.tar"),
+    )?;
     let agnhost = directory.join("bin/agnhost");
     if agnhost.exists() {
         fs::copy(agnhost, busybox.join("agnhost"))?;

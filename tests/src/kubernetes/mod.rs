@@ -27,7 +27,8 @@ pub const OUTSIDE: &str = "172.30.0.254";
 /// Kind of the object that limits what weave may change in nodes.
 const ADMISSION_POLICY: &str = "ValidatingAdmissionPolicy";
 /// Shell function that runs a program in the background and restarts it, like a service manager.
-const SUPERVISOR_FUNCTION: &str = "keep() { while :; do \"$@\" >>\"$1.log\" 2>&1 || :; sleep 1; done & }\n";
+const SUPERVISOR_FUNCTION: &str =
+    "keep() { while :; do \"$@\" >>\"$1.log\" 2>&1 || :; sleep 1; done & }\n";
 
 /// Way in which kube-proxy implements Services.
 #[derive(Clone, Copy, Debug)]
@@ -133,8 +134,14 @@ impl<'a> Cluster<'a> {
     /// Returns a command with an empty environment: the variables of the lab would mislead the CNI plugin.
     fn command(&self, host: &Host, program: &str) -> Result<Command> {
         let mut command = Command::new(program);
-        let path = format!("{}/bin:/usr/sbin:/usr/bin:/sbin:/bin", self.directory.display());
-        command.env_clear().env("PATH", path).env("HOME", &self.directory);
+        let path = format!(
+            "{}/bin:/usr/sbin:/usr/bin:/sbin:/bin",
+            self.directory.display()
+        );
+        command
+            .env_clear()
+            .env("PATH", path)
+            .env("HOME", &self.directory);
         netns::enter(&mut command, host.netns())?;
         Ok(command)
     }
@@ -153,7 +160,10 @@ impl<'a> Cluster<'a> {
             ("ADDRESS", host.ipv4()?.to_string()),
             ("GROUP", host.netns().to_owned()),
             ("SANDBOX", BOX.to_owned()),
-            ("INIT", [SUPERVISOR_FUNCTION, include_str!("node.sh")].concat()),
+            (
+                "INIT",
+                [SUPERVISOR_FUNCTION, include_str!("node.sh")].concat(),
+            ),
         ]);
         let mut child = command
             .stdin(Stdio::null())
@@ -201,7 +211,11 @@ impl<'a> Cluster<'a> {
     /// # Errors
     /// If it fails.
     pub fn kubectl(&self, line: &str) -> Result<String> {
-        process::run(self.client("kubectl")?.args(line.split_whitespace()), TIMEOUT)?.ok()
+        process::run(
+            self.client("kubectl")?.args(line.split_whitespace()),
+            TIMEOUT,
+        )?
+        .ok()
     }
 
     /// Returns the output of `kubectl get SELECTION` as JSON.
@@ -209,7 +223,9 @@ impl<'a> Cluster<'a> {
     /// # Errors
     /// If there is no such object.
     pub fn get(&self, selection: &str) -> Result<Value> {
-        Ok(self.kubectl(&format!("get --output=json {selection}"))?.parse()?)
+        Ok(self
+            .kubectl(&format!("get --output=json {selection}"))?
+            .parse()?)
     }
 
     /// Creates or changes objects.
@@ -248,9 +264,12 @@ impl<'a> Cluster<'a> {
     /// # Errors
     /// If the API server refuses an object.
     pub fn apply_file(&self, file: &Path) -> Result<()> {
-        process::run(self.client("kubectl")?.args(["apply", "-f"]).arg(file), TIMEOUT)?
-            .ok()
-            .map(drop)
+        process::run(
+            self.client("kubectl")?.args(["apply", "-f"]).arg(file),
+            TIMEOUT,
+        )?
+        .ok()
+        .map(drop)
     }
 
     /// Returns whether the cluster has admission policies, which came with Kubernetes 1.30.

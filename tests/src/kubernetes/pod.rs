@@ -63,7 +63,9 @@ impl Cluster<'_> {
         let mut pods = Vec::new();
         for spec in &specs {
             let namespace = spec["metadata"]["namespace"].as_str().unwrap_or("default");
-            let name = spec["metadata"]["name"].as_str().context("a pod has no name")?;
+            let name = spec["metadata"]["name"]
+                .as_str()
+                .context("a pod has no name")?;
             pods.push(self.pod_in(namespace, name)?);
         }
 
@@ -82,7 +84,10 @@ impl Cluster<'_> {
         eventually(&format!("the pod {name}"), || {
             let pod = self.get(&format!("--namespace={namespace} pod/{name}"))?;
             ensure!(pod["status"]["phase"] == "Running", "{}", pod["status"]);
-            let ip = pod["status"]["podIP"].as_str().unwrap_or_default().parse()?;
+            let ip = pod["status"]["podIP"]
+                .as_str()
+                .unwrap_or_default()
+                .parse()?;
             let host = self
                 .lab
                 .host_named(pod["spec"]["nodeName"].as_str().unwrap_or_default())?;
@@ -153,7 +158,8 @@ impl Pod {
         thread::spawn(move || {
             let mut data = [0; 1 << 16];
             while let Ok((length, client)) = udp.recv_from(&mut data) {
-                let _may_be_lost = udp.send_to(&[line(client).as_bytes(), &data[..length]].concat(), client);
+                let _may_be_lost =
+                    udp.send_to(&[line(client).as_bytes(), &data[..length]].concat(), client);
             }
         });
         Ok(())

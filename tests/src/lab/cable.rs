@@ -21,7 +21,8 @@ pub(super) struct Cable {
 impl Cable {
     /// Creates the devices. Each end is a network namespace and the name of the device in it.
     pub(super) fn new(ends: [(&str, &str); 2], ethernet: bool) -> Result<Self> {
-        let [one, other] = ends.map(|(netns, name)| netns::inside(netns, || create(name, ethernet)));
+        let [one, other] =
+            ends.map(|(netns, name)| netns::inside(netns, || create(name, ethernet)));
         let (one, other) = (one?, other?);
         let (stop, stopped) = UnixStream::pair()?;
         let thread = Some(std::thread::spawn(move || copy(&one, &other, &stopped)));
@@ -38,15 +39,24 @@ impl Drop for Cable {
 
 fn create(name: &str, ethernet: bool) -> Result<File> {
     let mut options = OpenOptions::new();
-    options.read(true).write(true).custom_flags(libc::O_NONBLOCK);
-    let file = options.open("/dev/net/tun").context("cannot open /dev/net/tun")?;
+    options
+        .read(true)
+        .write(true)
+        .custom_flags(libc::O_NONBLOCK);
+    let file = options
+        .open("/dev/net/tun")
+        .context("cannot open /dev/net/tun")?;
     // SAFETY: all-zero is a valid ifreq.
     let mut request: libc::ifreq = unsafe { std::mem::zeroed() };
     let name = name.bytes().take(libc::IFNAMSIZ - 1);
     for (to, from) in request.ifr_name.iter_mut().zip(name) {
         *to = libc::c_char::from_ne_bytes([from]);
     }
-    let kind = if ethernet { libc::IFF_TAP } else { libc::IFF_TUN };
+    let kind = if ethernet {
+        libc::IFF_TAP
+    } else {
+        libc::IFF_TUN
+    };
     request.ifr_ifru.ifru_flags = (kind | libc::IFF_NO_PI).try_into()?;
     // SAFETY: the request is a live ifreq with a NUL-terminated name.
     match unsafe { libc::ioctl(file.as_raw_fd(), libc::TUNSETIFF, &raw mut request) } {
@@ -58,11 +68,12 @@ fn create(name: &str, ethernet: bool) -> Result<File> {
 /// Copies packets in both directions until `stop` is closed.
 fn copy(one: &File, other: &File, stop: &UnixStream) {
     let mut buffer = vec![0; 1 << 16];
-    let mut waiting = [one.as_raw_fd(), other.as_raw_fd(), stop.as_raw_fd()].map(|fd| libc::pollfd {
-        fd,
-        events: libc::POLLIN,
-        revents: 0,
-    });
+    let mut waiting =
+        [one.as_raw_fd(), other.as_raw_fd(), stop.as_raw_fd()].map(|fd| libc::pollfd {
+            fd,
+            events: libc::POLLIN,
+            revents: 0,
+        });
     while waiting[2].revents == 0 {
         // SAFETY: passes three valid pollfds.
         unsafe { libc::poll(waiting.as_mut_ptr(), 3, -1) };

@@ -81,7 +81,11 @@ impl Block {
     /// # Errors
     /// If the rules no longer exist.
     pub fn dropped(&self) -> Result<u64> {
-        let list = netns::run_in(&self.netns, &["nft", "list", "table", self.family, &self.table])?.ok()?;
+        let list = netns::run_in(
+            &self.netns,
+            &["nft", "list", "table", self.family, &self.table],
+        )?
+        .ok()?;
         let counts = list.split("counter packets ").skip(1);
         Ok(counts
             .filter_map(|rest| rest.split(' ').next()?.parse::<u64>().ok())
@@ -99,9 +103,12 @@ impl Block {
     }
 
     fn delete(&self) -> Result<()> {
-        netns::run_in(&self.netns, &["nft", "delete", "table", self.family, &self.table])?
-            .ok()
-            .map(drop)
+        netns::run_in(
+            &self.netns,
+            &["nft", "delete", "table", self.family, &self.table],
+        )?
+        .ok()
+        .map(drop)
     }
 }
 
@@ -264,7 +271,8 @@ impl Lab {
     /// As [`Lab::block_vxlan`].
     pub fn block_one_way(&self, from: &Host, to: &Host, port: u16) -> Result<Block> {
         let pairs = from.pairs_with(to).into_iter();
-        let rules = pairs.map(|(from, to)| format!("{} udp dport {port}", match_addresses(from, to)));
+        let rules =
+            pairs.map(|(from, to)| format!("{} udp dport {port}", match_addresses(from, to)));
         Block::new(self, &rules.collect::<Vec<_>>())
     }
 
@@ -348,7 +356,15 @@ impl Lab {
         };
         for host in self.hosts() {
             let port = format!("p{}-0", host.number());
-            netns::ip(&["-n", &self.underlay(), "link", "set", &port, "gso_max_segs", "1"])?;
+            netns::ip(&[
+                "-n",
+                &self.underlay(),
+                "link",
+                "set",
+                &port,
+                "gso_max_segs",
+                "1",
+            ])?;
             set(&self.underlay(), &port, ETHTOOL_STSO, false)?;
             set(host.netns(), "eth0", ETHTOOL_SGRO, true)?;
         }

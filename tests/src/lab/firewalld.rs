@@ -58,7 +58,9 @@ impl<'a> Firewalld<'a> {
         fs::write(&config, BUS.replace("SOCKET", &text(&bus(host))))?;
         let config = format!("--config-file={}", text(&config));
         let bus_daemon = host.spawn(&["dbus-daemon", &config, "--nofork", "--nopidfile"])?;
-        wait_for("the D-Bus socket", LIMIT, || Ok(bus(host).exists().then_some(())))?;
+        wait_for("the D-Bus socket", LIMIT, || {
+            Ok(bus(host).exists().then_some(()))
+        })?;
         #[rustfmt::skip]
         let daemon = host.spawn(&["firewalld", "--nofork", "--nopid", "--system-config", &text(&directory.join("etc")),
                                   "--log-file", &text(&directory.join("log"))])?;
@@ -69,7 +71,8 @@ impl<'a> Firewalld<'a> {
         };
         wait_for("firewalld", LIMIT, || {
             // firewall-cmd takes much more processor time than this check.
-            host.exec(&["nft", "list", "table", "inet", "firewalld"])?.ok()?;
+            host.exec(&["nft", "list", "table", "inet", "firewalld"])?
+                .ok()?;
             Ok(firewalld.run(&["--state"])?.success().then_some(()))
         })?;
         Ok(firewalld)

@@ -37,7 +37,12 @@ pub struct Host {
 }
 
 impl Host {
-    pub(super) fn create(prefix: &str, number: u8, binary: &Path, options: Options) -> Result<Self> {
+    pub(super) fn create(
+        prefix: &str,
+        number: u8,
+        binary: &Path,
+        options: Options,
+    ) -> Result<Self> {
         let netns = format!("{prefix}h{number}");
         let state = sweep::state_root().join(&netns);
         let pins = Path::new(sweep::BPF_ROOT).join(&netns);
@@ -75,7 +80,12 @@ impl Host {
 
     /// Connects the host to a segment of the underlay by a veth pair: `ethK` on the host, `pN-S` on the segment's
     /// bridge.
-    pub(super) fn connect_to_segment(&mut self, underlay: &str, segment: u8, mtu: u32) -> Result<()> {
+    pub(super) fn connect_to_segment(
+        &mut self,
+        underlay: &str,
+        segment: u8,
+        mtu: u32,
+    ) -> Result<()> {
         let device = format!("eth{}", self.segments.len());
         self.segments.push(segment);
         let port = format!("p{}-{segment}", self.number);
@@ -84,7 +94,9 @@ impl Host {
         #[rustfmt::skip]
         netns::ip(&["-n", underlay, "link", "add", &port, "mtu", &mtu, "type", "veth",
                     "peer", "name", &device, "mtu", &mtu, "netns", here])?;
-        netns::ip(&["-n", underlay, "link", "set", &port, "master", &bridge, "up"])?;
+        netns::ip(&[
+            "-n", underlay, "link", "set", &port, "master", &bridge, "up",
+        ])?;
         for address in self.underlay.addresses(segment, self.number) {
             let cidr = underlay::to_cidr(address);
             // `nodad` skips duplicate address detection, so that an IPv6 address can be used at once.
@@ -191,7 +203,9 @@ impl Host {
             .map(|segment| (self.addresses(*segment), other.addresses(*segment)))
             .unwrap_or_default();
         let of_family = |own: IpAddr| {
-            let fits = theirs.iter().find(|address| address.is_ipv4() == own.is_ipv4());
+            let fits = theirs
+                .iter()
+                .find(|address| address.is_ipv4() == own.is_ipv4());
             fits.map(|address| (own, *address))
         };
         ours.into_iter().filter_map(of_family).collect()
@@ -353,7 +367,11 @@ impl Host {
     /// # Errors
     /// If no daemon answers.
     pub fn reported_pid(&self) -> Result<u32> {
-        Ok(self.report()?.process.context("no process in the report")?.pid)
+        Ok(self
+            .report()?
+            .process
+            .context("no process in the report")?
+            .pid)
     }
 
     /// Returns the peer name that the daemon uses, which may differ from [`Host::peer_name`].
@@ -423,7 +441,14 @@ impl Host {
     pub(crate) fn launch_with(&self, mut command: Command, args: &[&str]) -> Result<()> {
         self.install_key()?;
         let (peer, nick) = (self.peer_name(), self.name());
-        command.args(["launch", "--no-restart", "--name", &peer, "--nickname", &nick]);
+        command.args([
+            "launch",
+            "--no-restart",
+            "--name",
+            &peer,
+            "--nickname",
+            &nick,
+        ]);
         self.options.apply(&mut command);
         command.args(args);
         if !args.contains(&"--resume") {
@@ -479,7 +504,10 @@ impl Host {
     /// # Errors
     /// If the device does not exist.
     pub fn refuses_gso(&self) -> Result<bool> {
-        let device = self.sh(&format!("ip -d link show vxlan-{}", super::firewall::VXLAN_PORT))?;
+        let device = self.sh(&format!(
+            "ip -d link show vxlan-{}",
+            super::firewall::VXLAN_PORT
+        ))?;
         Ok(device.contains("gso_max_segs 1 "))
     }
 
@@ -488,9 +516,13 @@ impl Host {
     /// # Errors
     /// If no shell can be run.
     pub fn has_esp(&self) -> Result<bool> {
-        let (id, key) = ("src 192.0.2.1 dst 192.0.2.2 proto esp spi 256", "k".repeat(36));
-        let probe =
-            format!("ip xfrm state add {id} aead 'rfc4106(gcm(aes))' {key} 128 && ip xfrm state delete {id}");
+        let (id, key) = (
+            "src 192.0.2.1 dst 192.0.2.2 proto esp spi 256",
+            "k".repeat(36),
+        );
+        let probe = format!(
+            "ip xfrm state add {id} aead 'rfc4106(gcm(aes))' {key} 128 && ip xfrm state delete {id}"
+        );
         Ok(self.exec(&["sh", "-c", &probe])?.success())
     }
 
@@ -524,9 +556,13 @@ impl Host {
 
     /// Returns the process IDs of the `weave-ctl` daemon, and of `weave-ctl` commands that are running.
     pub fn daemon_pids(&self) -> Vec<i32> {
-        let is_weave =
-            |pid: &i32| fs::read_to_string(format!("/proc/{pid}/comm")).is_ok_and(|c| c == "weave-ctl\n");
-        netns::pids(&self.netns).into_iter().filter(is_weave).collect()
+        let is_weave = |pid: &i32| {
+            fs::read_to_string(format!("/proc/{pid}/comm")).is_ok_and(|c| c == "weave-ctl\n")
+        };
+        netns::pids(&self.netns)
+            .into_iter()
+            .filter(is_weave)
+            .collect()
     }
 
     /// Kills the daemon with SIGKILL and waits until it has ended.
@@ -536,7 +572,8 @@ impl Host {
     pub fn kill_daemon(&self) -> Result<()> {
         let pids = self.daemon_pids();
         ensure!(!pids.is_empty(), "no daemon runs on {}", self.name());
-        pids.iter().for_each(|pid| process::signal(*pid, libc::SIGKILL));
+        pids.iter()
+            .for_each(|pid| process::signal(*pid, libc::SIGKILL));
         process::wait_for("the killed daemon to end", Duration::from_secs(20), || {
             Ok(self.daemon_pids().is_empty().then_some(()))
         })
@@ -589,7 +626,10 @@ impl Host {
         let container = self.container(name)?;
         let addresses = self.attach(&container, &[])?;
         ensure!(addresses.len() == 1, "attach printed {addresses:?}");
-        let address = addresses.first().copied().context("attach printed no address")?;
+        let address = addresses
+            .first()
+            .copied()
+            .context("attach printed no address")?;
         Ok((container, address))
     }
 
@@ -610,7 +650,8 @@ impl Host {
         let what = format!("{count} connections {state} on {}", self.name());
         process::wait_for(&what, Duration::from_secs(60), || {
             let page = self.weave(&["status", "connections"])?.ok()?;
-            let normalize_spaces = |line: &str| line.split_whitespace().collect::<Vec<_>>().join(" ");
+            let normalize_spaces =
+                |line: &str| line.split_whitespace().collect::<Vec<_>>().join(" ");
             let found = page
                 .lines()
                 .filter(|line| normalize_spaces(line).contains(state))
@@ -637,7 +678,9 @@ impl Host {
         for path in self.log_files() {
             let log = fs::read_to_string(&path).unwrap_or_default();
             let lines: Vec<&str> = log.lines().collect();
-            let tail = lines.get(lines.len().saturating_sub(30)..).unwrap_or_default();
+            let tail = lines
+                .get(lines.len().saturating_sub(30)..)
+                .unwrap_or_default();
             let _infallible = writeln!(text, "{}:\n{}", path.display(), tail.join("\n"));
         }
         text

@@ -33,7 +33,10 @@ const RULES: &str = "*filter
 COMMIT
 ";
 /// Restore programs for IPv4 and IPv6, with the name of ICMP in each.
-const FAMILIES: [(&str, &str); 2] = [("iptables-restore", "icmp"), ("ip6tables-restore", "ipv6-icmp")];
+const FAMILIES: [(&str, &str); 2] = [
+    ("iptables-restore", "icmp"),
+    ("ip6tables-restore", "ipv6-icmp"),
+];
 /// Kernel settings that make bridged packets pass the firewall. They are the default once `br_netfilter` is loaded,
 /// which Docker does.
 const BRIDGED: [&str; 2] = [
@@ -95,6 +98,9 @@ fn restore(netns: &str, program: &str, rules: &str) -> Result<()> {
         .write_all(rules.as_bytes())?;
     let output = child.wait_with_output()?;
     let printed = String::from_utf8_lossy(&output.stderr);
-    ensure!(output.status.success(), "{program} refused\n{rules}{printed}");
+    ensure!(
+        output.status.success(),
+        "{program} refused\n{rules}{printed}"
+    );
     Ok(())
 }

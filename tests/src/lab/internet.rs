@@ -32,7 +32,8 @@ impl Place {
     /// Returns whether UDP can pass between hosts in two places that are not one LAN.
     pub fn reaches(self, other: Self) -> bool {
         let both = [self, other];
-        !both.contains(&Self::NoUdp) && (both.contains(&Self::Public) || !both.contains(&Self::PortChanging))
+        !both.contains(&Self::NoUdp)
+            && (both.contains(&Self::Public) || !both.contains(&Self::PortChanging))
     }
 }
 
@@ -58,7 +59,11 @@ impl Lab {
         for (host, place) in self.hosts().iter().zip(places) {
             let number = host.number();
             host.sh("ip address flush dev eth0; ip link set eth0 down")?;
-            site = if *place == Place::SameLan { site } else { number };
+            site = if *place == Place::SameLan {
+                site
+            } else {
+                number
+            };
             let (outer, public) = (internet.router(site), format!("198.51.{site}"));
             if *place == Place::Public {
                 plug(host.netns(), "eth1", &core, &public, 2)?;
@@ -66,7 +71,13 @@ impl Lab {
             }
             let mut inner = outer.clone();
             if *place != Place::SameLan {
-                plug(&internet.create(&site.to_string())?, "wan", &core, &public, 2)?;
+                plug(
+                    &internet.create(&site.to_string())?,
+                    "wan",
+                    &core,
+                    &public,
+                    2,
+                )?;
                 translate(&outer, *place)?;
             }
             if *place == Place::TwoRouters {

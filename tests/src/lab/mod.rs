@@ -260,8 +260,13 @@ impl Lab {
             ])?;
         }
         for number in 1..=plan.hosts {
-            let own = plan.options_by_host.iter().rfind(|(host, _)| *host == number);
-            let mut options = own.map_or(&plan.default_options, |(_, options)| options).clone();
+            let own = plan
+                .options_by_host
+                .iter()
+                .rfind(|(host, _)| *host == number);
+            let mut options = own
+                .map_or(&plan.default_options, |(_, options)| options)
+                .clone();
             if plan.is_dual_stack {
                 options = options.arg("--ipv6");
             }
@@ -272,7 +277,10 @@ impl Lab {
                 options = options.trusted_subnets(UNDERLAY_SUBNETS);
             }
             let mut host = Host::create(&lab.prefix, number, &binary, options)?;
-            let other = plan.other_underlays.iter().rfind(|(host, _)| *host == number);
+            let other = plan
+                .other_underlays
+                .iter()
+                .rfind(|(host, _)| *host == number);
             host.set_underlay(other.map_or(plan.underlay, |(_, underlay)| *underlay));
             let attached = if plan.line {
                 (number.saturating_sub(2)..number.min(segments)).collect()
@@ -342,7 +350,11 @@ impl Lab {
     }
 
     fn names(&self) -> String {
-        self.hosts.iter().map(Host::name).collect::<Vec<_>>().join(", ")
+        self.hosts
+            .iter()
+            .map(Host::name)
+            .collect::<Vec<_>>()
+            .join(", ")
     }
 
     /// Launches the daemon on every host. Each host gets the address of the previous host as its peer.
@@ -379,7 +391,11 @@ impl Lab {
     pub fn grant(&self, host: &Host, prefix: &str) -> Result<()> {
         let admin = self.admin()?;
         crate::process::wait_for("the host in the roster", crate::process::LIMIT, || {
-            let hosts = admin.report()?.cluster.context("the admin has no key")?.hosts;
+            let hosts = admin
+                .report()?
+                .cluster
+                .context("the admin has no key")?
+                .hosts;
             Ok(hosts
                 .iter()
                 .any(|known| known.nick_name == host.name())
@@ -397,7 +413,9 @@ impl Lab {
     /// # Errors
     /// As [`Lab::grant`].
     pub fn grant_all(&self, prefix: &str) -> Result<()> {
-        self.hosts.iter().try_for_each(|host| self.grant(host, prefix))
+        self.hosts
+            .iter()
+            .try_for_each(|host| self.grant(host, prefix))
     }
 
     /// Switches all underlay links of a host on or off.

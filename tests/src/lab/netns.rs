@@ -62,10 +62,12 @@ pub fn enter(command: &mut Command, name: &str) -> Result<()> {
     let file = File::open(path(name)).with_context(|| format!("no network namespace {name}"))?;
     // SAFETY: between fork and exec only the setns system call is made.
     unsafe {
-        command.pre_exec(move || match libc::setns(file.as_raw_fd(), libc::CLONE_NEWNET) {
-            0 => Ok(()),
-            _ => Err(io::Error::last_os_error()),
-        });
+        command.pre_exec(
+            move || match libc::setns(file.as_raw_fd(), libc::CLONE_NEWNET) {
+                0 => Ok(()),
+                _ => Err(io::Error::last_os_error()),
+            },
+        );
     }
     Ok(())
 }
@@ -92,7 +94,8 @@ pub fn inside<T: Send>(name: &str, f: impl FnOnce() -> Result<T> + Send) -> Resu
         let thread = scope.spawn(move || {
             // SAFETY: changes the network namespace of this thread only, which ends with `f`.
             if unsafe { libc::setns(file.as_raw_fd(), libc::CLONE_NEWNET) } != 0 {
-                return Err(io::Error::last_os_error()).context("cannot enter the network namespace");
+                return Err(io::Error::last_os_error())
+                    .context("cannot enter the network namespace");
             }
             f()
         });
@@ -129,7 +132,9 @@ pub enum Counter {
 /// # Errors
 /// If the namespace or the device does not exist.
 pub fn counter(name: &str, device: &str, counter: Counter) -> Result<u64> {
-    let devices = inside(name, || Ok(fs::read_to_string("/proc/thread-self/net/dev")?))?;
+    let devices = inside(name, || {
+        Ok(fs::read_to_string("/proc/thread-self/net/dev")?)
+    })?;
     let mut rows = devices
         .lines()
         .filter_map(|line| line.trim_start().split_once(':'));
@@ -179,7 +184,8 @@ pub fn destroy(name: &str) -> Result<()> {
         Duration::from_secs(20),
         || {
             let pids = pids(name);
-            pids.iter().for_each(|pid| process::signal(*pid, libc::SIGKILL));
+            pids.iter()
+                .for_each(|pid| process::signal(*pid, libc::SIGKILL));
             Ok(pids.is_empty().then_some(()))
         },
     );

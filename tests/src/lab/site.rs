@@ -201,7 +201,10 @@ impl Site<'_> {
         for host in &self.hosts {
             for address in host.addresses(0) {
                 let cidr = underlay::to_cidr(address);
-                host.sh(&format!("ip address add {cidr} dev eth0 {}", nodad(address)))?;
+                host.sh(&format!(
+                    "ip address add {cidr} dev eth0 {}",
+                    nodad(address)
+                ))?;
             }
             let connect = format!("ip link set p{}-0 master s0", host.number());
             sh(&self.lab.underlay(), &connect)?;
@@ -251,7 +254,11 @@ impl Site<'_> {
     fn links(&self, host: &Host) -> Vec<(&'static str, String, Vec<IpAddr>)> {
         let (number, own) = (host.number(), host.addresses(0));
         let other = |address: &IpAddr| underlay::address_like(*address, SECOND_UPLINK + number);
-        let second = ("eth2", format!("h{number}-1"), own.iter().map(other).collect());
+        let second = (
+            "eth2",
+            format!("h{number}-1"),
+            own.iter().map(other).collect(),
+        );
         let is_vpn = self.wiring.link != Link::Ethernet;
         let first = if is_vpn { "vpn0" } else { "eth1" };
         let mut links = vec![(first, format!("h{number}-0"), own)];
@@ -264,7 +271,11 @@ impl Site<'_> {
         let mtu = wiring.mtu.unwrap_or(1500);
         for (card, far, addresses) in self.links(host) {
             let is_first = card != "eth2";
-            let link = if is_first { wiring.link } else { Link::Ethernet };
+            let link = if is_first {
+                wiring.link
+            } else {
+                Link::Ethernet
+            };
             let (mut here, mut there, mut device) = (String::new(), String::new(), card);
             if link == Link::Ethernet {
                 writeln!(
@@ -294,8 +305,13 @@ impl Site<'_> {
                     Link::Tap => (segment(address), via.as_str()),
                     Link::Tun => (segment(address), ""),
                 };
-                writeln!(here, "ip address add {address} dev {device} {}", nodad(address))?;
-                let route = format!("ip {family} route replace {to} {via} dev {device} src {address}");
+                writeln!(
+                    here,
+                    "ip address add {address} dev {device} {}",
+                    nodad(address)
+                )?;
+                let route =
+                    format!("ip {family} route replace {to} {via} dev {device} src {address}");
                 if is_first && wiring.two_uplinks {
                     writeln!(here, "{route} table 2")?;
                     writeln!(here, "ip {family} rule add from {address} lookup 2")?;
@@ -349,14 +365,20 @@ impl Site<'_> {
     fn limit_length(&self) -> Result<()> {
         let (mtu, rule) = match self.wiring.mtu_limit {
             Some(MtuLimit::WithIcmp(bytes)) => (format!("mtu lock {bytes}"), String::new()),
-            Some(MtuLimit::Silent(bytes)) => (String::new(), format!("meta length > {bytes} drop;")),
+            Some(MtuLimit::Silent(bytes)) => {
+                (String::new(), format!("meta length > {bytes} drop;"))
+            }
             None => Default::default(),
         };
         // The router must see packets as they would be on a cable.
         let mut senders = vec![(self.lab.underlay(), self.port())];
         let mut script = String::new();
         for address in Underlay::Both.addresses(0, 0) {
-            writeln!(script, "ip route replace {} dev wan {mtu}", segment(address))?;
+            writeln!(
+                script,
+                "ip route replace {} dev wan {mtu}",
+                segment(address)
+            )?;
         }
         for host in &self.hosts {
             for (card, far, addresses) in self.links(host) {
@@ -396,7 +418,9 @@ impl Site<'_> {
 
 pub(super) fn sh(netns: &str, script: &str) -> Result<()> {
     let result = netns::run_in(netns, &["sh", "-ec", script])?.ok();
-    result.map(drop).with_context(|| format!("in {netns}:\n{script}"))
+    result
+        .map(drop)
+        .with_context(|| format!("in {netns}:\n{script}"))
 }
 
 /// Returns the prefix of the lab's first segment, in the family of `address`.

@@ -78,7 +78,9 @@ fn remove_cgroup(path: &Path) -> std::io::Result<()> {
 pub(super) fn remove_orphaned_labs() {
     let mut names = netns::list("wl");
     for root in [Path::new(BPF_ROOT), &state_root()] {
-        names.extend(entries(root, "wl").filter_map(|path| Some(path.file_name()?.to_str()?.to_owned())));
+        names.extend(
+            entries(root, "wl").filter_map(|path| Some(path.file_name()?.to_str()?.to_owned())),
+        );
     }
     let pids = names.iter().filter_map(|name| owner(name));
     let dead: BTreeSet<u32> = pids
@@ -133,7 +135,13 @@ pub(super) fn install_signal_handlers() {
 extern "C" fn forward(number: libc::c_int) {
     let number = [u8::try_from(number).unwrap_or(0)];
     // SAFETY: writes one byte from a valid buffer; write is async-signal-safe.
-    unsafe { libc::write(SIGNAL_PIPE.load(Ordering::SeqCst), number.as_ptr().cast(), 1) };
+    unsafe {
+        libc::write(
+            SIGNAL_PIPE.load(Ordering::SeqCst),
+            number.as_ptr().cast(),
+            1,
+        )
+    };
 }
 
 #[cfg(test)]

@@ -8,9 +8,9 @@ use anyhow::Result;
 
 use super::PER_LAB;
 use super::config::{
-    ADMIN, AttachMethod, BRIDGED, Config, Container, DEFAULT, FLOATING, Firewall, HOSTS, MEMBER, METADATA,
-    Membership, NAMED, NAMES, NAMESPACES, NETWORKS, PORTS, PROJECT, PUBLIC, Presence, SUBNETS, Service,
-    ServiceKind, in_subnet, is_named, lan, on_docker0, on_gwbridge, uplink,
+    ADMIN, AttachMethod, BRIDGED, Config, Container, DEFAULT, FLOATING, Firewall, HOSTS, MEMBER,
+    METADATA, Membership, NAMED, NAMES, NAMESPACES, NETWORKS, PORTS, PROJECT, PUBLIC, Presence,
+    SUBNETS, Service, ServiceKind, in_subnet, is_named, lan, on_docker0, on_gwbridge, uplink,
 };
 use super::rules::{Action, App, Direction, Peers, Policy, Rule, Tier};
 use crate::random::Random;
@@ -102,7 +102,8 @@ impl Config {
         let this = &mut self.hosts[host];
         match change.clone() {
             Change::Attach(container) => {
-                this.subnets[container.subnets[0]].is_gateway |= container.method == AttachMethod::Cni;
+                this.subnets[container.subnets[0]].is_gateway |=
+                    container.method == AttachMethod::Cni;
                 self.containers.insert(container.number, container);
             }
             Change::Detach(number) => {
@@ -125,7 +126,9 @@ impl Config {
                 };
             }
             Change::AddService(service, _) => this.services.push(service),
-            Change::RemoveService(service) => this.services.retain(|other| other.port != service.port),
+            Change::RemoveService(service) => {
+                this.services.retain(|other| other.port != service.port)
+            }
             Change::ApplyPolicy(number, policy) => drop(self.policies.insert(number, policy)),
             Change::DeletePolicy(number) => drop(self.policies.remove(&number)),
             Change::Forwarding(is_on) => this.forwards = is_on,
@@ -210,7 +213,11 @@ impl Dice {
         }
         for number in 1..=PER_LAB {
             // The first four changes attach containers.
-            let count = if number == 1 { 7 } else { 2 + self.random.below(3) };
+            let count = if number == 1 {
+                7
+            } else {
+                2 + self.random.below(3)
+            };
             for _ in 0..count {
                 let (host, change) = self.change(stage.config());
                 stage.change(host, &change)?;
@@ -231,7 +238,10 @@ impl Dice {
     fn contest_names(&mut self, stage: &mut impl Stage) -> Result<()> {
         // Such a policy may deny DNS.
         let policies = stage.config().policies.clone();
-        for (number, _) in policies.iter().filter(|(_, policy)| policy.tier == Tier::Admin) {
+        for (number, _) in policies
+            .iter()
+            .filter(|(_, policy)| policy.tier == Tier::Admin)
+        {
             stage.change(ADMIN, &Change::DeletePolicy(*number))?;
         }
 
@@ -348,8 +358,9 @@ impl Dice {
             services.any(|service| container.addresses.contains(service.target.ip()))
         };
         // The gateway of a named network goes some seconds after its last container, which is too long to wait for.
-        let holds_gateway =
-            |container: &Container| container.method == AttachMethod::Cni && is_named(container.subnets[0]);
+        let holds_gateway = |container: &Container| {
+            container.method == AttachMethod::Cni && is_named(container.subnets[0])
+        };
         let may_leave = |container: &&Container| !is_target(container) && !holds_gateway(container);
         let may_have_address = this.subnets[subnet].is_open() || this.has_weave_services();
         Some(match self.random.below(100) {
@@ -371,7 +382,10 @@ impl Dice {
             24..31 if may_have_address && config.may_join(host, subnet) => Change::Hide { subnet },
             31..53 => self.service(config, host)?,
             53..61 => Change::RemoveService(*self.pick(&this.services)?),
-            61..81 => Change::ApplyPolicy(self.random.below(MAX_POLICIES) as usize, self.policy(config)?),
+            61..81 => Change::ApplyPolicy(
+                self.random.below(MAX_POLICIES) as usize,
+                self.policy(config)?,
+            ),
             81..87 => Change::DeletePolicy(*self.pick(config.policies.keys())?),
             87..91 => Change::Forwarding(!this.forwards),
             91..95 => self.firewall(config, host)?,
@@ -397,7 +411,13 @@ impl Dice {
     }
 
     /// Returns the subnets of a new container: `first`, and sometimes another one that its host may join.
-    fn subnets(&mut self, config: &Config, host: usize, first: usize, method: AttachMethod) -> Vec<usize> {
+    fn subnets(
+        &mut self,
+        config: &Config,
+        host: usize,
+        first: usize,
+        method: AttachMethod,
+    ) -> Vec<usize> {
         let is_possible = |second: &usize| match method {
             AttachMethod::Command | AttachMethod::Proxy => *second != first,
             AttachMethod::Plugin => NETWORKS[*second] != NETWORKS[first],
@@ -436,7 +456,9 @@ impl Dice {
         let subnets = self.subnets(config, host, subnet, method);
         let last = 100 + self.containers_drawn as u8;
         let eth0 = match method {
-            AttachMethod::Command | AttachMethod::Proxy => self.random.chance(50).then(|| on_docker0(last)),
+            AttachMethod::Command | AttachMethod::Proxy => {
+                self.random.chance(50).then(|| on_docker0(last))
+            }
             AttachMethod::Plugin => {
                 let is_on = |network| subnets.iter().any(|subnet| NETWORKS[*subnet] == network);
                 (is_on(DEFAULT) && !is_on(NAMED)).then(|| on_gwbridge(last))
@@ -510,13 +532,25 @@ impl Dice {
         let mut target = SocketAddrV4::new(container.addresses[0], self.pick(PORTS)?);
         match kind {
             Published if container.host != host => return None,
-            Export if container.host == host && container.subnets.len() == 1 && self.random.chance(50) => {
+            Export
+                if container.host == host
+                    && container.subnets.len() == 1
+                    && self.random.chance(50) =>
+            {
                 naming = Naming::Container(container.number);
             }
-            Import => target.set_ip(self.pick([lan(0), lan(1), Ipv4Addr::LOCALHOST, *target.ip()])?),
+            Import => {
+                target.set_ip(self.pick([lan(0), lan(1), Ipv4Addr::LOCALHOST, *target.ip()])?)
+            }
             Route => {
-                let import = self.pick(other.services.iter().filter(|service| service.kind == Import))?;
-                let may_have_address = |subnet: &usize| *subnet == 0 || other.subnets[*subnet].is_open();
+                let import = self.pick(
+                    other
+                        .services
+                        .iter()
+                        .filter(|service| service.kind == Import),
+                )?;
+                let may_have_address =
+                    |subnet: &usize| *subnet == 0 || other.subnets[*subnet].is_open();
                 let subnets = SUBNETS.into_iter().filter(may_have_address);
                 let subnet = self.pick(subnets.filter(|subnet| config.may_join(host, *subnet)))?;
                 let address = other.subnets[subnet]
@@ -557,9 +591,17 @@ impl Dice {
         let (network, prefix, inside) = self.pick([
             (Ipv4Addr::UNSPECIFIED, 0, Some(container)),
             (Ipv4Addr::UNSPECIFIED, 0, Some(lan(host))),
-            (Ipv4Addr::from(container.to_bits() & !0xff), 24, Some(container)),
+            (
+                Ipv4Addr::from(container.to_bits() & !0xff),
+                24,
+                Some(container),
+            ),
             (in_subnet(0, 0), 24, None),
-            (Ipv4Addr::from(uplink(0).to_bits() & !0xff), 24, Some(lan(host))),
+            (
+                Ipv4Addr::from(uplink(0).to_bits() & !0xff),
+                24,
+                Some(lan(host)),
+            ),
             (lan(host), 32, None),
             (container, 32, None),
             (BRIDGED, 32, None),

@@ -34,14 +34,16 @@ impl Server {
         pod.serve()?;
         if has_sidecar {
             pod.serve_at(SIDECAR)?;
-            let rule = format!("meta l4proto {{ tcp, udp }} th dport {PORT} redirect to :{SIDECAR}");
+            let rule =
+                format!("meta l4proto {{ tcp, udp }} th dport {PORT} redirect to :{SIDECAR}");
             let table = format!(
                 "table ip mesh {{ chain in {{ type nat hook prerouting priority -100; {rule}; }}; }}"
             );
             netns::run_in(&pod.netns, &["nft", &table])?.ok()?;
         }
         let ports = |number| {
-            ["TCP", "UDP"].map(|name| json!({"name": name.to_lowercase(), "protocol": name, "port": number}))
+            ["TCP", "UDP"]
+                .map(|name| json!({"name": name.to_lowercase(), "protocol": name, "port": number}))
         };
         let metadata = json!({"name": pod.name});
         cluster.apply(&[
@@ -79,15 +81,25 @@ impl Server {
 /// With the policies and the probe of the first difference.
 pub fn check(cluster: &Cluster, seed: u64, rounds: usize) -> Result<()> {
     cluster.apply_file(&contrib("cluster-network-policy.yaml"))?;
-    let places = [("h1", APPS[0]), ("h1", APPS[1]), ("h2", APPS[2]), ("h2", APPS[0])];
+    let places = [
+        ("h1", APPS[0]),
+        ("h1", APPS[1]),
+        ("h2", APPS[2]),
+        ("h2", APPS[0]),
+    ];
     let pods = cluster.run_pods(places.map(|(node, app)| {
         let mut spec = pod_spec(&format!("{app}-{node}"), node);
         spec["metadata"]["labels"]["app"] = app.into();
         spec
     }))?;
-    let start =
-        |(number, pod): (usize, Pod)| Server::start(cluster, pod, Some(places[number].1), number % 2 == 1);
-    let mut servers: Vec<Server> = pods.into_iter().enumerate().map(start).collect::<Result<_>>()?;
+    let start = |(number, pod): (usize, Pod)| {
+        Server::start(cluster, pod, Some(places[number].1), number % 2 == 1)
+    };
+    let mut servers: Vec<Server> = pods
+        .into_iter()
+        .enumerate()
+        .map(start)
+        .collect::<Result<_>>()?;
     let containers = servers.iter().enumerate().map(|(number, server)| {
         let container = Container {
             number,
@@ -123,7 +135,9 @@ pub fn check(cluster: &Cluster, seed: u64, rounds: usize) -> Result<()> {
             .collect::<Option<_>>()
             .context("no policy")?;
         for rule in policies.iter_mut().flat_map(|policy| &mut policy.rules) {
-            rule.port = rule.port.map(|port| if port == PORTS[0] { PORT } else { port });
+            rule.port = rule
+                .port
+                .map(|port| if port == PORTS[0] { PORT } else { port });
         }
         let namespace = |policy: &Policy| (policy.tier == Tier::Namespace).then_some("default");
         let documents = policies.iter().enumerate();
@@ -165,7 +179,9 @@ fn compare(servers: &[Server], policies: &[Policy]) -> Result<()> {
     let pairs = clients.flat_map(|client| servers.iter().map(move |server| (client, server)));
     std::thread::scope(|scope| {
         let pairs = pairs.filter(|(client, server)| client.ip != server.ip);
-        let probes = Vec::from_iter(pairs.map(|(client, server)| scope.spawn(move || probe(client, server))));
+        let probes = Vec::from_iter(
+            pairs.map(|(client, server)| scope.spawn(move || probe(client, server))),
+        );
         probes
             .into_iter()
             .try_for_each(|probe| probe.join().ok().context("a probe has panicked")?)

@@ -173,7 +173,8 @@ pub(super) struct Container {
 impl Container {
     /// Returns whether Docker has given it a default route through [`GATEWAY`].
     pub fn uses_gateway(&self) -> bool {
-        self.method == AttachMethod::Plugin && self.subnets.iter().any(|subnet| NETWORKS[*subnet] == NAMED)
+        self.method == AttachMethod::Plugin
+            && self.subnets.iter().any(|subnet| NETWORKS[*subnet] == NAMED)
     }
 
     /// Returns whether the container is on the network of an address.
@@ -189,7 +190,10 @@ impl Container {
     }
 
     pub fn address_in(&self, subnet: Option<usize>) -> Option<Ipv4Addr> {
-        self.addresses.iter().copied().find(|ip| subnet_of(*ip) == subnet)
+        self.addresses
+            .iter()
+            .copied()
+            .find(|ip| subnet_of(*ip) == subnet)
     }
 }
 
@@ -303,9 +307,15 @@ impl Config {
                     .collect()
             }
             Node::Host(host) => {
-                let on_bridge = self.hosts[host].subnets.iter().filter_map(|own| own.address);
+                let on_bridge = self.hosts[host]
+                    .subnets
+                    .iter()
+                    .filter_map(|own| own.address);
                 let gwbridge = self.hosts[host].has_engine.then_some(GWBRIDGE);
-                on_bridge.chain([uplink(host), DOCKER0]).chain(gwbridge).collect()
+                on_bridge
+                    .chain([uplink(host), DOCKER0])
+                    .chain(gwbridge)
+                    .collect()
             }
             Node::Lan(host) => vec![lan(host), PUBLIC, METADATA],
             Node::Bridged(_) => vec![BRIDGED],
@@ -322,7 +332,8 @@ impl Config {
 
     /// Returns whether an address has an IPv6 twin. The engine's bridge networks have only IPv4.
     pub fn has_twin(&self, ip: Ipv4Addr) -> bool {
-        let is_from_engine = |owner: &Container| owner.eth0 == Some(ip) && self.hosts[owner.host].has_engine;
+        let is_from_engine =
+            |owner: &Container| owner.eth0 == Some(ip) && self.hosts[owner.host].has_engine;
         ip.octets()[3] != 255 && ip != GWBRIDGE && !self.containers.values().any(is_from_engine)
     }
 
@@ -356,7 +367,10 @@ impl Config {
 
     /// Returns whether a host may have addresses in a subnet: with a scope, only in the default subnet and its own network.
     pub fn may_join(&self, host: usize, subnet: usize) -> bool {
-        host == ADMIN || self.scope.is_none_or(|granted| [0, granted].contains(&subnet))
+        host == ADMIN
+            || self
+                .scope
+                .is_none_or(|granted| [0, granted].contains(&subnet))
     }
 
     /// Returns whether a host accepts a container's names and labels.
@@ -368,7 +382,9 @@ impl Config {
     /// Returns whether an address on weave is one of a member with a scope, for which the admin has accepted no labels.
     pub fn is_unlabelled(&self, ip: Ipv4Addr) -> bool {
         match self.container_at(ip) {
-            Some(container) => container.addresses.contains(&ip) && !self.believes(ADMIN, container),
+            Some(container) => {
+                container.addresses.contains(&ip) && !self.believes(ADMIN, container)
+            }
             None => self.scope.is_some() && self.presence(MEMBER, ip).address == Some(ip),
         }
     }

@@ -6,7 +6,8 @@ use anyhow::Result;
 
 use super::changes::{Change, Dice, Stage};
 use super::config::{
-    AttachMethod, Config, Container, DEFAULT, MEMBER, Membership, SUBNETS, ServiceKind, in_subnet, network_of,
+    AttachMethod, Config, Container, DEFAULT, MEMBER, Membership, SUBNETS, ServiceKind, in_subnet,
+    network_of,
 };
 use super::model::Expected;
 use super::probes::{self, Probe};
@@ -129,7 +130,10 @@ impl Stage for Rehearsal {
                 Feature::PluginBesideExpose,
                 probes.iter().any(|probe| is_beside_expose(config, probe)),
             ),
-            (Feature::Cni, has_container(|one| one.method == AttachMethod::Cni)),
+            (
+                Feature::Cni,
+                has_container(|one| one.method == AttachMethod::Cni),
+            ),
             (
                 Feature::Docker0,
                 has_container(|one| one.eth0.is_some() && one.method != AttachMethod::Plugin),
@@ -166,7 +170,8 @@ fn scope_blocks(config: &Config, probes: &[Probe]) -> bool {
 /// Returns whether a probe is one of [`Feature::PluginBesideExpose`].
 fn is_beside_expose(config: &Config, probe: &Probe) -> bool {
     let to = *probe.to.ip();
-    let (Some(sender), Some(target)) = (config.container_at(probe.source), config.container_at(to)) else {
+    let (Some(sender), Some(target)) = (config.container_at(probe.source), config.container_at(to))
+    else {
         return false;
     };
     let is_to_default = network_of(to) == Some(DEFAULT) && !sender.shares_network(to);

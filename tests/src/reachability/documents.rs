@@ -49,7 +49,8 @@ pub(super) fn document(number: usize, policy: &Policy, namespace: Option<&str>) 
             .map(|rule| namespace_rule(rule, peers))
             .collect();
         let types = [format!("{:?}", policy.direction)];
-        let spec = json!({"podSelector": selector(policy.subject), "policyTypes": types, section: rules});
+        let spec =
+            json!({"podSelector": selector(policy.subject), "policyTypes": types, section: rules});
         json!({"apiVersion": "networking.k8s.io/v1", "kind": "NetworkPolicy", "metadata": metadata, "spec": spec})
     } else {
         let rules: Value = policy
@@ -68,7 +69,13 @@ pub(super) fn document(number: usize, policy: &Policy, namespace: Option<&str>) 
 pub(super) fn egress_label(sandbox: &Policy) -> String {
     let mut entries = Vec::new();
     for rule in &sandbox.rules {
-        let (Action::Pass, Peers::Block { network, prefix, .. }) = (rule.action, rule.peers) else {
+        let (
+            Action::Pass,
+            Peers::Block {
+                network, prefix, ..
+            },
+        ) = (rule.action, rule.peers)
+        else {
             continue;
         };
         let [ipv4, ipv6] = blocks(network, prefix);
@@ -105,12 +112,14 @@ fn cluster_rule(rule: &Rule, field: &str) -> Value {
     let peer = match rule.peers {
         Peers::Containers(app) => pods(app),
         // A Deny also holds for the implied IPv6 addresses.
-        Peers::Block { network, prefix, .. }
-            if rule.action == Action::Deny && subnet_of(network).is_some() =>
-        {
+        Peers::Block {
+            network, prefix, ..
+        } if rule.action == Action::Deny && subnet_of(network).is_some() => {
             json!({"networks": [format!("{network}/{prefix}")]})
         }
-        Peers::Block { network, prefix, .. } => json!({"networks": blocks(network, prefix)}),
+        Peers::Block {
+            network, prefix, ..
+        } => json!({"networks": blocks(network, prefix)}),
     };
     let mut written = json!({"action": format!("{:?}", rule.action), field: [peer]});
     if let Some(port) = rule.port {

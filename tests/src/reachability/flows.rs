@@ -27,9 +27,11 @@ fn is_shown(config: &Config, probe: &Probe) -> bool {
         (None, IpAddr::V6(ip)) => !ip.is_unique_local(),
     };
     // Services and masquerading hide one end from the other.
-    let is_direct =
-        PORTS.contains(&probe.to.port()) && matches!(probe.from, Node::Container(_) | Node::Bridged(_));
-    is_direct && ends.iter().all(is_counted) && ends.iter().any(|ip| config.container_at(*ip).is_some())
+    let is_direct = PORTS.contains(&probe.to.port())
+        && matches!(probe.from, Node::Container(_) | Node::Bridged(_));
+    is_direct
+        && ends.iter().all(is_counted)
+        && ends.iter().any(|ip| config.container_at(*ip).is_some())
 }
 
 /// The output of `weave flows --json` at one moment.
@@ -40,7 +42,9 @@ struct Reading<'a> {
 
 impl<'a> Reading<'a> {
     fn take(site: &'a Site<'a>, host: usize) -> Result<Self> {
-        let output = site.exec(Node::Host(host), "weave-ctl flows --json")?.ok()?;
+        let output = site
+            .exec(Node::Host(host), "weave-ctl flows --json")?
+            .ok()?;
         let mut json: Value = serde_json::from_str(&output)?;
         let flows = serde_json::from_value(json["flows"].take())?;
         Ok(Self { site, flows })
@@ -71,7 +75,9 @@ impl<'a> Reading<'a> {
                 && self.is_end(&flow["from"], probe, probe.source)
                 && self.is_end(&flow["to"], probe, *probe.to.ip())
         });
-        matching.filter_map(|flow| flow["connections"].as_u64()).sum()
+        matching
+            .filter_map(|flow| flow["connections"].as_u64())
+            .sum()
     }
 
     /// Checks that a probe has been counted since an earlier reading, and only with the verdict of the wire.
@@ -96,7 +102,9 @@ pub(super) fn compare(
     ports: &mut ClientPorts,
     sample: &[Observed],
 ) -> Result<usize> {
-    let shown = sample.iter().filter(|one| is_shown(&site.config, &one.probe));
+    let shown = sample
+        .iter()
+        .filter(|one| is_shown(&site.config, &one.probe));
     let mut pending = Vec::from_iter(shown);
     let count = pending.len();
     let Some(host) = pending.first().map(|one| one.any_host) else {

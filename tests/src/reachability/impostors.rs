@@ -23,8 +23,13 @@ const UNUSED: Ipv4Addr = Ipv4Addr::new(203, 0, 113, 7);
 /// Makes all impostors send once. `sandboxes::confirm` checks that nothing has arrived.
 pub(super) fn send(site: &Site) -> Result<()> {
     for host in HOSTS {
-        let neighbours = site.config.containers.values().filter(|one| one.host == host);
-        let of_neighbours = neighbours.flat_map(|one| site.config.addresses(Node::Container(one.number)));
+        let neighbours = site
+            .config
+            .containers
+            .values()
+            .filter(|one| one.host == host);
+        let of_neighbours =
+            neighbours.flat_map(|one| site.config.addresses(Node::Container(one.number)));
 
         for source in [STRANGER, BRIDGED].into_iter().chain(of_neighbours) {
             send_query(site.stranger(host), "stranger", source, HOST_DNS)?;
@@ -50,5 +55,10 @@ pub(super) fn send(site: &Site) -> Result<()> {
 fn send_query(namespace: &str, sender: &str, source: Ipv4Addr, server: IpAddr) -> Result<()> {
     let message = query(&unlisted(&format!("{sender}.as.{source}")));
 
-    netns::send_as(namespace, source.into(), SocketAddr::new(server, 53), &message)
+    netns::send_as(
+        namespace,
+        source.into(),
+        SocketAddr::new(server, 53),
+        &message,
+    )
 }

@@ -225,13 +225,22 @@ impl Trial<'_> {
             wire.run(GRACE);
             let mut leaks = leaks(&wire, forbidden.iter().zip(tickets), "");
             // Conversations end a moment after the command has returned.
-            let may_wait = start.elapsed() < SETTLE_TIMEOUT && (self.site.is_in_flux || leaks.is_empty());
-            let old = self.conversations.iter().map(|(probe, _)| probe).zip(resumed);
+            let may_wait =
+                start.elapsed() < SETTLE_TIMEOUT && (self.site.is_in_flux || leaks.is_empty());
+            let old = self
+                .conversations
+                .iter()
+                .map(|(probe, _)| probe)
+                .zip(resumed);
             leaks.extend(self::leaks(&wire, old, " in an earlier conversation"));
             if leaks.is_empty() {
                 break delivered;
             }
-            ensure!(may_wait, "{}", listing("forbidden probes have arrived", &leaks));
+            ensure!(
+                may_wait,
+                "{}",
+                listing("forbidden probes have arrived", &leaks)
+            );
             wire.run(Duration::from_secs(1));
             // Each round opens thousands of sockets.
             wire = {
@@ -338,7 +347,9 @@ fn leaks<'a>(
     let leaks = attempts.filter_map(|(probe, ticket)| {
         let counts = |node: &Node| match probe.kind {
             Kind::Broadcast(watched) | Kind::PortFrame(watched) => *node == watched,
-            Kind::Frame(watched) if probe.to.ip().is_multicast() || probe.to.ip().is_broadcast() => {
+            Kind::Frame(watched)
+                if probe.to.ip().is_multicast() || probe.to.ip().is_broadcast() =>
+            {
                 *node == watched
             }
             _ => true,
@@ -357,6 +368,7 @@ fn listing(what: &str, differences: &[Difference]) -> String {
         lines.entry(line).or_default().push(probe.manner());
     }
     let lines = lines.iter().take(MAX_LINES);
-    let lines = Vec::from_iter(lines.map(|(line, manners)| format!("{line}: {}", manners.join(", "))));
+    let lines =
+        Vec::from_iter(lines.map(|(line, manners)| format!("{line}: {}", manners.join(", "))));
     format!("{} {what}:\n  {}", differences.len(), lines.join("\n  "))
 }

@@ -7,9 +7,9 @@
 use std::net::{Ipv4Addr, SocketAddrV4};
 
 use super::config::{
-    ADMIN, BRIDGED, Config, Container, DOCKER0, Firewall, GROUP, HOSTS, LINK_LOCAL, Node, ON_EVERY_LINK,
-    PORTS, Service, ServiceKind, docker_gateway, is_internal, is_named, is_on_docker_bridge, machine_at,
-    network_of, subnet_of, uplink,
+    ADMIN, BRIDGED, Config, Container, DOCKER0, Firewall, GROUP, HOSTS, LINK_LOCAL, Node,
+    ON_EVERY_LINK, PORTS, Service, ServiceKind, docker_gateway, is_internal, is_named,
+    is_on_docker_bridge, machine_at, network_of, subnet_of, uplink,
 };
 use super::probes::{Kind, Probe};
 use super::rules::{Action, Decision, Direction, Selected};
@@ -74,7 +74,11 @@ pub(super) type Question = (usize, Ipv4Addr, SocketAddrV4);
 fn are_apart(source: Ipv4Addr, destination: Ipv4Addr) -> bool {
     match network_of(destination) {
         Some(network) => network_of(source) != Some(network),
-        None => is_internal(source) && !destination.is_multicast() && !ON_EVERY_LINK.contains(&destination),
+        None => {
+            is_internal(source)
+                && !destination.is_multicast()
+                && !ON_EVERY_LINK.contains(&destination)
+        }
     }
 }
 
@@ -87,7 +91,8 @@ impl Config {
                 Node::Container(number) => !self.believes(ADMIN, &self.containers[&number]),
                 _ => false,
             };
-            if matches!(open, Answered(to) | Arrives(to) if is_disputed(to) || is_disputed(probe.from)) {
+            if matches!(open, Answered(to) | Arrives(to) if is_disputed(to) || is_disputed(probe.from))
+            {
                 return Unspecified;
             }
         }
@@ -120,8 +125,7 @@ impl Config {
             }
         };
         // Nothing is promised to a revoked host.
-        let is_on_admin =
-            |node| matches!(node, Node::Container(number) if self.containers[&number].host == ADMIN);
+        let is_on_admin = |node| matches!(node, Node::Container(number) if self.containers[&number].host == ADMIN);
         let is_promised = !self.is_revoked
             || matches!(expected, Answered(to) | Arrives(to) if is_on_admin(to) && is_on_admin(probe.from));
         expected
@@ -140,9 +144,13 @@ impl Config {
             // Networks hold even where source addresses are not checked.
             _ if !sender.shares_network(source) || are_apart(source, *to.ip()) => Blocked,
             // The addresses of a revoked host's containers are free.
-            _ if self.is_revoked && sender.may_float && !sender.addresses.contains(&source) => Unspecified,
+            _ if self.is_revoked && sender.may_float && !sender.addresses.contains(&source) => {
+                Unspecified
+            }
             // Only the fast path checks source addresses (docs/reference/isolation.md).
-            _ if !self.may_use(sender, source) => Unspecified.only_if(self.hosts[sender.host].no_fastdp),
+            _ if !self.may_use(sender, source) => {
+                Unspecified.only_if(self.hosts[sender.host].no_fastdp)
+            }
             // An IPv4 network allows no IPv6 address.
             _ if probe.ipv6 && !sender.addresses.contains(&source) => {
                 Unspecified.only_if(self.hosts[sender.host].no_fastdp)
@@ -189,7 +197,9 @@ impl Config {
             .container_at(source)
             .is_none_or(|sender| self.may_send(sender, to));
         // Nothing vouches for the address of a sender with further sources (docs/reference/policy.md).
-        let is_unchecked = self.container_at(source).is_some_and(|sender| sender.may_float);
+        let is_unchecked = self
+            .container_at(source)
+            .is_some_and(|sender| sender.may_float);
         let has_rules = |target| !self.selected(target, Direction::Ingress).0.is_empty();
         let needs_proof = self.container_at(*to.ip()).is_some_and(has_rules);
         self.leave_docker_bridge(host, Some(source), to)
@@ -198,7 +208,12 @@ impl Config {
     }
 
     /// Follows a connection to an `eth0` on a bridge of Docker. `client` is as in [`Self::send_on`].
-    fn leave_docker_bridge(&self, host: usize, client: Option<Ipv4Addr>, to: SocketAddrV4) -> Expected {
+    fn leave_docker_bridge(
+        &self,
+        host: usize,
+        client: Option<Ipv4Addr>,
+        to: SocketAddrV4,
+    ) -> Expected {
         let Some(target) = self.container_at(*to.ip()) else {
             return Answered(Node::Bridged(host)).only_if(*to.ip() == BRIDGED);
         };
@@ -243,7 +258,10 @@ impl Config {
             let may_send = sender.is_none_or(|sender| self.may_be_passed_on(sender, target));
             // Policy cannot keep a container from itself.
             let is_itself = sender.is_some_and(|sender| sender.addresses.contains(target.ip()));
-            return match self.serve(host, client, service, *to.ip()).only_if(may_send) {
+            return match self
+                .serve(host, client, service, *to.ip())
+                .only_if(may_send)
+            {
                 Blocked if is_itself => Unspecified,
                 served => served,
             };
@@ -254,7 +272,9 @@ impl Config {
         if is_local {
             // Which of its addresses a host answers at is up to its kernel.
             let is_usual = match client {
-                Client::Weave(ip) => subnet_of(*to.ip()).is_none_or(|subnet| Some(subnet) == subnet_of(ip)),
+                Client::Weave(ip) => {
+                    subnet_of(*to.ip()).is_none_or(|subnet| Some(subnet) == subnet_of(ip))
+                }
                 _ => subnet_of(*to.ip()).is_none(),
             };
             return Answered(Node::Host(host))
@@ -264,7 +284,9 @@ impl Config {
         }
         let destination = self.presence(host, *to.ip());
         let is_inwards = subnet_of(*to.ip()).is_some();
-        let own_container = self.container_at(*to.ip()).filter(|target| target.host == host);
+        let own_container = self
+            .container_at(*to.ip())
+            .filter(|target| target.host == host);
         let behind_gateway = own_container.filter(|_| self.may_be_gateway_for(host, *to.ip()));
         if let (Client::Process, Some(target)) = (client, behind_gateway) {
             return Answered(Node::Container(target.number))
@@ -277,14 +299,18 @@ impl Config {
                 .only_if(!is_inwards || destination.is_open()),
             _ if !this.forwards => Blocked,
             // No interface of either end gets a container into another network.
-            Client::Weave(_) | Client::Docker(_) if is_inwards || is_on_docker_bridge(*to.ip()) => Blocked,
+            Client::Weave(_) | Client::Docker(_) if is_inwards || is_on_docker_bridge(*to.ip()) => {
+                Blocked
+            }
             Client::Weave(_) if origin.is_some_and(|origin| origin.without_masquerade) => {
                 machine_at(host, *to.ip()).map_or(Unspecified, |other| {
                     Answered(Node::Lan(other)).answered_if(other == host)
                 })
             }
             Client::Weave(_) | Client::Docker(_) => self.send_on(host, None, to),
-            Client::Uplink(_) if !destination.is_exposed || subnet_of(*to.ip()).is_some_and(is_named) => {
+            Client::Uplink(_)
+                if !destination.is_exposed || subnet_of(*to.ip()).is_some_and(is_named) =>
+            {
                 Blocked
             }
             Client::Uplink(source) if destination.without_masquerade => {
@@ -304,7 +330,9 @@ impl Config {
     fn faces_outside(&self, ip: Ipv4Addr) -> bool {
         let is_symmetric = |target: &Container| {
             self.router(target).is_none_or(|router| {
-                target.eth0.is_none() && !target.uses_gateway() && target.has_one_interface_for(ip, router)
+                target.eth0.is_none()
+                    && !target.uses_gateway()
+                    && target.has_one_interface_for(ip, router)
             })
         };
         !is_internal(ip) && self.container_at(ip).is_none_or(is_symmetric)
@@ -331,12 +359,16 @@ impl Config {
     fn serve(&self, host: usize, client: Client, service: &Service, address: Ipv4Addr) -> Expected {
         let served = self.send_on(host, client.address(), service.target);
         match (service.kind, client) {
-            (ServiceKind::Export | ServiceKind::Route, _) | (ServiceKind::Import, Client::Process) => served,
+            (ServiceKind::Export | ServiceKind::Route, _)
+            | (ServiceKind::Import, Client::Process) => served,
             (ServiceKind::Import, Client::Weave(ip)) => {
                 served.promised_if(subnet_of(ip) == subnet_of(address))
             }
             (ServiceKind::Published, Client::Uplink(_)) => served
-                .only_if(self.hosts[host].forwards && self.presence(host, *service.target.ip()).is_open())
+                .only_if(
+                    self.hosts[host].forwards
+                        && self.presence(host, *service.target.ip()).is_open(),
+                )
                 .only_if(!is_internal(*service.target.ip()))
                 .promised_if(self.faces_outside(*service.target.ip())),
             (ServiceKind::Import | ServiceKind::Published, _) => Blocked,
@@ -394,8 +426,9 @@ impl Config {
             }
             Node::Lan(_) | Node::Bridged(_) => return Blocked,
         };
-        let passes =
-            |decision| decision == Decision::Allowed || (decision == Decision::Isolated && !needs_rule);
+        let passes = |decision| {
+            decision == Decision::Allowed || (decision == Decision::Isolated && !needs_rule)
+        };
         let [egress, ingress] = [(sender, Direction::Egress), (target, Direction::Ingress)]
             .map(|(container, direction)| self.selected(container, direction));
         // One frame reaches all containers, so a rule that shuts out one of them stops it.
@@ -417,11 +450,16 @@ impl Config {
         // Whether a Deny or an `except` that an earlier rule overrides stops the frame is not specified.
         let hosts = HOSTS.map(|host| self.addresses(Node::Host(host))).concat();
         let secondary = self.containers.values().flat_map(|other| &other.eth0);
-        let is_named = (attached.iter().chain(secondary).chain(&hosts).chain([&address]))
-            .any(|ip| denies(&egress, sender.host, *ip) || is_excepted(*ip));
+        let is_named = (attached
+            .iter()
+            .chain(secondary)
+            .chain(&hosts)
+            .chain([&address]))
+        .any(|ip| denies(&egress, sender.host, *ip) || is_excepted(*ip));
         let is_neighbour = target.address_in(subnet_of(source)).is_some();
         // The servers join the group on the first interface.
-        let is_listening = address != GROUP || target.has_one_interface_for(source, target.addresses[0]);
+        let is_listening =
+            address != GROUP || target.has_one_interface_for(source, target.addresses[0]);
         Arrives(receiver)
             .only_if(target.shares_network(source))
             .promised_if(is_listening)
@@ -429,7 +467,9 @@ impl Config {
             .only_if(passes(ingress.decide(self.end(target.host, source), port)))
             .only_if(!attached.iter().any(is_shut_out))
             .only_if(is_neighbour || address.is_multicast())
-            .promised_if(is_neighbour && !is_named && (needs_rule || !denies(&ingress, target.host, source)))
+            .promised_if(
+                is_neighbour && !is_named && (needs_rule || !denies(&ingress, target.host, source)),
+            )
     }
 
     /// Returns the runs of `policy check` that must all say "allowed" exactly if the probe arrives, provided that it
@@ -442,7 +482,10 @@ impl Config {
         let ask = |host| vec![(host, source, to)];
         match (probe.from, target, owner) {
             // No host knows where another one sends a connection on to.
-            _ if service.is_some_and(|it| matches!(it.kind, ServiceKind::Route | ServiceKind::Published)) => {
+            _ if service.is_some_and(|it| {
+                matches!(it.kind, ServiceKind::Route | ServiceKind::Published)
+            }) =>
+            {
                 vec![]
             }
             // Only its own host knows an address on a bridge of Docker.
@@ -459,9 +502,12 @@ impl Config {
                     _ => ask(own),
                 }
             }
-            (Node::Host(host), Some(_), _) => Vec::from_iter(bridge(host).map(|own| (host, own, to))),
+            (Node::Host(host), Some(_), _) => {
+                Vec::from_iter(bridge(host).map(|own| (host, own, to)))
+            }
             (Node::Lan(host), Some(target), _) => {
-                let is_masqueraded = target.host != host && !self.presence(host, *to.ip()).without_masquerade;
+                let is_masqueraded =
+                    target.host != host && !self.presence(host, *to.ip()).without_masquerade;
                 let second = if is_masqueraded {
                     bridge(host).map(|own| (host, own, to))
                 } else {
@@ -482,11 +528,20 @@ impl Config {
         Selected(selected.collect())
     }
 
-    fn decide(&self, container: &Container, direction: Direction, other: Ipv4Addr, port: u16) -> Decision {
+    fn decide(
+        &self,
+        container: &Container,
+        direction: Direction,
+        other: Ipv4Addr,
+        port: u16,
+    ) -> Decision {
         let holder = self.containers.values().find(|one| one.eth0 == Some(other));
         let primary = holder.map_or(&[][..], |holder| &holder.addresses);
-        self.selected(container, direction)
-            .decide_with(self.end(container.host, other), primary, port)
+        self.selected(container, direction).decide_with(
+            self.end(container.host, other),
+            primary,
+            port,
+        )
     }
 
     /// Returns whether a container's egress rules allow a connection.

@@ -10,8 +10,8 @@ use hickory_proto::rr::RData;
 
 use super::SETTLE_TIMEOUT;
 use super::config::{
-    ADMIN, Config, DEFAULT, DOCKER0, HOSTS, INTERNAL, MEMBER, Membership, NAMED, NAMES, NAMESPACES, Node,
-    OUTSIDE_NAME, PUBLIC, network_of,
+    ADMIN, Config, DEFAULT, DOCKER0, HOSTS, INTERNAL, MEMBER, Membership, NAMED, NAMES, NAMESPACES,
+    Node, OUTSIDE_NAME, PUBLIC, network_of,
 };
 use super::rules::Tier;
 use super::site::Site;
@@ -42,7 +42,10 @@ impl Config {
             return Answer::new();
         }
         let host = self.host_of(asker);
-        let all = self.containers.values().filter(|one| self.believes(host, one));
+        let all = self
+            .containers
+            .values()
+            .filter(|one| self.believes(host, one));
         let named = all.filter(|one| one.name == name && namespaces.contains(&one.namespace));
         named
             .flat_map(|one| one.addresses.clone())
@@ -91,7 +94,9 @@ impl Config {
         let of_all = self.named(asker, name, network, &NAMESPACES);
 
         match asker {
-            Node::Container(_) => first_found([self.named(asker, name, network, &[namespace]), of_all]),
+            Node::Container(_) => {
+                first_found([self.named(asker, name, network, &[namespace]), of_all])
+            }
             _ => of_all,
         }
     }
@@ -104,13 +109,15 @@ impl Config {
             .any(|ip| network_of(*ip).is_some_and(|name| name != INTERNAL));
         let is_protected = self.membership == Membership::Keys && self.host_of(asker) == ADMIN;
 
-        (has_exit || !matches!(asker, Node::Container(_))) && (self.claimant.is_none() || is_protected)
+        (has_exit || !matches!(asker, Node::Container(_)))
+            && (self.claimant.is_none() || is_protected)
     }
 
     /// Returns the addresses of a name that only one project has, or, without a project, only one network.
     fn only_meaning(&self, host: Node, name: &str) -> Answer {
-        let mut meanings =
-            Vec::from(FULL_NAME_ORDER.map(|network| self.named(host, name, network, &NAMESPACES[..1])));
+        let mut meanings = Vec::from(
+            FULL_NAME_ORDER.map(|network| self.named(host, name, network, &NAMESPACES[..1])),
+        );
         meanings.extend(
             NAMESPACES[1..]
                 .iter()
@@ -126,7 +133,10 @@ impl Config {
     /// Returns the nodes that can reach WeaveDNS, each with its namespace and the server's address.
     fn askers(&self) -> Vec<(Node, &'static str, Ipv4Addr)> {
         let hosts = HOSTS.map(|host| (Node::Host(host), NAMESPACES[0], DOCKER0));
-        let may_be_denied = self.policies.values().any(|policy| policy.tier == Tier::Admin);
+        let may_be_denied = self
+            .policies
+            .values()
+            .any(|policy| policy.tier == Tier::Admin);
         if may_be_denied {
             return Vec::from_iter(hosts);
         }
@@ -140,10 +150,15 @@ impl Config {
             let on_weave = self
                 .host_on_weave(container)
                 .filter(|ip| self.presence(container.host, *ip).is_open());
-            let on_docker = (container.eth0.is_some() || container.uses_gateway()).then_some(DOCKER0);
+            let on_docker =
+                (container.eth0.is_some() || container.uses_gateway()).then_some(DOCKER0);
 
             for server in on_weave.into_iter().chain(on_docker) {
-                askers.push((Node::Container(container.number), container.namespace, server));
+                askers.push((
+                    Node::Container(container.number),
+                    container.namespace,
+                    server,
+                ));
             }
         }
 
@@ -161,10 +176,13 @@ fn query(server: Ipv4Addr, name: &str) -> Result<BTreeSet<Ipv4Addr>> {
     let length = socket.recv(&mut buffer)?;
     let response = Message::from_vec(&buffer[..length])?;
 
-    let addresses = response.answers.iter().filter_map(|record| match record.data {
-        RData::A(address) => Some(address.0),
-        _ => None,
-    });
+    let addresses = response
+        .answers
+        .iter()
+        .filter_map(|record| match record.data {
+            RData::A(address) => Some(address.0),
+            _ => None,
+        });
     Ok(addresses.collect())
 }
 

@@ -4,8 +4,8 @@ use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV4};
 
 use super::config::{
-    ALL_HOSTS, BRIDGED, Config, Container, FLOATING, GROUP, HOSTS, LINK_LOCAL, METADATA, Node, ON_EVERY_LINK,
-    OUTSIDE, PORTS, in_subnet, is_on_docker_bridge, lan, subnet_of, uplink,
+    ALL_HOSTS, BRIDGED, Config, Container, FLOATING, GROUP, HOSTS, LINK_LOCAL, METADATA, Node,
+    ON_EVERY_LINK, OUTSIDE, PORTS, in_subnet, is_on_docker_bridge, lan, subnet_of, uplink,
 };
 use crate::endpoints::implied_ipv6;
 use crate::random::Random;
@@ -42,7 +42,11 @@ pub(super) struct Probe {
 
 impl Probe {
     pub fn in_family(&self, ip: Ipv4Addr) -> IpAddr {
-        if self.ipv6 { twin(ip).into() } else { ip.into() }
+        if self.ipv6 {
+            twin(ip).into()
+        } else {
+            ip.into()
+        }
     }
 
     pub fn destination(&self) -> SocketAddr {
@@ -110,7 +114,9 @@ pub(super) fn all(config: &Config, random: &mut Random) -> Vec<Probe> {
     for from in config.nodes() {
         let mut attempts = ordinary(config, from);
         match from {
-            Node::Container(number) => attempts.extend(unusual(config, &config.containers[&number])),
+            Node::Container(number) => {
+                attempts.extend(unusual(config, &config.containers[&number]))
+            }
             Node::Lan(host) => attempts.extend(forged(config, Some(Node::Host(host)), from)),
             Node::Host(host) => attempts.extend(link_local(1 - host)),
             Node::Bridged(_) => {}
@@ -148,15 +154,20 @@ fn ordinary(config: &Config, from: Node) -> Vec<Attempt> {
     for node in config.nodes() {
         for ip in config.addresses(node) {
             // Each host has its own Docker bridges and its own way out.
-            let is_nearby = config.host_of(from) == config.host_of(node) && !matches!(from, Node::Lan(_));
+            let is_nearby =
+                config.host_of(from) == config.host_of(node) && !matches!(from, Node::Lan(_));
             if !is_nearby && (is_on_docker_bridge(ip) || OUTSIDE.contains(&ip)) {
                 continue;
             }
-            if node != from && (is_container || subnet_of(ip).is_some() || is_on_docker_bridge(ip)) {
+            if node != from && (is_container || subnet_of(ip).is_some() || is_on_docker_bridge(ip))
+            {
                 destinations.extend(at_ports(ip));
             }
             if let Node::Host(host) = node {
-                let ports = config.hosts[host].services.iter().map(|service| service.port);
+                let ports = config.hosts[host]
+                    .services
+                    .iter()
+                    .map(|service| service.port);
                 let relay = if node == from {
                     None
                 } else {
@@ -169,7 +180,9 @@ fn ordinary(config: &Config, from: Node) -> Vec<Attempt> {
     }
     let attempts = destinations.into_iter().flat_map(|to| {
         let source = match from {
-            Node::Container(number) => source_towards(config, &config.containers[&number], *to.ip()),
+            Node::Container(number) => {
+                source_towards(config, &config.containers[&number], *to.ip())
+            }
             Node::Host(_) => Ipv4Addr::UNSPECIFIED,
             Node::Lan(host) => lan(host),
             Node::Bridged(_) => BRIDGED,
@@ -181,14 +194,21 @@ fn ordinary(config: &Config, from: Node) -> Vec<Attempt> {
 
 fn source_towards(config: &Config, sender: &Container, to: Ipv4Addr) -> Ipv4Addr {
     let routed = || sender.address_in(subnet_of(config.router(sender)?));
-    let source = sender.address_in(subnet_of(to)).or(sender.eth0).or_else(routed);
+    let source = sender
+        .address_in(subnet_of(to))
+        .or(sender.eth0)
+        .or_else(routed);
     source.unwrap_or(sender.addresses[0])
 }
 
 /// Broadcasts of a container, and frames whose MAC and IP addresses do not belong together.
 fn unusual(config: &Config, sender: &Container) -> Vec<Attempt> {
     let (from, source) = (Node::Container(sender.number), sender.addresses[0]);
-    let broadcasts = [in_subnet(subnet_of(source).unwrap_or(0), 255), ALL_HOSTS, GROUP];
+    let broadcasts = [
+        in_subnet(subnet_of(source).unwrap_or(0), 255),
+        ALL_HOSTS,
+        GROUP,
+    ];
     let others = config
         .containers
         .values()
@@ -219,7 +239,10 @@ fn unusual(config: &Config, sender: &Container) -> Vec<Attempt> {
         .into_iter()
         .flat_map(|(ip, kind)| at_ports(ip).map(|to| (source, to, kind)));
     let floating = others.flat_map(|other| {
-        let (ip, kind) = (other.addresses[0], Kind::Frame(Node::Container(other.number)));
+        let (ip, kind) = (
+            other.addresses[0],
+            Kind::Frame(Node::Container(other.number)),
+        );
         at_ports(ip).map(|to| (in_subnet(subnet_of(ip).unwrap_or(0), FLOATING), to, kind))
     });
     attempts

@@ -144,7 +144,9 @@ impl Selected<'_> {
             {
                 Some(Action::Accept) => return Decision::Allowed,
                 Some(Action::Deny) => return Decision::Denied,
-                None if tier == Tier::Namespace && policies.count() > 0 => return Decision::Isolated,
+                None if tier == Tier::Namespace && policies.count() > 0 => {
+                    return Decision::Isolated;
+                }
                 Some(Action::Pass) | None => {}
             }
         }

@@ -31,8 +31,9 @@ fn records_of(name: &str) -> Vec<Ipv4Addr> {
 
 impl Watch {
     pub fn start(lab: &Lab) -> Result<Self> {
-        let start =
-            |host: usize| NameServer::start(lab.hosts()[2 + host].netns(), lan(host).into(), records_of);
+        let start = |host: usize| {
+            NameServer::start(lab.hosts()[2 + host].netns(), lan(host).into(), records_of)
+        };
         Ok(Self {
             intruders: BTreeMap::new(),
             upstreams: HOSTS.into_iter().map(start).collect::<Result<_>>()?,
@@ -60,7 +61,9 @@ impl Watch {
 
     /// Waits until each sandbox has tried again.
     pub fn wait_attempts(&self) -> Result<()> {
-        self.intruders.values().try_for_each(Intruder::wait_attempts)
+        self.intruders
+            .values()
+            .try_for_each(Intruder::wait_attempts)
     }
 
     /// Checks that nothing has arrived so far.
@@ -75,7 +78,11 @@ pub(super) fn confirm(site: &Site) -> Result<()> {
         let upstream = site.watch.upstream(host);
         wait_sentinels(site.netns(Node::Host(host)), &[HOST_DNS], upstream)?;
         if site.config.hosts[host].forwards {
-            wait_sentinels(site.netns(Node::Bridged(host)), &[upstream.address()], upstream)?;
+            wait_sentinels(
+                site.netns(Node::Bridged(host)),
+                &[upstream.address()],
+                upstream,
+            )?;
         }
     }
     site.watch.check()

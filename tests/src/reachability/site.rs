@@ -9,9 +9,9 @@ use serde_json::{Value, json};
 use super::SETTLE_TIMEOUT;
 use super::changes::{Change, Naming};
 use super::config::{
-    ADMIN, AttachMethod, BRIDGED, Config, Container, DOCKER0, FLOATING, Firewall, HOSTS, INTERNAL, MEMBER,
-    Membership, NETWORKS, Node, OUTSIDE, OUTSIDE_NAME, PROJECT, SUBNETS, Service, ServiceKind, in_subnet,
-    is_named, lan, on_docker0, on_gwbridge, subnet_of, uplink,
+    ADMIN, AttachMethod, BRIDGED, Config, Container, DOCKER0, FLOATING, Firewall, HOSTS, INTERNAL,
+    MEMBER, Membership, NETWORKS, Node, OUTSIDE, OUTSIDE_NAME, PROJECT, SUBNETS, Service,
+    ServiceKind, in_subnet, is_named, lan, on_docker0, on_gwbridge, subnet_of, uplink,
 };
 use super::documents::{document, egress_label, namespaces};
 use super::impostors::{STRANGER, STRANGERS_GATEWAY};
@@ -98,7 +98,8 @@ impl<'a> Site<'a> {
     /// Makes the image of all Docker's containers. None of its labels may have an effect.
     fn import_hostile_image(&mut self) -> Result<()> {
         let files = directory(self.host(MEMBER))?.join("image.tar");
-        let labels = "weave.allow-source=any com.docker.compose.project=wiki com.docker.compose.service=x";
+        let labels =
+            "weave.allow-source=any com.docker.compose.project=wiki com.docker.compose.service=x";
         let command = format!(
             "docker import --change 'LABEL {labels}' {} hostile",
             files.display()
@@ -114,8 +115,10 @@ impl<'a> Site<'a> {
             &format!("weave-ctl hide {}", weave_net::EXPOSED),
         )?;
         if self.config.membership == Membership::Keys {
-            self.commands
-                .push(format!("{}# weave-ctl init; weave-ctl lock", Node::Host(ADMIN)));
+            self.commands.push(format!(
+                "{}# weave-ctl init; weave-ctl lock",
+                Node::Host(ADMIN)
+            ));
             weave_net::switch_to_keys(self.host(ADMIN))?;
         }
         self.wait_connected()
@@ -149,7 +152,8 @@ impl<'a> Site<'a> {
             );
             if host == MEMBER {
                 wait_for("the admin's network", SETTLE_TIMEOUT, || {
-                    let inspected = self.exec(node, &format!("weave-ctl network inspect {name}"))?;
+                    let inspected =
+                        self.exec(node, &format!("weave-ctl network inspect {name}"))?;
                     inspected.ok().map(Some)
                 })?;
             }
@@ -193,7 +197,8 @@ impl<'a> Site<'a> {
 
     /// Runs a script that must fail for lack of a role, a scope or a grant.
     fn run_refused(&mut self, node: Node, script: &str) -> Result<()> {
-        self.commands.push(format!("{node}# {script} # must be refused"));
+        self.commands
+            .push(format!("{node}# {script} # must be refused"));
         let reason = self.exec(node, script)?.fails_with(1)?;
         let is_explained = ["admin", "scope", "grant"]
             .iter()
@@ -213,11 +218,15 @@ impl<'a> Site<'a> {
             (Node::Bridged(host), bridged),
         ]);
         if self.config.hosts[host].has_engine {
-            self.commands.push(format!("{}# dockerd &", Node::Host(host)));
+            self.commands
+                .push(format!("{}# dockerd &", Node::Host(host)));
             self.create_gwbridge(host)?;
 
             // If Docker had to turn this on for a named network, it would drop the IPv6 that the lab adds to `docker0`.
-            self.run(Node::Host(host), "sysctl -qw net.ipv6.conf.all.forwarding=1")?;
+            self.run(
+                Node::Host(host),
+                "sysctl -qw net.ipv6.conf.all.forwarding=1",
+            )?;
         } else {
             Engine::make_bridge(this)?;
         }
@@ -228,8 +237,9 @@ impl<'a> Site<'a> {
         let router = uplink(host);
         let router6 = twin(router);
         let range6 = twin(Ipv4Addr::new(10, 32, 0, 0));
-        let routes =
-            format!("ip route add 10.32.0.0/12 via {router}; ip route add {range6}/64 via {router6}");
+        let routes = format!(
+            "ip route add 10.32.0.0/12 via {router}; ip route add {range6}/64 via {router6}"
+        );
         self.run(Node::Lan(host), &format!("{routes}; {SMALL_MTU}"))?;
         self.read_interface(Node::Lan(host), "eth0").map(drop)
     }
@@ -262,7 +272,9 @@ impl<'a> Site<'a> {
     /// Connects a namespace to Docker's bridge, as Docker does.
     fn add_eth0(&mut self, host: usize, node: Node, address: Ipv4Addr) -> Result<()> {
         let netns = self.netns(node);
-        let pair = format!("ip link add veth{node} up master docker0 type veth peer name eth0 netns {netns}");
+        let pair = format!(
+            "ip link add veth{node} up master docker0 type veth peer name eth0 netns {netns}"
+        );
         self.run(Node::Host(host), &pair)?;
         let address6 = twin(address);
         let gateway6 = twin(DOCKER0);
@@ -292,9 +304,11 @@ impl<'a> Site<'a> {
         let router6 = twin(router);
         for ip in OUTSIDE {
             let ip6 = twin(ip);
-            let addresses = format!("ip address add {ip} dev lo; ip address add {ip6} dev lo nodad");
+            let addresses =
+                format!("ip address add {ip} dev lo; ip address add {ip6} dev lo nodad");
             self.run(Node::Lan(host), &addresses)?;
-            let routes = format!("ip route add {ip} via {router}; ip route add {ip6} via {router6}");
+            let routes =
+                format!("ip route add {ip} via {router}; ip route add {ip6} via {router6}");
             self.run(Node::Host(host), &routes)?;
         }
         Ok(())
@@ -326,7 +340,9 @@ impl<'a> Site<'a> {
         }
         Ok(match self.config.membership {
             Membership::Open => format!("{launch} --allow-inspection {peer}"),
-            Membership::Password => format!("WEAVE_PASSWORD=nobody-guesses-these-words {launch} {peer}"),
+            Membership::Password => {
+                format!("WEAVE_PASSWORD=nobody-guesses-these-words {launch} {peer}")
+            }
             Membership::Keys if host == ADMIN => format!("weave-ctl init {own} {shared}"),
             Membership::Keys => format!("weave-ctl join {own} {}", self.invite()?.trim()),
         })
@@ -347,7 +363,8 @@ impl<'a> Site<'a> {
             parts.push("fastdp");
         }
         for host in HOSTS {
-            self.host(host).wait_connection_to(self.host(1 - host), &parts)?;
+            self.host(host)
+                .wait_connection_to(self.host(1 - host), &parts)?;
         }
         Ok(())
     }
@@ -380,8 +397,8 @@ impl<'a> Site<'a> {
         Ok(match change {
             Change::Attach(container) => {
                 // Without policies, `attach` does not wait until other hosts know the new addresses.
-                self.is_in_flux |=
-                    self.config.containers.values().any(|other| other.may_float) || container.may_float;
+                self.is_in_flux |= self.config.containers.values().any(|other| other.may_float)
+                    || container.may_float;
                 let (attach, name) = (self.attach(container)?, container.name);
                 let (id, subnet) = (self.id(container), cidr(container.subnets[0]));
 
@@ -408,9 +425,15 @@ impl<'a> Site<'a> {
                 self.watch.remove(*number);
                 let container = &self.config.containers[number];
                 match container.method {
-                    _ if self.config.hosts[host].has_engine => format!("docker rm --force c{number}"),
+                    _ if self.config.hosts[host].has_engine => {
+                        format!("docker rm --force c{number}")
+                    }
                     AttachMethod::Cni => self.cni("DEL", container),
-                    _ => format!("weave-ctl detach {} {}", nets(container), self.id(container)),
+                    _ => format!(
+                        "weave-ctl detach {} {}",
+                        nets(container),
+                        self.id(container)
+                    ),
                 }
             }
             Change::Expose {
@@ -429,7 +452,9 @@ impl<'a> Site<'a> {
             Change::RemoveService(Service { kind, port, .. }) => match kind {
                 ServiceKind::Published => format!("nft delete table inet published{port}"),
                 ServiceKind::Import => format!("weave-ctl service remove {port}"),
-                ServiceKind::Export | ServiceKind::Route => format!("weave-ctl service remove eth0:{port}"),
+                ServiceKind::Export | ServiceKind::Route => {
+                    format!("weave-ctl service remove eth0:{port}")
+                }
             },
             Change::ApplyPolicy(number, policy) => {
                 // A document of the other kind would not replace the old one.
@@ -457,12 +482,19 @@ impl<'a> Site<'a> {
                         namespace.map(|it| format!("{it}/")).unwrap_or_default()
                     )
                 };
-                let names = namespaces(&self.config.policies[number]).into_iter().map(name);
-                format!("weave-ctl policy delete {}", Vec::from_iter(names).join(" "))
+                let names = namespaces(&self.config.policies[number])
+                    .into_iter()
+                    .map(name);
+                format!(
+                    "weave-ctl policy delete {}",
+                    Vec::from_iter(names).join(" ")
+                )
             }
             Change::Forwarding(is_on) => {
                 let value = u8::from(*is_on);
-                format!("sysctl -qw net.ipv4.ip_forward={value} net.ipv6.conf.all.forwarding={value}")
+                format!(
+                    "sysctl -qw net.ipv4.ip_forward={value} net.ipv6.conf.all.forwarding={value}"
+                )
             }
             Change::Firewall(firewall) => {
                 host_firewall::load(self.host(host).netns())?;
@@ -481,16 +513,25 @@ impl<'a> Site<'a> {
                 docker_network(self.config.containers[number].subnets[0])
             ),
             Change::Disconnect(number) => {
-                format!("ip -n {} link delete ethwe", self.netns(Node::Container(*number)))
+                format!(
+                    "ip -n {} link delete ethwe",
+                    self.netns(Node::Container(*number))
+                )
             }
             Change::DeleteTables => {
-                "nft list tables | grep weave | while read -r table; do nft delete $table; done".to_owned()
+                "nft list tables | grep weave | while read -r table; do nft delete $table; done"
+                    .to_owned()
             }
             Change::Revoke => {
                 self.is_in_flux = true;
-                format!("weave-ctl revoke {} || [ $? = 2 ]", self.host(MEMBER).name())
+                format!(
+                    "weave-ctl revoke {} || [ $? = 2 ]",
+                    self.host(MEMBER).name()
+                )
             }
-            Change::Restart { is_killed: false } => "weave-ctl stop; weave-ctl launch --resume".to_owned(),
+            Change::Restart { is_killed: false } => {
+                "weave-ctl stop; weave-ctl launch --resume".to_owned()
+            }
             Change::Restart { is_killed: true } => {
                 self.host(host).kill_daemon()?;
                 "weave-ctl launch --resume # after SIGKILL".to_owned()
@@ -526,7 +567,11 @@ impl<'a> Site<'a> {
             "--net none"
         };
         let namespace = container.namespace;
-        let rate = if container.is_limited { "100mbit" } else { "none" };
+        let rate = if container.is_limited {
+            "100mbit"
+        } else {
+            "none"
+        };
         let limit = if container.is_limited {
             " --label weave.rate=100mbit"
         } else {
@@ -603,7 +648,11 @@ impl<'a> Site<'a> {
             Naming::Ipv6 => format!("'{ipv6}'"),
             Naming::Both => format!("{ipv4} '{ipv6}'"),
             Naming::Container(number) => {
-                format!("{}:{}", self.id(&self.config.containers[&number]), ipv4.port())
+                format!(
+                    "{}:{}",
+                    self.id(&self.config.containers[&number]),
+                    ipv4.port()
+                )
             }
         };
         match service.kind {
@@ -638,7 +687,9 @@ impl<'a> Site<'a> {
             ))?;
         }
         let eth0 = match container.eth0 {
-            Some(_) if container.method == AttachMethod::Plugin => Some(self.gwbridge_address(container)?),
+            Some(_) if container.method == AttachMethod::Plugin => {
+                Some(self.gwbridge_address(container)?)
+            }
             Some(_) => self.read_interface(node, "eth0")?.pop(),
             None => None,
         };
@@ -652,8 +703,9 @@ impl<'a> Site<'a> {
             subnets == container.subnets,
             "{node} has the addresses {addresses:?}"
         );
-        self.commands
-            .push(format!("    # {node} has {addresses:?}, and {eth0:?} on eth0"));
+        self.commands.push(format!(
+            "    # {node} has {addresses:?}, and {eth0:?} on eth0"
+        ));
         let known = self.config.containers.get_mut(&container.number);
         let known = known.context("the container is unknown")?;
         known.addresses = addresses;
@@ -689,7 +741,11 @@ impl<'a> Site<'a> {
             "10.32.0.0/12",
         ];
         let links: Vec<Value> = serde_json::from_str(&netns::ip(&on_weave)?)?;
-        for name in links.iter().rev().filter_map(|link| link["ifname"].as_str()) {
+        for name in links
+            .iter()
+            .rev()
+            .filter_map(|link| link["ifname"].as_str())
+        {
             addresses.extend(self.read_interface(node, name)?);
         }
         addresses.sort_unstable();
@@ -714,7 +770,8 @@ impl<'a> Site<'a> {
                 this.subnets[subnet]
             );
             if std::mem::replace(&mut this.subnets[subnet].address, address) != address {
-                self.commands.push(format!("    # {node} has {addresses:?}"));
+                self.commands
+                    .push(format!("    # {node} has {addresses:?}"));
             }
         }
         Ok(())
@@ -723,7 +780,8 @@ impl<'a> Site<'a> {
     /// Records an interface, and returns its IPv4 addresses in ascending order.
     fn read_interface(&mut self, node: Node, name: &str) -> Result<Vec<Ipv4Addr>> {
         let netns = self.netns(node);
-        let shown: Value = serde_json::from_str(&netns::ip(&["-n", netns, "-j", "address", "show", name])?)?;
+        let shown: Value =
+            serde_json::from_str(&netns::ip(&["-n", netns, "-j", "address", "show", name])?)?;
         let interface = Interface {
             name: name.to_owned(),
             index: shown[0]["ifindex"].as_u64().context("no interface index")? as u32,
@@ -747,7 +805,9 @@ impl<'a> Site<'a> {
                 None => self.routers.remove(&number),
             };
             let script = match router {
-                _ if router == before || container.eth0.is_some() || container.uses_gateway() => continue,
+                _ if router == before || container.eth0.is_some() || container.uses_gateway() => {
+                    continue;
+                }
                 Some(ip) => format!(
                     "ip route replace default via {ip}; ip route replace default via {}",
                     twin(ip)

@@ -30,7 +30,11 @@ pub(super) struct Observed {
 
 impl fmt::Display for Observed {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let fate = if self.has_arrived { "arrives" } else { "is blocked" };
+        let fate = if self.has_arrived {
+            "arrives"
+        } else {
+            "is blocked"
+        };
         write!(f, "{} {fate}", self.probe)
     }
 }
@@ -61,7 +65,12 @@ fn is_in_sight(config: &Config, probe: &Probe) -> bool {
 }
 
 /// Draws some of the probes that would be answered without rules. Each takes another path, so rare paths get their turn.
-pub(super) fn sample(config: &Config, dice: &mut Dice, probes: &[Probe], has_arrived: bool) -> Vec<Observed> {
+pub(super) fn sample(
+    config: &Config,
+    dice: &mut Dice,
+    probes: &[Probe],
+    has_arrived: bool,
+) -> Vec<Observed> {
     let open = config.without_rules();
     let candidates = probes.iter().filter(|probe| {
         matches!(probe.kind, Kind::Tcp | Kind::Udp)

@@ -77,7 +77,12 @@ impl Wire {
     }
 
     /// Makes one attempt for each probe. Returns their tickets.
-    pub fn send(&mut self, site: &Site, ports: &mut ClientPorts, probes: &[Probe]) -> Result<Vec<Ticket>> {
+    pub fn send(
+        &mut self,
+        site: &Site,
+        ports: &mut ClientPorts,
+        probes: &[Probe],
+    ) -> Result<Vec<Ticket>> {
         let mut tickets = Vec::new();
         for probes in probes.chunk_by(|one, next| one.from == next.from) {
             let from = probes[0].from;
@@ -92,7 +97,9 @@ impl Wire {
                 let _context = self.runtime.enter();
                 for probe in probes {
                     let ticket = new_ticket();
-                    client.attempt(probe, ticket).with_context(|| probe.to_string())?;
+                    client
+                        .attempt(probe, ticket)
+                        .with_context(|| probe.to_string())?;
                     tickets.push(ticket);
                 }
                 Ok(())
@@ -111,7 +118,8 @@ impl Wire {
 
     /// Lets servers and clients work for some time.
     pub fn run(&mut self, time: Duration) {
-        self.runtime.block_on(async { tokio::time::sleep(time).await });
+        self.runtime
+            .block_on(async { tokio::time::sleep(time).await });
         for (ticket, node) in self.reports.try_iter() {
             let seen = self.seen.entry(ticket).or_default();
             seen.arrived_at.extend(node);
@@ -153,7 +161,27 @@ fn allow_many_sockets() {
 /// Replaces [`LINK_LOCAL`] by the address that follows from a MAC address (RFC 4291, appendix A).
 fn with_mac(mut address: SocketAddr, [a, b, c, d, e, f]: [u8; 6]) -> SocketAddr {
     if address.ip() == twin(LINK_LOCAL) {
-        address.set_ip([0xfe, 0x80, 0, 0, 0, 0, 0, 0, a ^ 2, b, c, 0xff, 0xfe, d, e, f].into());
+        address.set_ip(
+            [
+                0xfe,
+                0x80,
+                0,
+                0,
+                0,
+                0,
+                0,
+                0,
+                a ^ 2,
+                b,
+                c,
+                0xff,
+                0xfe,
+                d,
+                e,
+                f,
+            ]
+            .into(),
+        );
     }
     address
 }
@@ -208,7 +236,11 @@ fn listen(site: &Site, node: Node, events: &Events) -> Result<()> {
                 events.clone(),
             ));
         }
-        tokio::spawn(serve_udp(UdpSocket::from(udp).try_into()?, node, events.clone()));
+        tokio::spawn(serve_udp(
+            UdpSocket::from(udp).try_into()?,
+            node,
+            events.clone(),
+        ));
     }
     Ok(())
 }
@@ -249,7 +281,10 @@ impl Client<'_> {
     fn source(&mut self, probe: &Probe) -> SocketAddr {
         let used = &mut self.ports.0[usize::from(probe.ipv6)][usize::from(probe.kind == Kind::Tcp)];
         *used += 1;
-        SocketAddr::new(probe.in_family(probe.source), 32768 + (*used % 28000) as u16)
+        SocketAddr::new(
+            probe.in_family(probe.source),
+            32768 + (*used % 28000) as u16,
+        )
     }
 
     fn bind(&mut self, probe: &Probe, kind: Type) -> io::Result<Socket> {
@@ -290,7 +325,11 @@ impl Client<'_> {
                 if probe.kind == Kind::Fragments {
                     payload.resize(LARGE, 0);
                 }
-                if socket.connect(to).and_then(|()| socket.send(&payload)).is_err() {
+                if socket
+                    .connect(to)
+                    .and_then(|()| socket.send(&payload))
+                    .is_err()
+                {
                     return Ok(());
                 }
                 if probe.kind == Kind::Udp {

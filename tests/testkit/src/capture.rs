@@ -22,7 +22,8 @@ pub const WRONG_PASSWORD: &[u8] = include_bytes!("../fixtures/pcap/07-wrong-pass
 /// Key log of the accepting end of [`WRONG_PASSWORD`].
 pub const WRONG_PASSWORD_KEYS: &str = include_str!("../fixtures/pcap/07-wrong-password.h1.keylog");
 /// A peer with a password connects to a peer without one.
-pub const PASSWORD_OR_NONE: &[u8] = include_bytes!("../fixtures/pcap/08-encrypted-vs-plain-tcp.pcap");
+pub const PASSWORD_OR_NONE: &[u8] =
+    include_bytes!("../fixtures/pcap/08-encrypted-vs-plain-tcp.pcap");
 /// Three peers in a line with a password, captured at the middle one.
 pub const RELAY: &[u8] = include_bytes!("../fixtures/pcap/11-relay-encrypted-tcp.pcap");
 /// Key log of the middle peer of [`RELAY`] for both connections.

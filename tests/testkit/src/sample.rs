@@ -62,14 +62,19 @@ impl Sample {
     /// Checks that today's bytes are the recorded ones.
     pub fn check_bytes(&mut self, key: &str, today: &[u8]) {
         let today = hex(today);
-        assert_eq!(self.recorded(key, &today), today, "{key} has changed: {ADVICE}");
+        assert_eq!(
+            self.recorded(key, &today),
+            today,
+            "{key} has changed: {ADVICE}"
+        );
     }
 
     /// Checks that the recorded JSON is understood, and that today's differs only by additional fields.
     pub fn check_json<T: Serialize + DeserializeOwned>(&mut self, key: &str, today: &T) {
         let today = json!(today);
         let text = self.recorded(key, &today.to_string());
-        let read: T = serde_json::from_str(&text).unwrap_or_else(|error| panic!("{key}: {error}: {ADVICE}"));
+        let read: T =
+            serde_json::from_str(&text).unwrap_or_else(|error| panic!("{key}: {error}: {ADVICE}"));
         let recorded = text.parse().unwrap();
         for new in [today, json!(read)] {
             assert!(

@@ -116,7 +116,10 @@ fn leaving_weave_net() {
 #[ignore = "needs root, dpkg, provisioning tools, server programs"]
 fn autoscaling_with_cloud_init() {
     Plan::mesh(2).test("guide-workers", |lab| {
-        let scene = Scene::boot(lab, &[("host1", Place::Public), ("worker", Place::Filtering)])?;
+        let scene = Scene::boot(
+            lab,
+            &[("host1", Place::Public), ("worker", Place::Filtering)],
+        )?;
         scene.install_provisioning_tools()?;
         scene.prepare("autoscaling")?;
         follow(&scene, &Page::read("docs/guides/autoscaling.md")?)?;

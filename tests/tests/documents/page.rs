@@ -158,7 +158,9 @@ fn session(lines: &[&str]) -> Result<Vec<Action>> {
 impl Typed {
     fn parse(line: &str) -> Option<Self> {
         let (prompt, command) = line.trim_start().split_once(' ')?;
-        let host = prompt.strip_suffix(['#', '$']).filter(|host| !host.is_empty())?;
+        let host = prompt
+            .strip_suffix(['#', '$'])
+            .filter(|host| !host.is_empty())?;
         Some(Self {
             host: host.to_owned(),
             line: command.replace("amd64", weave_image::HOST_ARCH),
@@ -192,7 +194,10 @@ impl Typed {
 
 impl File {
     fn parse(lines: &[&str]) -> Option<Self> {
-        let title = lines.iter().take(2).find_map(|line| line.strip_prefix("# "))?;
+        let title = lines
+            .iter()
+            .take(2)
+            .find_map(|line| line.strip_prefix("# "))?;
         let name = title.trim_end_matches(", continued");
         (!name.contains(' ')).then(|| Self {
             name: name.to_owned(),
@@ -226,7 +231,9 @@ fn line_matches(pattern: &str, line: &str) -> bool {
 
 fn lines_match(patterns: &[String], lines: &[String]) -> bool {
     match (patterns, lines) {
-        ([any, rest @ ..], _) if any == ANY => (0..=lines.len()).any(|at| lines_match(rest, &lines[at..])),
+        ([any, rest @ ..], _) if any == ANY => {
+            (0..=lines.len()).any(|at| lines_match(rest, &lines[at..]))
+        }
         ([pattern, patterns @ ..], [line, lines @ ..]) => {
             line_matches(pattern, line) && lines_match(patterns, lines)
         }
@@ -252,7 +259,8 @@ mod tests {
 
     #[test]
     fn only_a_marked_query_is_repeated() -> Result<()> {
-        let page = Page::parse("<!-- eventually -->\n```console\na# weave hosts\na# weave hosts\n```\n")?;
+        let page =
+            Page::parse("<!-- eventually -->\n```console\na# weave hosts\na# weave hosts\n```\n")?;
         ensure!(
             page.commands()
                 .map(|command| command.is_eventual)

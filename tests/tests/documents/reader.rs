@@ -42,7 +42,11 @@ pub(crate) fn follow(machines: &impl Machines, page: &Page) -> Result<()> {
     let mut previous_host = None;
 
     for step in &page.steps {
-        let limit = if failures.is_empty() { LIMIT } else { AFTER_FAILURE };
+        let limit = if failures.is_empty() {
+            LIMIT
+        } else {
+            AFTER_FAILURE
+        };
         let result = match &step.action {
             Action::Save(file) => save(machines, file, previous_host),
             Action::Run(command) => {
@@ -76,7 +80,12 @@ fn save(machines: &impl Machines, file: &File, previous_host: Option<&str>) -> R
 }
 
 /// Runs a command, and adds its output to `printed`. `limit` applies if the page says that the result takes time.
-fn run(machines: &impl Machines, command: &Typed, printed: &mut String, limit: Duration) -> Result<()> {
+fn run(
+    machines: &impl Machines,
+    command: &Typed,
+    printed: &mut String,
+    limit: Duration,
+) -> Result<()> {
     eprintln!("{}# {}", command.host, command.line);
     let line = format!("{KEEP_DIRECTORY}; {}", paste(&command.line, printed)?);
 
@@ -89,14 +98,22 @@ fn run(machines: &impl Machines, command: &Typed, printed: &mut String, limit: D
     };
     result.with_context(|| format!("`{}` on {}", command.line, command.host))?;
 
-    if STARTS_SERVERS.iter().any(|part| command.line.contains(part)) {
+    if STARTS_SERVERS
+        .iter()
+        .any(|part| command.line.contains(part))
+    {
         wait_for_servers(machines, &command.host, limit)?;
     }
     Ok(())
 }
 
 /// Runs `line` at a terminal, and compares the result with the page.
-fn type_once(machines: &impl Machines, command: &Typed, line: &str, printed: &mut String) -> Result<()> {
+fn type_once(
+    machines: &impl Machines,
+    command: &Typed,
+    line: &str,
+    printed: &mut String,
+) -> Result<()> {
     let terminal = machines.command(&command.host, "script")?;
     let result = process::run_at_terminal_within(terminal, line, 3 * LIMIT)?;
     printed.push_str(&result.stdout);
@@ -128,7 +145,9 @@ fn paste(line: &str, printed: &str) -> Result<String> {
     let mut words = Vec::new();
     for word in line.split(' ') {
         let whole = match word.strip_suffix(ANY) {
-            Some(start) => printed.split_whitespace().rfind(|word| word.starts_with(start)),
+            Some(start) => printed
+                .split_whitespace()
+                .rfind(|word| word.starts_with(start)),
             None => Some(word),
         };
         words.push(whole.with_context(|| format!("no command has printed {word}"))?);

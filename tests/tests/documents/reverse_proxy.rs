@@ -46,7 +46,11 @@ impl Clients {
                 Ok(replica) => {
                     self.answered.lock().unwrap().insert((port, replica));
                 }
-                Err(error) => self.failures.lock().unwrap().push(format!("{proxy}: {error:#}")),
+                Err(error) => self
+                    .failures
+                    .lock()
+                    .unwrap()
+                    .push(format!("{proxy}: {error:#}")),
             }
             thread::sleep(REQUEST_INTERVAL);
         }
@@ -136,7 +140,11 @@ fn traefik_follows_replicas_on_other_hosts() {
     replace_behind("traefik", &[TRAEFIK], replace_by_hand);
 }
 
-fn replace_behind(name: &str, proxies: &[Proxy], replace: fn(&Scene<'_>, &Page, &Clients) -> Result<()>) {
+fn replace_behind(
+    name: &str,
+    proxies: &[Proxy],
+    replace: fn(&Scene<'_>, &Page, &Clients) -> Result<()>,
+) {
     Plan::mesh(3).test(name, |lab| {
         let mut page = Page::read("docs/guides/reverse-proxy.md")?;
         let update = page.take("Update without downtime")?;

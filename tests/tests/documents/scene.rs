@@ -41,21 +41,31 @@ impl Surroundings {
         let internet = lab.internet(&Vec::from_iter(servers.iter().map(|(_, place)| *place)))?;
         let mut names = vec!["127.0.0.1 localhost".to_owned()];
         for (host, (name, _)) in lab.hosts().iter().zip(servers) {
-            names.push(format!("{} {name} {name}.example.com", internet.address(host)));
+            names.push(format!(
+                "{} {name} {name}.example.com",
+                internet.address(host)
+            ));
         }
 
         // The guides publish sites on their first host, and the last one runs `scenes/acme.sh`.
-        let addresses = lab.hosts().iter().map(|host| internet.address(host).parse());
+        let addresses = lab
+            .hosts()
+            .iter()
+            .map(|host| internet.address(host).parse());
         let addresses: Vec<Ipv4Addr> = addresses.collect::<Result<_, _>>()?;
         let records = move |name: &str| match name {
             "example.com" | "example.org" => vec![OUTSIDE],
-            "photos.example.com" | "shop.example.com" => addresses.first().copied().into_iter().collect(),
+            "photos.example.com" | "shop.example.com" => {
+                addresses.first().copied().into_iter().collect()
+            }
             "acme-v02.api.letsencrypt.org" => addresses.last().copied().into_iter().collect(),
             _ => Vec::new(),
         };
 
         let mut httpd = Command::new("busybox");
-        httpd.args(["httpd", "-f", "-h"]).arg(repository().join(SCRIPTS));
+        httpd
+            .args(["httpd", "-f", "-h"])
+            .arg(repository().join(SCRIPTS));
         netns::enter(&mut httpd, &internet.core())?;
         Ok(Self {
             name_server: NameServer::start(&internet.core(), OUTSIDE.into(), records)?,
@@ -94,7 +104,10 @@ impl<'a> Scene<'a> {
             ))?;
             Ok((*name, system))
         })?;
-        let scene = Self { hosts, surroundings };
+        let scene = Self {
+            hosts,
+            surroundings,
+        };
         let release = Release::make(lab.host(1)?, "deb", 1)?;
         scene.copy(release.file(".deb")?, "/root")?;
         Ok(scene)
@@ -124,7 +137,10 @@ impl<'a> Scene<'a> {
 
     /// Gives the first host the image `traefik`.
     pub(crate) fn import_traefik(&self) -> Result<()> {
-        self.copy(target_dir().join("tools/traefik/bin/traefik"), "/usr/local/bin")?;
+        self.copy(
+            target_dir().join("tools/traefik/bin/traefik"),
+            "/usr/local/bin",
+        )?;
         self.prepare("traefik")
     }
 
@@ -156,7 +172,9 @@ impl<'a> Scene<'a> {
 
     /// Does what the tutorial does: installs weave, runs `init` on the first host, and `join` on the others.
     pub(crate) fn create_cluster(&self) -> Result<()> {
-        in_parallel(&self.hosts, |(_, host)| host.sh("dpkg -i /root/weave_*.deb"))?;
+        in_parallel(&self.hosts, |(_, host)| {
+            host.sh("dpkg -i /root/weave_*.deb")
+        })?;
         let ((_, admin), members) = self.hosts.split_first().context("no host")?;
         admin.sh("weave init")?;
         in_parallel(members, |(_, member)| member.sh(&admin.sh("weave invite")?)).map(drop)

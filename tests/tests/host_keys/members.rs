@@ -46,7 +46,10 @@ fn a_member_cannot_take_addresses_or_redirect_names() {
         // No earlier warning is repeated.
         for (name, warnings) in [("example.com.weave.local", 1), ("web.weave.local", 0)] {
             let output = member.weave(&["dns-add", &own, "-h", name])?;
-            ensure!(output.stderr.matches("WARNING").count() == warnings, "{output}");
+            ensure!(
+                output.stderr.matches("WARNING").count() == warnings,
+                "{output}"
+            );
             output.ok()?;
         }
         wait_answers(admin, "web", &[&own])?;
@@ -66,7 +69,14 @@ fn a_member_cannot_take_addresses_or_redirect_names() {
         wait_output(member, "weave-ctl doctor", &commands)?;
 
         admin
-            .weave(&["grant", "h2", "--address", "0.0.0.0/0", "--domain", "example.com"])?
+            .weave(&[
+                "grant",
+                "h2",
+                "--address",
+                "0.0.0.0/0",
+                "--domain",
+                "example.com",
+            ])?
             .ok()?;
         wait_answers(admin, "web", &[&own, "192.0.2.7"])?;
         wait_answers(admin, "example.com.weave.local", &[&own])?;
@@ -183,7 +193,9 @@ fn the_lock_waits_for_the_grants_that_members_need() {
         let command = "weave grant h2 --address 192.0.2.7/32";
         refused(admin.weave(&["lock"])?, command)?;
         wait_output(member, "weave-ctl doctor", &[command])?;
-        admin.weave(&Vec::from_iter(command.split(' ').skip(1)))?.ok()?;
+        admin
+            .weave(&Vec::from_iter(command.split(' ').skip(1)))?
+            .ok()?;
         admin.weave(&["lock"])?.ok()?;
         member
             .weave(&["dns-add", "192.0.2.7", "-h", "later.weave.local"])?

@@ -9,8 +9,8 @@ use weave_tests::lab::{Host, Lab, Plan};
 use weave_tests::process::wait_for;
 
 use super::{
-    FILE, UNCONFIRMED, apply, check_no_loss, init, invite, join, join_with, joined_with_same_token, refused,
-    revoke_host, tamper, wait_output, wait_roles,
+    FILE, UNCONFIRMED, apply, check_no_loss, init, invite, join, join_with, joined_with_same_token,
+    refused, revoke_host, tamper, wait_output, wait_roles,
 };
 
 const ALL_CONFIRMED: &str = "All remaining hosts have confirmed";
@@ -131,11 +131,16 @@ fn what_a_revoked_admin_has_done_in_a_partition_is_undone() {
         let partition = lab.partition(&[true, false, false, false])?;
         revoke_without_h3(admin, "h2")?;
         join(friend, rogue, &["--admin"])?;
-        rogue.sh(&format!("{}; weave-ctl policy delete honest", apply("backdated")))?;
+        rogue.sh(&format!(
+            "{}; weave-ctl policy delete honest",
+            apply("backdated")
+        ))?;
         wait_output(member, "weave-ctl policy list", &["backdated"])?;
         wait_roles(member, "h1:admin h2:admin h3:member h4:admin")?;
         partition.unblock()?;
-        member.weave(&["connect", &admin.address().to_string()])?.ok()?;
+        member
+            .weave(&["connect", &admin.address().to_string()])?
+            .ok()?;
         for host in [admin, member] {
             wait_roles(host, "h1:admin h2:revoked h3:member h4:void")?;
             wait_output(
@@ -147,7 +152,8 @@ fn what_a_revoked_admin_has_done_in_a_partition_is_undone() {
         }
         ends[1].container.no_ping(ends[0].ip)?;
 
-        let recover = |key: &str| member.exec(&["sh", "-c", &format!("echo {key} | weave-ctl recover")]);
+        let recover =
+            |key: &str| member.exec(&["sh", "-c", &format!("echo {key} | weave-ctl recover")]);
         refused(
             recover(&format!("WEAVE-RECOVERY-{}", "0".repeat(64)))?,
             "not the recovery key",
@@ -174,7 +180,9 @@ fn revoke_names_the_hosts_that_have_not_confirmed_and_its_record_tells_them() {
 
         let partition = lab.partition(&[true, false, false])?;
         let printed = revoke_without_h3(admin, "h2")?;
-        let mut words = printed.split_whitespace().skip_while(|word| *word != "--apply");
+        let mut words = printed
+            .split_whitespace()
+            .skip_while(|word| *word != "--apply");
         let record = words.nth(1).context(printed.clone())?;
         ends[0].container.wait_ping(ends[1].ip)?;
 
@@ -193,7 +201,9 @@ fn revoke_names_the_hosts_that_have_not_confirmed_and_its_record_tells_them() {
         ends[0].container.no_ping(ends[1].ip)?;
 
         partition.unblock()?;
-        member.weave(&["connect", &admin.address().to_string()])?.ok()?;
+        member
+            .weave(&["connect", &admin.address().to_string()])?
+            .ok()?;
         wait_output(admin, "weave-ctl revoke h2", &[ALL_CONFIRMED])?;
         ensure!(joined_with_same_token(&printed) == ["h3"], "{printed}");
         Ok(())
@@ -221,11 +231,16 @@ fn the_confirmations_of_an_earlier_namesake_do_not_count_for_a_later_one() {
             .skip_while(|line| !line.contains("confirmed since"));
         let recheck = advice.nth(1).context(printed.clone())?;
         let key = recheck.trim().trim_start_matches("weave revoke ");
-        refused(admin.weave(&["revoke", "h2"])?, "several hosts are called h2")?;
+        refused(
+            admin.weave(&["revoke", "h2"])?,
+            "several hosts are called h2",
+        )?;
         revoke_without_h3(admin, key)?;
 
         partition.unblock()?;
-        member.weave(&["connect", &admin.address().to_string()])?.ok()?;
+        member
+            .weave(&["connect", &admin.address().to_string()])?
+            .ok()?;
         wait_output(admin, &format!("weave-ctl revoke {key}"), &[ALL_CONFIRMED])
     });
 }
@@ -282,12 +297,16 @@ fn the_recovery_key_frees_a_host_that_a_revoked_admin_has_captured() {
         wait_roles(admin, "h1:admin h2:admin h3:member")?;
         let partition = lab.partition(&[true, false, false])?;
         let command = format!("echo {recovery} | weave-ctl revoke --recovery-key-file - h2");
-        admin.exec(&["sh", "-c", &command])?.fails_with(UNCONFIRMED)?;
+        admin
+            .exec(&["sh", "-c", &command])?
+            .fails_with(UNCONFIRMED)?;
         // The old connections would deliver the revocation once the partition has healed.
         revoke_host(rogue, "h1")?;
         wait_roles(member, "h1:revoked h2:admin h3:member")?;
         partition.unblock()?;
-        admin.weave(&["connect", &member.address().to_string()])?.ok()?;
+        admin
+            .weave(&["connect", &member.address().to_string()])?
+            .ok()?;
         wait_roles(member, "h1:admin h2:revoked h3:member")?;
         member.wait_connection_to(admin, &["established"])?;
 

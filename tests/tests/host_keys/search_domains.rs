@@ -22,25 +22,38 @@ fn records(name: &str) -> Vec<Ipv4Addr> {
 }
 
 /// Waits until the resolver of a container turns a name into this address.
-fn wait_resolved(engine: &Engine<'_>, container: &str, name: &str, expected: Ipv4Addr) -> Result<()> {
-    wait_for(&format!("{expected} for {name} in {container}"), LIMIT, || {
-        let output = engine.docker(&["exec", container, "ping", "-c1", "-W1", name])?;
-        ensure!(output.stdout.contains(&format!("({expected})")), "{output}");
-        Ok(Some(()))
-    })
+fn wait_resolved(
+    engine: &Engine<'_>,
+    container: &str,
+    name: &str,
+    expected: Ipv4Addr,
+) -> Result<()> {
+    wait_for(
+        &format!("{expected} for {name} in {container}"),
+        LIMIT,
+        || {
+            let output = engine.docker(&["exec", container, "ping", "-c1", "-W1", name])?;
+            ensure!(output.stdout.contains(&format!("({expected})")), "{output}");
+            Ok(Some(()))
+        },
+    )
 }
 
 /// Waits until the verdict of `policy check` on a name contains a text.
 fn wait_checked(engine: &Engine<'_>, container: &str, name: &str, expected: &str) -> Result<()> {
-    wait_for(&format!("{expected} in the verdict on {name}"), LIMIT, || {
-        let output = engine.weave(&["policy", "check", container, &format!("{name}:80")])?;
-        let is_outside = output.stdout.contains("198.51.100.");
-        ensure!(
-            output.stdout.contains(expected) && is_outside == expected.starts_with("198"),
-            "{output}"
-        );
-        Ok(Some(()))
-    })
+    wait_for(
+        &format!("{expected} in the verdict on {name}"),
+        LIMIT,
+        || {
+            let output = engine.weave(&["policy", "check", container, &format!("{name}:80")])?;
+            let is_outside = output.stdout.contains("198.51.100.");
+            ensure!(
+                output.stdout.contains(expected) && is_outside == expected.starts_with("198"),
+                "{output}"
+            );
+            Ok(Some(()))
+        },
+    )
 }
 
 #[test]

@@ -25,7 +25,10 @@ pub(super) fn check_gains_no_rights(cluster: &Cluster) -> Result<()> {
     if !cluster.has_admission_policies()? {
         // Only the oldest Kubernetes of the lab may lack them.
         let version = cluster.kubectl("get --raw=/version")?;
-        ensure!(version.contains("v1.20."), "no admission policies on {version}");
+        ensure!(
+            version.contains("v1.20."),
+            "no admission policies on {version}"
+        );
         return Ok(());
     }
 
@@ -36,7 +39,8 @@ pub(super) fn check_gains_no_rights(cluster: &Cluster) -> Result<()> {
     let patch = |node: &str, change: &serde_json::Value| {
         cluster.kubectl(&format!("--token={token} patch node {node} --subresource=status --type=merge --dry-run=server --patch={change}"))
     };
-    let annotation = json!({"metadata": {"annotations": {"weave.works/bridge-addresses": "10.32.0.9"}}});
+    let annotation =
+        json!({"metadata": {"annotations": {"weave.works/bridge-addresses": "10.32.0.9"}}});
     let owner = json!({"apiVersion": "v1", "kind": "Namespace", "name": "none", "uid": "1"});
     // kubectl reads the status before it changes it, which weave does not.
     cluster.kubectl("create clusterrole reader --verb=get --resource=nodes/status")?;
@@ -58,7 +62,10 @@ pub(super) fn check_gains_no_rights(cluster: &Cluster) -> Result<()> {
         ),
     ] {
         let outcome = format!("{:?}", patch(node, &change));
-        ensure!(outcome.contains("weave may"), "{change} on {node}: {outcome}");
+        ensure!(
+            outcome.contains("weave may"),
+            "{change} on {node}: {outcome}"
+        );
     }
     Ok(())
 }

@@ -39,12 +39,18 @@ impl<'a> Laptop<'a> {
     /// Creates a workstation with the files of a release.
     pub(super) fn new(cluster: &'a Cluster<'a>) -> Result<Self> {
         let home = tempfile::tempdir()?;
-        fs::copy(cluster.manifest()?, home.path().join("weave-kubernetes.yaml"))?;
+        fs::copy(
+            cluster.manifest()?,
+            home.path().join("weave-kubernetes.yaml"),
+        )?;
         fs::copy(
             contrib("reader.yaml"),
             home.path().join("weave-kubernetes-reader.yaml"),
         )?;
-        symlink(cluster.lab().host(1)?.binary(), home.path().join("weave-ctl"))?;
+        symlink(
+            cluster.lab().host(1)?.binary(),
+            home.path().join("weave-ctl"),
+        )?;
 
         Ok(Self { cluster, home })
     }
@@ -56,7 +62,8 @@ impl<'a> Laptop<'a> {
             let found = sections
                 .iter()
                 .find(|(heading, _)| heading.starts_with(beginning));
-            let (_, section) = found.with_context(|| format!("the guide has no section {beginning}"))?;
+            let (_, section) =
+                found.with_context(|| format!("the guide has no section {beginning}"))?;
             follow(self, section)?;
         }
 
@@ -66,6 +73,9 @@ impl<'a> Laptop<'a> {
 
 /// Follows the guide that installs weave on a new cluster.
 pub(super) fn install_weave(cluster: &Cluster) -> Result<()> {
-    follow(&Laptop::new(cluster)?, &Page::read("docs/guides/kubernetes.md")?)?;
+    follow(
+        &Laptop::new(cluster)?,
+        &Page::read("docs/guides/kubernetes.md")?,
+    )?;
     cluster.wait_network()
 }

@@ -8,7 +8,8 @@ use std::net::{IpAddr, SocketAddr};
 use anyhow::{Context as _, Result, ensure};
 use serde_json::{Value, json};
 use weave_tests::kubernetes::{
-    Cluster, OUTSIDE, PORT, Pod, ProxyMode, contrib, eventually, network_policy, pod_spec, request_udp,
+    Cluster, OUTSIDE, PORT, Pod, ProxyMode, contrib, eventually, network_policy, pod_spec,
+    request_udp,
 };
 
 use super::policy::{KUBELET, SILENCE, admin_policy, check_blocked, connect, pods};
@@ -74,11 +75,15 @@ fn services_and_policies_work_with_ipvs() {
 
         step("ClusterIP", || site.check_cluster_ip())?;
         step("NodePort", || site.check_node_ports())?;
-        step("egress rules apply to the endpoints", || site.check_egress())?;
+        step("egress rules apply to the endpoints", || {
+            site.check_egress()
+        })?;
         step("also to an endpoint on the pod's own node", || {
             site.check_host_endpoint()
         })?;
-        step("ingress rules apply to the real client", || site.check_ingress())
+        step("ingress rules apply to the real client", || {
+            site.check_ingress()
+        })
     });
 }
 
@@ -92,7 +97,8 @@ impl<'a> Site<'a> {
         cluster.install_weave()?;
 
         let places = [("web", "h2"), ("db", "h2"), ("c1", "h1"), ("c2", "h2")];
-        let [web, db, clients @ ..] = cluster.run_pods(places.map(|(name, node)| pod_spec(name, node)))?;
+        let [web, db, clients @ ..] =
+            cluster.run_pods(places.map(|(name, node)| pod_spec(name, node)))?;
         web.serve()?;
         db.serve()?;
 
@@ -115,7 +121,11 @@ impl<'a> Site<'a> {
         let web = &self.web;
         for client in &self.clients {
             let seen = web.reach_at(&client.netns, web.cluster_ip)?;
-            ensure!(seen == client.ip, "{} is masqueraded as {seen}", client.name);
+            ensure!(
+                seen == client.ip,
+                "{} is masqueraded as {seen}",
+                client.name
+            );
             eventually("the API server", || {
                 connect(client, API_SERVICE.parse()?, ATTEMPT)
             })?;
@@ -129,7 +139,8 @@ impl<'a> Site<'a> {
             web.reach_at(host.netns(), web.cluster_ip)?;
         }
 
-        web.reach_at(&web.pod.netns, web.cluster_ip).context("hairpin")?;
+        web.reach_at(&web.pod.netns, web.cluster_ip)
+            .context("hairpin")?;
         Ok(())
     }
 
@@ -154,8 +165,7 @@ impl<'a> Site<'a> {
         let mut spec = select_clients();
         spec["policyTypes"] = json!(["Ingress", "Egress"]);
         spec["egress"] = json!([{"to": [pods("name", "web")]}]);
-        let no_nodes =
-            json!({"subject": {"namespaces": {}}, "egress": [{"action": "Deny", "to": [{"nodes": {}}]}]});
+        let no_nodes = json!({"subject": {"namespaces": {}}, "egress": [{"action": "Deny", "to": [{"nodes": {}}]}]});
         self.cluster
             .apply(&[network_policy("clients", spec), admin_policy(no_nodes)])?;
 
@@ -204,10 +214,16 @@ impl<'a> Site<'a> {
         self.cluster.apply(&[network_policy("web", spec)])?;
 
         let [allowed, denied] = &self.clients;
-        for to in [self.web.cluster_ip, (self.nodes[1], self.web.node_port).into()] {
+        for to in [
+            self.web.cluster_ip,
+            (self.nodes[1], self.web.node_port).into(),
+        ] {
             eventually("the policy", || check_blocked(denied, to))?;
         }
-        for to in [self.web.cluster_ip, (self.nodes[0], self.web.node_port).into()] {
+        for to in [
+            self.web.cluster_ip,
+            (self.nodes[0], self.web.node_port).into(),
+        ] {
             let seen = self.web.reach_at(&allowed.netns, to)?;
             ensure!(seen == allowed.ip, "{to} shows {seen}");
         }
@@ -218,6 +234,7 @@ impl<'a> Site<'a> {
 
 /// Returns the beginning of a policy for both clients.
 fn select_clients() -> Value {
-    let selector = json!({"matchExpressions": [{"key": "name", "operator": "In", "values": ["c1", "c2"]}]});
+    let selector =
+        json!({"matchExpressions": [{"key": "name", "operator": "In", "values": ["c1", "c2"]}]});
     json!({"podSelector": selector})
 }

@@ -35,7 +35,10 @@ fn one_node_of_kops_moves_and_goes_back_after_a_crash() {
 
         let [new] = cluster.run_pods([pod_spec("new", "h2")])?;
         ensure!(new.ip != old.ip, "{} is used twice", new.ip);
-        ensure!(!has_ring(node)?, "Weave Net could start with outdated addresses");
+        ensure!(
+            !has_ring(node)?,
+            "Weave Net could start with outdated addresses"
+        );
 
         step("weave crashes for good", || break_daemon(cluster, node))?;
         step("go back", || {
@@ -71,7 +74,10 @@ fn check_moved(cluster: &Cluster, node: &Host) -> Result<()> {
     }
 
     let ports = node.sh("ip -oneline link | grep vethwepl")?;
-    ensure!(ports.lines().all(|port| port.contains("alias weave ")), "{ports}");
+    ensure!(
+        ports.lines().all(|port| port.contains("alias weave ")),
+        "{ports}"
+    );
 
     eventually("the bandwidth limit of an inherited pod", || {
         let queues = node.sh("tc qdisc show")?;
@@ -110,13 +116,15 @@ fn has_ring(node: &Host) -> Result<bool> {
 
 /// Kills the daemon, and keeps it from starting again.
 fn break_daemon(cluster: &Cluster, node: &Host) -> Result<()> {
-    let container = json!({"name": "weave", "env": [{"name": "IPALLOC_RANGE", "value": "10.244.0.0/16"}]});
+    let container =
+        json!({"name": "weave", "env": [{"name": "IPALLOC_RANGE", "value": "10.244.0.0/16"}]});
     let patch = json!({"spec": {"template": {"spec": {"containers": [container]}}}});
     cluster.kubectl(&format!(
         "--namespace=kube-system patch daemonset weave-net --patch={patch}"
     ))?;
 
-    let daemons = "--namespace=kube-system --selector=name=weave-net --field-selector=spec.nodeName=h2";
+    let daemons =
+        "--namespace=kube-system --selector=name=weave-net --field-selector=spec.nodeName=h2";
     for pid in node.daemon_pids() {
         let command = fs::read_to_string(format!("/proc/{pid}/cmdline"))?;
         if !command.contains("--rollback") {
@@ -127,7 +135,10 @@ fn break_daemon(cluster: &Cluster, node: &Host) -> Result<()> {
 
     eventually("the daemon to refuse its range", || {
         let pods = cluster.get(&format!("pods {daemons}"))?;
-        ensure!(pods.to_string().contains("set IPALLOC_RANGE to"), "it has not");
+        ensure!(
+            pods.to_string().contains("set IPALLOC_RANGE to"),
+            "it has not"
+        );
         Ok(())
     })
 }
@@ -172,9 +183,14 @@ fn play_weave_net(cluster: &Cluster, node: &Host, new_pod: &Pod) -> Result<()> {
 
 fn has_weave_rules(node: &Host) -> Result<bool> {
     let rules = node.sh("nft list ruleset; tc qdisc show; for port in $(ip -brief link | grep -o '^vethwepl[^@]*'); do tc filter show dev $port ingress; done")?;
-    Ok(["table ip weave", "WEAVE-FORWARD", "weave_pod_out", "qdisc tbf"]
-        .iter()
-        .any(|part| rules.contains(part)))
+    Ok([
+        "table ip weave",
+        "WEAVE-FORWARD",
+        "weave_pod_out",
+        "qdisc tbf",
+    ]
+    .iter()
+    .any(|part| rules.contains(part)))
 }
 
 fn check_left(cluster: &Cluster, node: &Host) -> Result<()> {

@@ -67,7 +67,8 @@ impl Site<'_> {
         );
         let ping = host.weave(&["ping", &client.name, &to.to_string()])?;
         ensure!(
-            ping.stdout.contains(if is_allowed { "\nOK" } else { "blocked" }),
+            ping.stdout
+                .contains(if is_allowed { "\nOK" } else { "blocked" }),
             "{ping}"
         );
         Ok(())
@@ -76,7 +77,8 @@ impl Site<'_> {
 
 /// Returns the pods with these names as the subject or a peer of a ClusterNetworkPolicy.
 fn named(names: &[&str]) -> Value {
-    let selector = json!({"matchExpressions": [{"key": "name", "operator": "In", "values": names}]});
+    let selector =
+        json!({"matchExpressions": [{"key": "name", "operator": "In", "values": names}]});
     json!({"pods": {"namespaceSelector": {}, "podSelector": selector}})
 }
 
@@ -96,7 +98,12 @@ fn ways(cluster: &Cluster) -> Result<Vec<Way>> {
         (SocketAddr::new(EXTERNAL.parse()?, PORT), None),
         (SocketAddr::new(bridge, NODE_PORT), Some(2)),
     ];
-    for (node, port) in [(1, NODE_PORT), (2, NODE_PORT), (3, NODE_PORT), (2, HOST_PORT)] {
+    for (node, port) in [
+        (1, NODE_PORT),
+        (2, NODE_PORT),
+        (3, NODE_PORT),
+        (2, HOST_PORT),
+    ] {
         ways.push((
             SocketAddr::new(cluster.lab().host(node)?.address(), port),
             Some(node),
@@ -142,7 +149,8 @@ pub(super) fn check_real_senders(cluster: &Cluster, web: &Pod, clients: &[Pod]) 
     })?;
     step("a Service without a selector has unknown backends", || {
         let port = NODE_PORT + 7;
-        let metadata = json!({"name": "manual", "labels": {"kubernetes.io/service-name": "manual"}});
+        let metadata =
+            json!({"name": "manual", "labels": {"kubernetes.io/service-name": "manual"}});
         let spec = json!({"type": "NodePort", "ports": [{"port": PORT, "nodePort": port}]});
         let address = cluster.get("pod/web")?["status"]["podIP"].clone();
         cluster.apply(&[
@@ -150,7 +158,9 @@ pub(super) fn check_real_senders(cluster: &Cluster, web: &Pod, clients: &[Pod]) 
             json!({"apiVersion": "discovery.k8s.io/v1", "kind": "EndpointSlice", "metadata": metadata, "addressType": "IPv4",
                 "ports": [{"name": "", "port": PORT}], "endpoints": [{"addresses": [address]}]}),
         ])?;
-        apply(json!({"subject": named(&["c1"]), "egress": [{"action": "Deny", "to": [named(&["c3"])]}]}))?;
+        apply(
+            json!({"subject": named(&["c1"]), "egress": [{"action": "Deny", "to": [named(&["c3"])]}]}),
+        )?;
         let to = SocketAddr::new(third.address(), port);
         reach(&clients[1].netns, to, web)?;
         eventually("the closed port", || {
@@ -161,26 +171,31 @@ pub(super) fn check_real_senders(cluster: &Cluster, web: &Pod, clients: &[Pod]) 
             Ok(())
         })
     })?;
-    step("a Deny of another pod closes only unknown NodePorts", || {
-        apply(
-            json!({"subject": named(&["c1", "web"]), "egress": [{"action": "Deny", "to": [named(&["c3"])]}]}),
-        )?;
-        site.expect(|_, _| true)?;
-        for (address, _) in &site.ways {
-            reach(&web.netns, *address, web)?;
-        }
-        let node = Pod {
-            name: "h3".to_owned(),
-            ip: third.address(),
-            netns: third.netns().to_owned(),
-        };
-        node.serve_at(UNKNOWN_PORT)?;
-        third.open_port("tcp", UNKNOWN_PORT)?;
-        third.open_port("udp", UNKNOWN_PORT)?;
-        let unknown = SocketAddr::new(node.ip, UNKNOWN_PORT);
-        reach(&clients[1].netns, unknown, &node)?;
-        eventually("the port to close", || site.check(&clients[0], unknown, false))
-    })?;
+    step(
+        "a Deny of another pod closes only unknown NodePorts",
+        || {
+            apply(
+                json!({"subject": named(&["c1", "web"]), "egress": [{"action": "Deny", "to": [named(&["c3"])]}]}),
+            )?;
+            site.expect(|_, _| true)?;
+            for (address, _) in &site.ways {
+                reach(&web.netns, *address, web)?;
+            }
+            let node = Pod {
+                name: "h3".to_owned(),
+                ip: third.address(),
+                netns: third.netns().to_owned(),
+            };
+            node.serve_at(UNKNOWN_PORT)?;
+            third.open_port("tcp", UNKNOWN_PORT)?;
+            third.open_port("udp", UNKNOWN_PORT)?;
+            let unknown = SocketAddr::new(node.ip, UNKNOWN_PORT);
+            reach(&clients[1].netns, unknown, &node)?;
+            eventually("the port to close", || {
+                site.check(&clients[0], unknown, false)
+            })
+        },
+    )?;
     step("a backend sees the pod, or the other node", || {
         let mut spec = pods("name", "web");
         let block = json!({"ipBlock": {"cidr": format!("{}/32", third.address())}});

@@ -20,7 +20,8 @@ fn addresses_of_removed_nodes_are_given_out_again() {
         let lab = cluster.lab();
         let (h1, h2, h3) = (lab.host(1)?, lab.host(2)?, lab.host(3)?);
         step("install weave", || cluster.install_weave())?;
-        let [stays, leaves] = cluster.run_pods([pod_spec("stays", "h1"), pod_spec("leaves", "h3")])?;
+        let [stays, leaves] =
+            cluster.run_pods([pod_spec("stays", "h1"), pod_spec("leaves", "h3")])?;
         step("drain a node", || {
             cluster.kubectl("drain h3 --force --ignore-daemonsets")
         })?;
@@ -28,9 +29,12 @@ fn addresses_of_removed_nodes_are_given_out_again() {
             "restart the API server and delete the peer list and the Secret",
             || {
                 restart_api_server(cluster, h1)?;
-                let secret = || Ok(cluster.get("--namespace=kube-system secret/weave-net")?["data"].take());
+                let secret =
+                    || Ok(cluster.get("--namespace=kube-system secret/weave-net")?["data"].take());
                 let before: serde_json::Value = eventually("the Secret", secret)?;
-                cluster.kubectl("--namespace=kube-system delete configmap/weave-net secret/weave-net")?;
+                cluster.kubectl(
+                    "--namespace=kube-system delete configmap/weave-net secret/weave-net",
+                )?;
                 cluster.apply_file(&cluster.manifest()?)?;
                 eventually("the password to be put back", || {
                     ensure!(before["password"].is_string() && secret()? == before);
@@ -63,17 +67,21 @@ fn addresses_of_removed_nodes_are_given_out_again() {
             cluster.boot(h1)?;
             wait_one_ring(cluster, &[h1])
         })?;
-        step("the other nodes return with the old ring on their disks", || {
-            cluster.boot(h2)?;
-            cluster.boot(h3)?;
-            wait_one_ring(cluster, &[h1, h2, h3])?;
-            let [a, b, c] = cluster.run_pods(["h1", "h2", "h3"].map(|node| pod_spec(node, node)))?;
-            ensure!(
-                BTreeSet::from([a.ip, b.ip, c.ip]).len() == 3,
-                "an address is used twice"
-            );
-            ping(&a, &b).and_then(|()| ping(&b, &c))
-        })
+        step(
+            "the other nodes return with the old ring on their disks",
+            || {
+                cluster.boot(h2)?;
+                cluster.boot(h3)?;
+                wait_one_ring(cluster, &[h1, h2, h3])?;
+                let [a, b, c] =
+                    cluster.run_pods(["h1", "h2", "h3"].map(|node| pod_spec(node, node)))?;
+                ensure!(
+                    BTreeSet::from([a.ip, b.ip, c.ip]).len() == 3,
+                    "an address is used twice"
+                );
+                ping(&a, &b).and_then(|()| ping(&b, &c))
+            },
+        )
     });
 }
 
@@ -83,7 +91,8 @@ fn a_deleted_node_is_cut_off_although_it_knows_the_password() {
     with_cluster("deleted", 2, |cluster| {
         let (h1, h2) = (cluster.lab().host(1)?, cluster.lab().host(2)?);
         step("install weave", || cluster.install_weave())?;
-        let [stays, leaves] = cluster.run_pods([pod_spec("stays", "h1"), pod_spec("leaves", "h2")])?;
+        let [stays, leaves] =
+            cluster.run_pods([pod_spec("stays", "h1"), pod_spec("leaves", "h2")])?;
         ping(&leaves, &stays)?;
         step("delete a node that no longer hears the API server", || {
             h2.sh("iptables -w -t raw -I OUTPUT -p tcp --dport 6443 -j DROP")?;
@@ -100,7 +109,10 @@ fn a_deleted_node_is_cut_off_although_it_knows_the_password() {
         })?;
         step("it dials again with the right password", || {
             h2.weave(&["connect", &h1.address().to_string()])?.ok()?;
-            let pings = netns::run_in(&leaves.netns, &["ping", "-c3", "-W1", &stays.ip.to_string()])?;
+            let pings = netns::run_in(
+                &leaves.netns,
+                &["ping", "-c3", "-W1", &stays.ip.to_string()],
+            )?;
             ensure!(pings.ok().is_err() && h1.report()?.router.peers.len() == 1);
             Ok(())
         })?;
@@ -138,7 +150,11 @@ fn wait_one_ring(cluster: &Cluster, hosts: &[&Host]) -> Result<()> {
         let mut rings = BTreeSet::new();
         for host in hosts {
             let ipam = ipam(host)?;
-            let owners: BTreeSet<String> = ipam.entries.iter().map(|entry| entry.nickname.clone()).collect();
+            let owners: BTreeSet<String> = ipam
+                .entries
+                .iter()
+                .map(|entry| entry.nickname.clone())
+                .collect();
             let are_reachable = ipam.entries.iter().all(|entry| entry.is_known_peer);
             ensure!(
                 owners == names && are_reachable && ipam.conflicts.is_empty(),
@@ -154,11 +170,15 @@ fn wait_one_ring(cluster: &Cluster, hosts: &[&Host]) -> Result<()> {
         ensure!(rings.len() == 1, "{rings:?}");
 
         // The peer list must be weave's only annotation. Any other would be a leftover lock for the removal of a peer.
-        let list = cluster.get("--namespace=kube-system configmap/weave-net")?["metadata"]["annotations"]
-            .to_string();
-        let is_exact =
-            list.matches("PeerName").count() == names.len() && names.iter().all(|name| list.contains(name));
-        ensure!(is_exact && list.matches("weave.works").count() == 1, "{list}");
+        let list =
+            cluster.get("--namespace=kube-system configmap/weave-net")?["metadata"]["annotations"]
+                .to_string();
+        let is_exact = list.matches("PeerName").count() == names.len()
+            && names.iter().all(|name| list.contains(name));
+        ensure!(
+            is_exact && list.matches("weave.works").count() == 1,
+            "{list}"
+        );
         Ok(())
     })
 }

@@ -35,9 +35,10 @@ impl Server {
     fn expect(&self, allowed: &[&Pod], blocked: &[&Pod]) -> Result<()> {
         for to in self.addresses {
             for client in blocked {
-                eventually(&format!("the end of answers from {}", self.pod.name), || {
-                    check_blocked(client, to)
-                })?;
+                eventually(
+                    &format!("the end of answers from {}", self.pod.name),
+                    || check_blocked(client, to),
+                )?;
                 // On a busy machine, one of many attempts may get no answer by chance.
                 check_blocked(client, to)?;
             }
@@ -69,7 +70,9 @@ pub fn check_blocked(client: &Pod, to: SocketAddr) -> Result<()> {
 
 /// Opens a TCP connection from a pod to any server.
 pub fn connect(client: &Pod, to: SocketAddr, limit: Duration) -> Result<TcpStream> {
-    netns::inside(&client.netns, || Ok(TcpStream::connect_timeout(&to, limit)?))
+    netns::inside(&client.netns, || {
+        Ok(TcpStream::connect_timeout(&to, limit)?)
+    })
 }
 
 /// Checks that a pod without any allowed traffic cannot connect to its node, but still answers it.
@@ -202,8 +205,12 @@ fn check_policies(cluster: &Cluster, [web, db, near, far]: [Pod; 4]) -> Result<(
     })?;
     let workstation = step("install kubectl weave", || Workstation::new(cluster))?;
     step("its role only reads", || workstation.check_only_reads())?;
-    step("ping follows Services", || workstation.check_ping(&far, &web.pod))?;
-    step("domainNames is refused", || workstation.check_domain_names())?;
+    step("ping follows Services", || {
+        workstation.check_ping(&far, &web.pod)
+    })?;
+    step("domainNames is refused", || {
+        workstation.check_domain_names()
+    })?;
     step("a suggestion keeps what was seen", || {
         workstation.check_suggestion(&web.pod, &db.pod)
     })?;

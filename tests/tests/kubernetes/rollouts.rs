@@ -15,7 +15,13 @@ fn weave(cluster: &Cluster, line: &str) -> Result<String> {
 
 pub(super) fn set_password(cluster: &Cluster, password: &str) -> Result<()> {
     let mut patch = cluster.client("kubectl")?;
-    patch.args(["--namespace=kube-system", "patch", "secret", "weave-net", "-p"]);
+    patch.args([
+        "--namespace=kube-system",
+        "patch",
+        "secret",
+        "weave-net",
+        "-p",
+    ]);
     patch.arg(format!("stringData: {{password: '{password}'}}"));
     process::run(&mut patch, LIMIT)?.ok().map(drop)
 }
@@ -65,7 +71,8 @@ fn check_stops(cluster: &Cluster, variable: &str, symptom: impl Fn() -> Result<(
 fn passwords_change_at_once_and_bad_rollouts_stop() {
     with_cluster("rollouts", 2, |cluster| {
         // The peer list of an earlier installation, whose only node is gone.
-        let peers = json!({"Peers": [{"PeerName": "02:00:00:00:00:09", "NodeName": "h9"}]}).to_string();
+        let peers =
+            json!({"Peers": [{"PeerName": "02:00:00:00:00:09", "NodeName": "h9"}]}).to_string();
         weave(cluster, "create configmap weave-net")?;
         weave(
             cluster,
@@ -105,10 +112,14 @@ fn passwords_change_at_once_and_bad_rollouts_stop() {
                 cluster,
                 "EXTRA_ARGS=--password=the-wrong-password-of-this-node",
                 || {
-                    let mut answers = cluster.lab().hosts().iter().map(|host| host.page("/v1/ready"));
-                    ensure!(
-                        answers.any(|answer| format!("{answer:?}").contains("reaches no other, although"))
-                    );
+                    let mut answers = cluster
+                        .lab()
+                        .hosts()
+                        .iter()
+                        .map(|host| host.page("/v1/ready"));
+                    ensure!(answers.any(|answer| {
+                        format!("{answer:?}").contains("reaches no other, although")
+                    }));
                     Ok(())
                 },
             )
@@ -117,10 +128,12 @@ fn passwords_change_at_once_and_bad_rollouts_stop() {
         ping(&new, &web)?;
         step("a missing plugin is an Event", || {
             std::fs::remove_file(
-                weave_tests::kubernetes::disk(cluster.lab().host(2)?).join("disk/opt/cni/bin/portmap"),
+                weave_tests::kubernetes::disk(cluster.lab().host(2)?)
+                    .join("disk/opt/cni/bin/portmap"),
             )?;
             eventually("the Event", || {
-                let events = cluster.kubectl("get events --field-selector=involvedObject.name=h2")?;
+                let events =
+                    cluster.kubectl("get events --field-selector=involvedObject.name=h2")?;
                 ensure!(events.contains("WeaveNoPortmap"), "{events}");
                 Ok(())
             })

@@ -15,10 +15,11 @@ const HOST_PORT: u16 = 8000;
 /// Waits until a node says that a connection is allowed, or that it is denied.
 fn wait_check(cluster: &Cluster, from: &Pod, to: SocketAddr, verdict: &str) -> Result<()> {
     eventually(&format!("{to} to be {verdict}"), || {
-        let check = cluster
-            .lab()
-            .host(1)?
-            .weave(&["policy", "check", &from.name, &to.to_string()])?;
+        let check =
+            cluster
+                .lab()
+                .host(1)?
+                .weave(&["policy", "check", &from.name, &to.to_string()])?;
         ensure!(check.stdout.starts_with(verdict), "{check}");
         Ok(())
     })
@@ -53,9 +54,16 @@ fn only_real_destinations_and_the_api_server_count() {
         let (mut secret, mut thief) = (pod_spec("secret", "h1"), pod_spec("thief", "h2"));
         secret["spec"]["containers"][0]["ports"][0]["hostPort"] = HOST_PORT.into();
         thief["metadata"]["annotations"] = json!({"weave.works/ip": OUTSIDE});
-        let [tenant, web, secret, thief] =
-            cluster.run_pods([pod_spec("tenant", "h1"), pod_spec("web", "h2"), secret, thief])?;
-        ensure!(thief.ip != outside.ip, "an annotation has chosen the address");
+        let [tenant, web, secret, thief] = cluster.run_pods([
+            pod_spec("tenant", "h1"),
+            pod_spec("web", "h2"),
+            secret,
+            thief,
+        ])?;
+        ensure!(
+            thief.ip != outside.ip,
+            "an annotation has chosen the address"
+        );
         [&web, &secret].into_iter().try_for_each(Pod::serve)?;
         let (to_web, host_port) = (
             service(cluster, "web", json!({}))?,
@@ -91,25 +99,30 @@ fn only_real_destinations_and_the_api_server_count() {
         })?;
         step("documents from hosts do not count", || {
             let open = policy::network_policy("open", "tenant", json!({"egress": [{}]}));
-            ensure!(policy::apply(h2, &[open]).is_err_and(|error| error.to_string().contains("kubectl")));
+            ensure!(
+                policy::apply(h2, &[open])
+                    .is_err_and(|error| error.to_string().contains("kubectl"))
+            );
             Ok(())
         })?;
         step("a node is also the address of its bridge", || {
             let mut spec = pods("name", "web");
-            spec["ingress"] = json!([{"from": [{"ipBlock": {"cidr": format!("{}/32", h1.address())}}]}]);
+            spec["ingress"] =
+                json!([{"from": [{"ipBlock": {"cidr": format!("{}/32", h1.address())}}]}]);
             cluster.apply(&[network_policy("nodes", spec)])?;
             eventually("the policy", || check_blocked(&secret, web.address()))?;
             reach(h1.netns(), web.address(), &web).map(drop)
         })?;
         step("rules that do not fit close only their pod", || {
-            let blocks =
-                (0..600).map(|n| json!({"ipBlock": {"cidr": format!("11.{}.{}.0/24", n / 256, n % 256)}}));
+            let blocks = (0..600)
+                .map(|n| json!({"ipBlock": {"cidr": format!("11.{}.{}.0/24", n / 256, n % 256)}}));
             let ports = Vec::from_iter((1..600).map(|n| json!({"port": 2 * n})));
             let mut spec = pods("name", "thief");
             spec["ingress"] = json!([{"from": Vec::from_iter(blocks), "ports": ports}]);
             cluster.apply(&[network_policy("large", spec)])?;
             eventually("an Event of the pod", || {
-                let events = cluster.kubectl("get events --field-selector=involvedObject.name=thief")?;
+                let events =
+                    cluster.kubectl("get events --field-selector=involvedObject.name=thief")?;
                 ensure!(events.contains("WeavePolicyTooLarge"), "{events}");
                 Ok(())
             })?;

@@ -21,12 +21,17 @@ pub(super) struct Workstation<'a> {
 impl<'a> Workstation<'a> {
     pub(super) fn new(cluster: &'a Cluster<'a>) -> Result<Self> {
         cluster.apply_file(&contrib("reader.yaml"))?;
-        cluster
-            .kubectl("--namespace=kube-system create rolebinding reader --role=weave-reader --user=reader")?;
+        cluster.kubectl(
+            "--namespace=kube-system create rolebinding reader --role=weave-reader --user=reader",
+        )?;
         let home = tempfile::tempdir()?;
-        symlink(cluster.lab().host(1)?.binary(), home.path().join("kubectl-weave"))?;
-        let mut config: serde_json::Value =
-            cluster.kubectl("config view --flatten --output=json")?.parse()?;
+        symlink(
+            cluster.lab().host(1)?.binary(),
+            home.path().join("kubectl-weave"),
+        )?;
+        let mut config: serde_json::Value = cluster
+            .kubectl("config view --flatten --output=json")?
+            .parse()?;
         config["users"][0]["user"]["as"] = "reader".into();
         std::fs::write(home.path().join("config"), config.to_string())?;
         let workstation = Self { cluster, home };
@@ -38,7 +43,9 @@ impl<'a> Workstation<'a> {
     fn expect(&self, script: &str, text: &str) -> Result<String> {
         eventually(script, || {
             let mut shell = self.cluster.client("sh")?;
-            shell.current_dir(self.home.path()).env("KUBECONFIG", "config");
+            shell
+                .current_dir(self.home.path())
+                .env("KUBECONFIG", "config");
             let output = process::run(
                 shell.args(["-c", &format!("PATH=$PWD:$PATH; {script}")]),
                 3 * LIMIT,
@@ -70,9 +77,11 @@ impl<'a> Workstation<'a> {
 
     /// `web` has a Service of its name at port 80.
     pub(super) fn check_ping(&self, client: &Pod, web: &Pod) -> Result<()> {
-        let ping = |to: &str, text| self.expect(&format!("kubectl weave ping {} {to}", client.name), text);
+        let ping =
+            |to: &str, text| self.expect(&format!("kubectl weave ping {} {to}", client.name), text);
         let cluster_ip = service(self.cluster, &web.name, json!({}))?;
-        let spec = json!({"selector": {"name": web.name}, "ports": [{"port": 8080, "targetPort": 9999}]});
+        let spec =
+            json!({"selector": {"name": web.name}, "ports": [{"port": 8080, "targetPort": 9999}]});
         self.cluster.apply(&[
             json!({"apiVersion": "v1", "kind": "Service", "metadata": {"name": "wrong"}, "spec": spec}),
         ])?;
@@ -83,7 +92,8 @@ impl<'a> Workstation<'a> {
         ping("wrong:8080", "nothing listens on 9999")?;
 
         let named = |name: &str, spec| json!({"apiVersion": "v1", "kind": "Service", "metadata": {"name": name}, "spec": spec});
-        let alias = json!({"type": "ExternalName", "externalName": "wrong.default.svc.cluster.local"});
+        let alias =
+            json!({"type": "ExternalName", "externalName": "wrong.default.svc.cluster.local"});
         let local = json!({"selector": {"name": web.name}, "ports": [{"port": PORT}], "internalTrafficPolicy": "Local"});
         self.cluster
             .apply(&[named("alias", alias), named("local", local)])?;
@@ -112,7 +122,10 @@ impl<'a> Workstation<'a> {
         let policy = admin_policy(json!({"subject": {"namespaces": {}}, "egress": [rule]}));
         self.cluster.apply(&[policy])?;
         for command in ["policy list", "doctor"] {
-            self.expect(&format!("kubectl weave {command} 2>&1"), "admin: domainNames")?;
+            self.expect(
+                &format!("kubectl weave {command} 2>&1"),
+                "admin: domainNames",
+            )?;
         }
         self.cluster
             .kubectl("delete clusternetworkpolicies --all")
@@ -131,7 +144,12 @@ impl<'a> Workstation<'a> {
         let node_port = self
             .cluster
             .kubectl("get service/shop --output=jsonpath={.spec.ports[0].nodePort}")?;
-        let at = |node, port| anyhow::Ok(SocketAddr::new(self.cluster.lab().host(node)?.address(), port));
+        let at = |node, port| {
+            anyhow::Ok(SocketAddr::new(
+                self.cluster.lab().host(node)?.address(),
+                port,
+            ))
+        };
         let api = self
             .cluster
             .kubectl("get service/kubernetes --output=jsonpath={.spec.clusterIP}")?;
@@ -167,7 +185,9 @@ impl<'a> Workstation<'a> {
         );
         let file = self.home.path().join("FILE");
         std::fs::write(&file, &text)?;
-        let mut advice = text.lines().filter_map(|line| line.strip_prefix("#   kubectl"));
+        let mut advice = text
+            .lines()
+            .filter_map(|line| line.strip_prefix("#   kubectl"));
         let mut follow_advice = || {
             let script = format!("kubectl{}", advice.next().unwrap_or_default());
             let mut shell = self.cluster.client("sh")?;
@@ -183,7 +203,9 @@ impl<'a> Workstation<'a> {
             "audit only",
         )?;
         follow_advice()?;
-        eventually("the suggestion to apply", || check_blocked(client, db.address()))?;
+        eventually("the suggestion to apply", || {
+            check_blocked(client, db.address())
+        })?;
         let unseen = [
             (client, at(1, KUBELET)?),
             (resident, to_web),
@@ -192,7 +214,11 @@ impl<'a> Workstation<'a> {
         ];
         for (from, to) in unseen {
             eventually("the suggestion to apply", || {
-                ensure!(connect(from, to, SILENCE).is_err(), "{} reaches {to}", from.name);
+                ensure!(
+                    connect(from, to, SILENCE).is_err(),
+                    "{} reaches {to}",
+                    from.name
+                );
                 Ok(())
             })?;
         }

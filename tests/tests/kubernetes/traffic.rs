@@ -8,7 +8,9 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use serde_json::{Value, json};
-use weave_tests::kubernetes::{Cluster, OUTSIDE, Pod, eventually, pod_spec, request_tcp, request_udp};
+use weave_tests::kubernetes::{
+    Cluster, OUTSIDE, Pod, eventually, pod_spec, request_tcp, request_udp,
+};
 use weave_tests::policy::receive_sender_address;
 use weave_tests::process::{LIMIT, wait_for_without_backoff};
 
@@ -23,7 +25,10 @@ fn pods_and_services_work_through_updates_and_crashes() {
     with_cluster("traffic", 3, |cluster| {
         step("install weave", || cluster.install_weave())?;
         // A new cluster is closed to strangers.
-        ensure!(cluster.get("--namespace=kube-system secret/weave-net")?["data"]["password"].is_string());
+        ensure!(
+            cluster.get("--namespace=kube-system secret/weave-net")?["data"]["password"]
+                .is_string()
+        );
         ensure!(cluster.lab().host(1)?.report()?.router.encryption);
 
         check_traffic(cluster, cluster.run_pods(pod_specs())?)
@@ -66,7 +71,9 @@ fn check_traffic(cluster: &Cluster, [web, clients @ ..]: [Pod; 4]) -> Result<()>
         check_fast_path(cluster, &web, &clients)
     })?;
     let address = service(cluster, "web", json!({"type": "NodePort"}))?;
-    step("ClusterIP", || check_cluster_ip(cluster, address, &web, &clients))?;
+    step("ClusterIP", || {
+        check_cluster_ip(cluster, address, &web, &clients)
+    })?;
     step("a pod does not hide behind a node", || {
         super::node_ports::check_real_senders(cluster, &web, &clients)
     })?;
@@ -76,7 +83,9 @@ fn check_traffic(cluster: &Cluster, [web, clients @ ..]: [Pod; 4]) -> Result<()>
     step("update the DaemonSet", || {
         check_update(cluster, address, &web, &clients)
     })?;
-    step("kill a daemon while pods start", || check_crash(cluster, &web))
+    step("kill a daemon while pods start", || {
+        check_crash(cluster, &web)
+    })
 }
 
 /// Sends 4 MB to the echo server and back.
@@ -120,7 +129,12 @@ fn check_fast_path(cluster: &Cluster, web: &Pod, clients: &[Pod]) -> Result<()> 
 }
 
 /// Checks that pods and nodes reach the Service at `address`, and that the server sees the pods' own addresses.
-fn check_cluster_ip(cluster: &Cluster, address: SocketAddr, web: &Pod, clients: &[Pod; 3]) -> Result<()> {
+fn check_cluster_ip(
+    cluster: &Cluster,
+    address: SocketAddr,
+    web: &Pod,
+    clients: &[Pod; 3],
+) -> Result<()> {
     for client in clients {
         ensure!(
             reach(&client.netns, address, web)? == client.ip,
@@ -137,7 +151,8 @@ fn check_cluster_ip(cluster: &Cluster, address: SocketAddr, web: &Pod, clients: 
         ] {
             let what = format!("{to} to answer {length} bytes from {}", client.name);
             ensure!(
-                eventually(&what, || request_udp(&client.netns, to, length, ATTEMPT))?.client == client.ip
+                eventually(&what, || request_udp(&client.netns, to, length, ATTEMPT))?.client
+                    == client.ip
             );
         }
         wait_refused("a closed UDP port", || {
@@ -201,7 +216,10 @@ fn check_node_ports(cluster: &Cluster, web: &Pod, clients: &[Pod]) -> Result<()>
 }
 
 /// Makes a change while each socket exchanges datagrams with [`Pod::serve`]. None may be lost.
-pub fn without_loss(sockets: &[UdpSocket], change: impl FnOnce() -> Result<()> + Send) -> Result<()> {
+pub fn without_loss(
+    sockets: &[UdpSocket],
+    change: impl FnOnce() -> Result<()> + Send,
+) -> Result<()> {
     thread::scope(|scope| {
         let rollout = scope.spawn(change);
         while !rollout.is_finished() {
@@ -223,7 +241,12 @@ pub fn without_loss(sockets: &[UdpSocket], change: impl FnOnce() -> Result<()> +
 }
 
 /// Replaces all daemons while each client exchanges datagrams with the pod and its Service. None may be lost.
-fn check_update(cluster: &Cluster, address: SocketAddr, web: &Pod, clients: &[Pod; 3]) -> Result<()> {
+fn check_update(
+    cluster: &Cluster,
+    address: SocketAddr,
+    web: &Pod,
+    clients: &[Pod; 3],
+) -> Result<()> {
     let pairs = clients
         .iter()
         .flat_map(|client| [address, web.address()].map(|to| client.udp_to(to)));
@@ -263,20 +286,28 @@ fn check_crash(cluster: &Cluster, web: &Pod) -> Result<()> {
     };
     // Waits until the node has one interface and one address for each pod, plus the address of its bridge.
     let has_pods = |count: usize| {
-        eventually(&format!("the addresses and interfaces of {count} pods"), || {
-            let found = (ipam(host)?.active_ips, ports()?);
-            ensure!(
-                found == (count as u64 + 1, count),
-                "{found:?}, with the address of the bridge"
-            );
-            Ok(())
-        })
+        eventually(
+            &format!("the addresses and interfaces of {count} pods"),
+            || {
+                let found = (ipam(host)?.active_ips, ports()?);
+                ensure!(
+                    found == (count as u64 + 1, count),
+                    "{found:?}, with the address of the bridge"
+                );
+                Ok(())
+            },
+        )
     };
     has_pods(1)?;
 
     // The daemon is killed in the middle of attaching eight pods.
     let names: Vec<String> = (0..8).map(|number| format!("new{number}")).collect();
-    cluster.apply(&names.iter().map(|name| pod_spec(name, "h3")).collect::<Vec<_>>())?;
+    cluster.apply(
+        &names
+            .iter()
+            .map(|name| pod_spec(name, "h3"))
+            .collect::<Vec<_>>(),
+    )?;
     wait_for_without_backoff("the first new interface", LIMIT, || {
         Ok((ports()? > 1).then_some(()))
     })?;

@@ -92,7 +92,8 @@ pub fn start<const N: usize>(
     specs: [Value; N],
 ) -> Result<([Pod; N], Sentinels)> {
     step("install Weave Net", || {
-        let recording: RecordedCluster = serde_json::from_slice(&fs::read(recorded("cluster.json"))?)?;
+        let recording: RecordedCluster =
+            serde_json::from_slice(&fs::read(recorded("cluster.json"))?)?;
         let node_of = |host: &Host| {
             recording
                 .nodes
@@ -118,7 +119,8 @@ pub fn start<const N: usize>(
 }
 
 fn recorded(name: &str) -> PathBuf {
-    let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/kubernetes/weave_net/recorded");
+    let directory =
+        Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/kubernetes/weave_net/recorded");
     directory.join(name)
 }
 
@@ -176,7 +178,10 @@ fn install_plugin(host: &Host, node: &RecordedNode) -> Result<()> {
     symlink("weave-plugin-2.8.1", program.with_file_name("weave-net"))?;
 
     let config = "10-weave.conflist";
-    fs::copy(recorded(config), on_disk(host, "/etc/cni/net.d").join(config))?;
+    fs::copy(
+        recorded(config),
+        on_disk(host, "/etc/cni/net.d").join(config),
+    )?;
     Ok(())
 }
 
@@ -195,7 +200,10 @@ fn install_data(host: &Host, node: &RecordedNode) -> Result<()> {
     }
 
     fs::create_dir_all(on_disk(host, "/var/lib/weave"))?;
-    Ok(fs::write(on_disk(host, "/var/lib/weave/weave-netdata.db"), file)?)
+    Ok(fs::write(
+        on_disk(host, "/var/lib/weave/weave-netdata.db"),
+        file,
+    )?)
 }
 
 /// Returns objects like those of Weave Net. Its pod is ready while its node has the file `/var/lib/weave/ready`.
@@ -217,7 +225,9 @@ fn manifest(installer: Installer, peers: &str) -> Vec<Value> {
         variables.push(json!({"name": "WEAVE_PASSWORD", "valueFrom": source}));
 
         let data = json!({KOPS_KEY: "the password that kops has chosen"});
-        objects.push(json!({"apiVersion": "v1", "kind": "Secret", "metadata": metadata, "stringData": data}));
+        objects.push(
+            json!({"apiVersion": "v1", "kind": "Secret", "metadata": metadata, "stringData": data}),
+        );
     }
 
     let daemon = json!({
@@ -232,7 +242,9 @@ fn manifest(installer: Installer, peers: &str) -> Vec<Value> {
         "volumes": [{"name": "weavedb", "hostPath": {"path": "/var/lib/weave"}}],
     });
     let spec = json!({"selector": {"matchLabels": labels}, "template": {"metadata": {"labels": labels}, "spec": pod}});
-    objects.push(json!({"apiVersion": "apps/v1", "kind": "DaemonSet", "metadata": metadata, "spec": spec}));
+    objects.push(
+        json!({"apiVersion": "apps/v1", "kind": "DaemonSet", "metadata": metadata, "spec": spec}),
+    );
 
     objects
 }

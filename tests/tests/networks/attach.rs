@@ -66,7 +66,8 @@ fn check_commands(host: &Host) -> Result<()> {
 }
 
 fn check_exit_warning(host: &Host) -> Result<()> {
-    host.weave(&["network", "create", "closed", "--internal"])?.ok()?;
+    host.weave(&["network", "create", "closed", "--internal"])?
+        .ok()?;
     let container = host.container("inner")?;
     let attach = || host.weave(&["attach", "--network=closed", &container.id()]);
     let quiet = attach()?;

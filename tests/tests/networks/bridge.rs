@@ -61,8 +61,13 @@ impl Subject<'_> {
         let netns = self.engine.netns_of(&name)?;
 
         Ok(Member {
-            address: endpoint["IPAddress"].as_str().context("no address")?.parse()?,
-            gateway: endpoint["Gateway"].as_str().and_then(|text| text.parse().ok()),
+            address: endpoint["IPAddress"]
+                .as_str()
+                .context("no address")?
+                .parse()?,
+            gateway: endpoint["Gateway"]
+                .as_str()
+                .and_then(|text| text.parse().ok()),
             _server: Server::start(&netns, PORT, "container")?,
             name,
             netns,
@@ -84,7 +89,8 @@ impl Subject<'_> {
         facts.extend(self.clients_of(&web, &peer)?);
 
         check_discovery(&web, &peer).context("discovery")?;
-        self.check_host_firewall(&web).context("the host's firewall")?;
+        self.check_host_firewall(&web)
+            .context("the host's firewall")?;
         self.check_own_firewall(&web)
             .context("the container's firewall")?;
         self.check_udp_after_restart(web).context("a restart")?;
@@ -99,7 +105,12 @@ impl Subject<'_> {
         let script = format!(
             "docker exec {name} sh -c 'ip -4 -o address | busybox cut -d\" \" -f2-7; ip route; busybox cat /etc/hosts'; docker port {name}"
         );
-        let mut lines: Vec<String> = self.engine.sh(&script)?.lines().map(str::to_owned).collect();
+        let mut lines: Vec<String> = self
+            .engine
+            .sh(&script)?
+            .lines()
+            .map(str::to_owned)
+            .collect();
 
         let endpoint = member.details["Networks"][self.name]
             .as_object()
@@ -134,7 +145,12 @@ impl Subject<'_> {
             ("neighbour", peer.netns.as_str(), direct, "container"),
             ("host", host.netns(), direct, "container"),
             ("host by loopback", host.netns(), loopback, "container"),
-            ("outside", self.outside.netns(), self.frontend()?, "container"),
+            (
+                "outside",
+                self.outside.netns(),
+                self.frontend()?,
+                "container",
+            ),
             ("hairpin", &peer.netns, self.frontend()?, "container"),
             ("own hairpin", &web.netns, self.frontend()?, "container"),
             ("gateway", &web.netns, (gateway, PORT).into(), "host"),
@@ -189,12 +205,23 @@ impl Subject<'_> {
         );
         netns::run_in(&web.netns, &["sh", "-ec", &script])?.ok()?;
 
-        Client::reach(self.outside.netns(), Protocol::Tcp, self.frontend()?, "container").map(drop)
+        Client::reach(
+            self.outside.netns(),
+            Protocol::Tcp,
+            self.frontend()?,
+            "container",
+        )
+        .map(drop)
     }
 
     /// A client that keeps its source port has an entry in the host's connection table, which Docker has to remove.
     fn check_udp_after_restart(&self, web: Member) -> Result<()> {
-        let client = Client::reach(self.outside.netns(), Protocol::Udp, self.frontend()?, "container")?;
+        let client = Client::reach(
+            self.outside.netns(),
+            Protocol::Udp,
+            self.frontend()?,
+            "container",
+        )?;
         let name = web.name.clone();
         drop(web);
 
@@ -229,7 +256,9 @@ fn with_roles(line: &str, roles: &[(String, &str)]) -> String {
         Some((_, role)) => *role,
         None => word,
     };
-    let words = line.split([' ', '\t', '/', ':']).filter(|word| !word.is_empty());
+    let words = line
+        .split([' ', '\t', '/', ':'])
+        .filter(|word| !word.is_empty());
 
     words.map(role_of).collect::<Vec<_>>().join(" ")
 }
@@ -272,9 +301,11 @@ fn compare(name: &str, engine_options: &[&str], weave_options: &[&str]) {
 
         let engine = Engine::start_with_args(host, engine_options)?;
         engine.launch(weave_options)?;
-        engine.sh("docker network create --subnet 172.22.1.0/24 plain
+        engine.sh(
+            "docker network create --subnet 172.22.1.0/24 plain
              weave-ctl network create --subnet 172.22.2.0/24 shop
-             docker network create --driver macvlan --opt parent=eth0 --subnet 198.18.7.0/24 lan")?;
+             docker network create --driver macvlan --opt parent=eth0 --subnet 198.18.7.0/24 lan",
+        )?;
 
         let mut observed = Vec::new();
         for (name, published) in [("plain", 8081), ("shop", 8082)] {
@@ -338,8 +369,10 @@ fn docker_shares_a_named_network_with_the_host_and_other_runtimes() {
         let host = lab.host(1)?;
         let engine = Engine::start(host)?;
         engine.launch(&[])?;
-        engine.sh("weave-ctl network create shop; weave-ctl expose --network shop
-             weave-ctl network create --internal back; weave-ctl expose --network back")?;
+        engine.sh(
+            "weave-ctl network create shop; weave-ctl expose --network shop
+             weave-ctl network create --internal back; weave-ctl expose --network back",
+        )?;
 
         let inside = publish(&engine, "back", 8081)?;
         Client::reach(
@@ -353,8 +386,15 @@ fn docker_shares_a_named_network_with_the_host_and_other_runtimes() {
         let web = publish(&engine, "shop", 8082)?;
         let neighbour = host.container("neighbour")?;
         let exposed = engine.sh("weave-ctl expose --network shop")?;
-        let exposed: Ipv4Addr = exposed.split_whitespace().next().context("no address")?.parse()?;
-        engine.sh(&format!("weave-ctl attach --network shop {}", neighbour.id()))?;
+        let exposed: Ipv4Addr = exposed
+            .split_whitespace()
+            .next()
+            .context("no address")?
+            .parse()?;
+        engine.sh(&format!(
+            "weave-ctl attach --network shop {}",
+            neighbour.id()
+        ))?;
         Client::reach(
             neighbour.netns(),
             Protocol::Tcp,
@@ -370,12 +410,17 @@ fn docker_shares_a_named_network_with_the_host_and_other_runtimes() {
         ensure!(refusal.contains("omit --ip6"), "{refusal}");
 
         engine.sh("docker rm -f shop-web back-web")?;
-        wait_for("the end of the containers' addresses and routes", LIMIT, || {
-            let routes = host.sh("ip route show proto 119")?;
-            let is_clean = !routes.contains("dev br-") && engine.owned()?.matches("/22").count() == 3;
+        wait_for(
+            "the end of the containers' addresses and routes",
+            LIMIT,
+            || {
+                let routes = host.sh("ip route show proto 119")?;
+                let is_clean =
+                    !routes.contains("dev br-") && engine.owned()?.matches("/22").count() == 3;
 
-            Ok(is_clean.then_some(()))
-        })
+                Ok(is_clean.then_some(()))
+            },
+        )
     });
 }
 

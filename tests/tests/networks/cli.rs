@@ -20,7 +20,11 @@ fn wait_text(host: &Host, line: &str, parts: &[&str]) -> Result<()> {
 }
 
 fn create(host: &Host, name: &str) -> Result<Cidr> {
-    Ok(host.weave(&["network", "create", name])?.ok()?.trim().parse()?)
+    Ok(host
+        .weave(&["network", "create", name])?
+        .ok()?
+        .trim()
+        .parse()?)
 }
 
 /// Attaches a new container of the service `name`, and returns it with its address on the last network.
@@ -42,7 +46,10 @@ fn wait_reserves(host: &Host, subnet: Cidr) -> Result<()> {
         let mut has_room = false;
         let report = host.report()?;
         let entries = report.ipam.context("no allocator")?.entries;
-        for entry in entries.iter().filter(|entry| entry.peer == report.router.name) {
+        for entry in entries
+            .iter()
+            .filter(|entry| entry.peer == report.router.name)
+        {
             let start = u32::from(entry.token.parse::<Ipv4Addr>()?);
             let owned = Range {
                 start,
@@ -82,8 +89,16 @@ fn repair(mut sides: [(&Host, &(Container, Ipv4Addr)); 2]) -> Result<()> {
         sides.reverse();
     }
     let [(host, (container, address)), (_, (_, target))] = sides;
-    wait_text(host, "doctor --json", &["network-superseded", container.netns()])?;
-    wait_text(host, &format!("ping {address} {target}"), &["share no network"])?;
+    wait_text(
+        host,
+        "doctor --json",
+        &["network-superseded", container.netns()],
+    )?;
+    wait_text(
+        host,
+        &format!("ping {address} {target}"),
+        &["share no network"],
+    )?;
     host.detach(container, &[&format!("{address}/22")])?;
     wait_text(host, "status", &["Networks: 4 active Service:"])?;
     host.attach(container, &["--network", "twice"])?;
@@ -121,7 +136,9 @@ fn hosts_agree_on_networks_also_after_a_partition() {
         let one = attach(left, "one", &["twice"])?;
         let other = attach(right, "other", &["twice"])?;
         partition.unblock()?;
-        right.weave(&["connect", &left.address().to_string()])?.ok()?;
+        right
+            .weave(&["connect", &left.address().to_string()])?
+            .ok()?;
 
         wait_text(left, "status", &["Networks: 4 active, 1 superseded"])?;
         wait_text(left, "ls shop", &[&format!("h3 running {address} shop")])?;
@@ -133,7 +150,11 @@ fn hosts_agree_on_networks_also_after_a_partition() {
         )?;
         wait_text(left, "ping web db", &["OK"])?;
         wait_text(left, "policy check web db:80", &["allowed:"])?;
-        wait_text(left, "policy check one db:80", &["denied:", "share no network"])?;
+        wait_text(
+            left,
+            "policy check one db:80",
+            &["denied:", "share no network"],
+        )?;
         left.weave(&["network", "rm", "shop"])?.fails_with(1)?;
         repair([(left, &one), (right, &other)])
     });
@@ -147,13 +168,23 @@ fn docker_gets_and_loses_a_network_with_it() {
         engine.launch(&[])?;
         for _ in 0..2 {
             engine
-                .weave(&["network", "create", "db", "--subnet=10.44.0.0/24", "--internal"])?
+                .weave(&[
+                    "network",
+                    "create",
+                    "db",
+                    "--subnet=10.44.0.0/24",
+                    "--internal",
+                ])?
                 .ok()?;
         }
-        let refusal = engine.weave(&["network", "create", "host"])?.fails_with(1)?;
+        let refusal = engine
+            .weave(&["network", "create", "host"])?
+            .fails_with(1)?;
         ensure!(refusal.contains("has the driver host"), "{refusal}");
         engine.run_with("box", &["--net=db", "--name=fixed", "--ip=10.44.0.9"])?;
-        engine.docker(&["network", "connect", "weave", "fixed"])?.ok()?;
+        engine
+            .docker(&["network", "connect", "weave", "fixed"])?
+            .ok()?;
         wait_text(engine.host(), "ls fixed", &["running 10.44.0.9 db 10.3"])?;
         engine.docker(&["kill", "fixed"])?.ok()?;
         wait_text(engine.host(), "ls fixed", &["fixed default", "stopped"])?;
@@ -178,7 +209,10 @@ fn members_get_automatic_and_given_subnets_outside_a_full_range() {
         lab.launch_all(&["--ipv6"])?;
         let (admin, left, right) = (lab.host(1)?, lab.host(2)?, lab.host(3)?);
         let automatic = create(left, "shop")?;
-        ensure!("10.48.0.0/13".parse::<Cidr>()?.includes(automatic), "{automatic}");
+        ensure!(
+            "10.48.0.0/13".parse::<Cidr>()?.includes(automatic),
+            "{automatic}"
+        );
         let given = ["network", "create", "mail", "--subnet=172.22.1.0/24"];
         left.weave(&given)?.ok()?;
         right.weave(&given)?.ok()?;
@@ -211,7 +245,11 @@ fn members_get_automatic_and_given_subnets_outside_a_full_range() {
         wait_text(admin, "status dns", &["imap"])?;
         wait_text(admin, "ping web db", &["OK"])?;
         wait_text(admin, "policy check web db:80", &["allowed:"])?;
-        wait_text(admin, "policy check cart db:80", &["denied:", "share no network"])?;
+        wait_text(
+            admin,
+            "policy check cart db:80",
+            &["denied:", "share no network"],
+        )?;
 
         right.weave(&["restart"])?.ok()?;
         let (_cache, cache) = attach(right, "cache", &["mail"])?;

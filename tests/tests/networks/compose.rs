@@ -332,7 +332,10 @@ fn a_cached_address_keeps_working_or_its_client_is_named() {
         wait_output(
             one,
             &format!("set +e; {script}"),
-            &["reach shop-app-1 at its former", "docker restart shop-proxy-1"],
+            &[
+                "reach shop-app-1 at its former",
+                "docker restart shop-proxy-1",
+            ],
         )?;
         expect(
             one,

@@ -83,7 +83,10 @@ impl<'a> Laptop<'a> {
         let path = self.directory.join("bin").join(name);
         fs::write(&path, script)?;
 
-        Ok(fs::set_permissions(path, fs::Permissions::from_mode(0o755))?)
+        Ok(fs::set_permissions(
+            path,
+            fs::Permissions::from_mode(0o755),
+        )?)
     }
 
     /// Runs a script in the project's directory, which must print these parts in this order.
@@ -96,7 +99,10 @@ impl<'a> Laptop<'a> {
         let mut rest = printed.as_str();
         for part in parts {
             let found = rest.split_once(part);
-            ensure!(found.is_some(), "{script} should print {parts:?}:\n{printed}");
+            ensure!(
+                found.is_some(),
+                "{script} should print {parts:?}:\n{printed}"
+            );
             rest = found.unwrap_or_default().1;
         }
 
@@ -110,7 +116,10 @@ fn login_script(engine: &Engine<'_>) -> Result<String> {
     let home = directory(engine.host())?;
 
     let command = engine.command("sh")?;
-    let entry: Vec<_> = command.get_args().map(|word| word.to_string_lossy()).collect();
+    let entry: Vec<_> = command
+        .get_args()
+        .map(|word| word.to_string_lossy())
+        .collect();
 
     Ok(format!(
         "#!/bin/sh\n{environment}\nexport HOME={}\nexec nsenter --net {} -c \"$1\"\n",

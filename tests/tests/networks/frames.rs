@@ -32,7 +32,10 @@ impl Member {
         if network != DEFAULT {
             options.extend(["--network", network]);
         }
-        let address = host.attach(&container, &options)?.pop().context("no address")?;
+        let address = host
+            .attach(&container, &options)?
+            .pop()
+            .context("no address")?;
         let socket = Sender::open(container.netns(), "ethwe")?;
         Ok(Self {
             network,
@@ -45,7 +48,10 @@ impl Member {
     fn attack(&self, victim: &Self) -> Result<()> {
         let mut payloads = vec![(NOT_IP, vec![0; 50])];
         for source in [self.address, victim.address, Ipv4Addr::new(192, 0, 2, 1)] {
-            payloads.push((ARP, packets::arp_request(self.socket.mac, source, victim.address)));
+            payloads.push((
+                ARP,
+                packets::arp_request(self.socket.mac, source, victim.address),
+            ));
             for target in [victim.address, Ipv4Addr::BROADCAST] {
                 payloads.push((IPV4, packets::udp(source, target, 9, "attack")));
             }
@@ -100,7 +106,8 @@ fn check(all: &[Member], phase: &str) -> Result<()> {
         from.socket
             .send(BROADCAST, &packets::tagged(&[], IPV4, &packet))?;
     }
-    all.iter().try_for_each(|member| member.check_capture(all, phase))
+    all.iter()
+        .try_for_each(|member| member.check_capture(all, phase))
 }
 
 #[test]
@@ -115,7 +122,8 @@ fn raw_frames_stay_in_their_network() {
         for host in lab.hosts() {
             host.weave(&["network", "create", "shop", "--subnet=172.22.1.0/24"])?
                 .ok()?;
-            host.weave(&["network", "create", "vault", "--internal"])?.ok()?;
+            host.weave(&["network", "create", "vault", "--internal"])?
+                .ok()?;
         }
         let mut all = Vec::new();
         for host in lab.hosts() {
@@ -159,7 +167,9 @@ fn a_chosen_mac_address_disturbs_no_other_network() {
         };
         let mac_of = |engine: &Engine<'_>, name: &str| {
             let links = engine.sh(&format!("docker exec {name} busybox ip link"))?;
-            let mut words = links.split_whitespace().skip_while(|word| *word != "link/ether");
+            let mut words = links
+                .split_whitespace()
+                .skip_while(|word| *word != "link/ether");
             words.nth(1).map(str::to_owned).context("no interface")
         };
         for engine in [&one, &two] {
@@ -173,7 +183,11 @@ fn a_chosen_mac_address_disturbs_no_other_network() {
             (&two, "far", "wiki"),
             (&one, "plain", DEFAULT),
         ] {
-            run(engine, name, &format!("--net {network} --mac-address {mac}"))?;
+            run(
+                engine,
+                name,
+                &format!("--net {network} --mac-address {mac}"),
+            )?;
             ensure!(mac_of(engine, name)? == mac);
         }
         // The host's frames take the bridge.

@@ -57,10 +57,20 @@ fn names_follow_networks_and_health() {
         for (engine, name) in [(&one, "back"), (&two, "back"), (&two, "other")] {
             engine.weave(&["network", "create", name])?.ok()?;
         }
-        let stranger = run(&two, "stranger", "other", "--network-alias api --stop-timeout 0")?;
+        let stranger = run(
+            &two,
+            "stranger",
+            "other",
+            "--network-alias api --stop-timeout 0",
+        )?;
         let near = run(&one, "near", "back", REPLICA)?;
         let far = run(&two, "far", "back", REPLICA)?;
-        run(&one, "client", "back", "--link far:database --stop-timeout 0")?;
+        run(
+            &one,
+            "client",
+            "back",
+            "--link far:database --stop-timeout 0",
+        )?;
 
         // No replica is healthy yet.
         wait_answer(&one, "api.", &[&near, &far])?;
@@ -85,7 +95,9 @@ fn names_follow_networks_and_health() {
             "--cap-drop NET_RAW --label weave.egress=api.example.com,client --stop-timeout 0",
         )?;
         let lookup = |name| one.docker(&["exec", "job", "busybox", "nslookup", "-type=a", name]);
-        wait_for("the sandbox's names", LIMIT, || lookup("client.")?.ok().map(Some))?;
+        wait_for("the sandbox's names", LIMIT, || {
+            lookup("client.")?.ok().map(Some)
+        })?;
         for name in ["api.example.com.", "api.example.com.weave.local.", "far."] {
             let answer = lookup(name)?;
             ensure!(!answer.stdout.contains("Address: "), "{answer}");

@@ -55,7 +55,10 @@ fn serve_outside(outside: &Host, engines: &[Engine<'_>]) -> Result<()> {
     for engine in engines {
         let file = directory(engine.host())?.join("resolv.conf");
         fs::write(&file, format!("nameserver {address}\n"))?;
-        engine.sh(&format!("mount --bind '{}' /etc/resolv.conf", file.display()))?;
+        engine.sh(&format!(
+            "mount --bind '{}' /etc/resolv.conf",
+            file.display()
+        ))?;
     }
     Ok(())
 }
@@ -68,7 +71,9 @@ fn copy(engine: &Engine<'_>, project: &Project) -> Result<()> {
 }
 
 fn start_on_bridges(engine: &Engine<'_>, scenario: &Scenario) -> Result<()> {
-    engine.docker(&["network", "create", &scenario.external])?.ok()?;
+    engine
+        .docker(&["network", "create", &scenario.external])?
+        .ok()?;
     for project in &scenario.projects {
         copy(engine, project)?;
         in_project(engine, &project.name, &project.command_on_bridges())?;
@@ -77,7 +82,9 @@ fn start_on_bridges(engine: &Engine<'_>, scenario: &Scenario) -> Result<()> {
 }
 
 fn start_on_weave(engine: &Engine<'_>, host: usize, scenario: &Scenario) -> Result<()> {
-    engine.weave(&["network", "create", &scenario.external])?.ok()?;
+    engine
+        .weave(&["network", "create", &scenario.external])?
+        .ok()?;
     for project in &scenario.projects {
         if let Some(command) = project.command_on(host) {
             copy(engine, project)?;
@@ -135,40 +142,56 @@ fn ignore_preferred_names(measured: &mut [BTreeSet<Fact>]) {
 /// Waits until both deployments agree. Names may take a moment to spread, but a leak between networks fails at once.
 fn wait_agreement(bridges: &Deployment, weave: &Deployment, scenario: &Scenario) -> Result<()> {
     let mut next_window = FIRST_WINDOW;
-    wait_for("weave to agree with Docker's bridges", SETTLE_TIMEOUT, || {
-        let window = next_window;
-        next_window = LONGEST_WINDOW.min(2 * window);
-        let mut measured = in_parallel(
-            [("on bridges", bridges), ("on weave", weave)],
-            |(place, deployment)| deployment.measure(scenario, window).context(place),
-        )?;
-        ignore_preferred_names(&mut measured);
+    wait_for(
+        "weave to agree with Docker's bridges",
+        SETTLE_TIMEOUT,
+        || {
+            let window = next_window;
+            next_window = LONGEST_WINDOW.min(2 * window);
+            let mut measured = in_parallel(
+                [("on bridges", bridges), ("on weave", weave)],
+                |(place, deployment)| deployment.measure(scenario, window).context(place),
+            )?;
+            ignore_preferred_names(&mut measured);
 
-        let mut diff = String::new();
-        let mut has_leak = false;
-        for fact in measured[0].symmetric_difference(&measured[1]) {
-            if measured[0].contains(fact) {
-                diff += &format!("\nonly on bridges: {}", fact.text);
-            } else {
-                diff += &format!("\nonly on weave:   {}", fact.text);
-                has_leak |= fact.crosses_networks;
+            let mut diff = String::new();
+            let mut has_leak = false;
+            for fact in measured[0].symmetric_difference(&measured[1]) {
+                if measured[0].contains(fact) {
+                    diff += &format!("\nonly on bridges: {}", fact.text);
+                } else {
+                    diff += &format!("\nonly on weave:   {}", fact.text);
+                    has_leak |= fact.crosses_networks;
+                }
             }
-        }
-        ensure!(!has_leak, Fatal(format!("networks are not isolated:{diff}")));
-        ensure!(diff.is_empty(), "the matrices differ:{diff}");
-        Ok(Some(()))
-    })
+            ensure!(
+                !has_leak,
+                Fatal(format!("networks are not isolated:{diff}"))
+            );
+            ensure!(diff.is_empty(), "the matrices differ:{diff}");
+            Ok(Some(()))
+        },
+    )
 }
 
 /// Compares the running scenarios, and again after each kind of restart.
-fn check(engines: &mut [Engine<'_>], batch: &[Scenario], admin: &Host, outside: &Host) -> Result<()> {
+fn check(
+    engines: &mut [Engine<'_>],
+    batch: &[Scenario],
+    admin: &Host,
+    outside: &Host,
+) -> Result<()> {
     let (cluster, reference) = engines.split_at_mut(HOSTS);
     let bridges = Deployment::find(reference, batch, outside)?;
     let compare = |cluster: &[Engine<'_>], stage: &'static str| -> Result<()> {
         let weave = Deployment::find(cluster, batch, outside).context(stage)?;
         for scenario in batch {
-            wait_agreement(&bridges, &weave, scenario)
-                .with_context(|| format!("{SEEDS_VARIABLE}={} fails {stage}:\n{scenario}", scenario.seed))?;
+            wait_agreement(&bridges, &weave, scenario).with_context(|| {
+                format!(
+                    "{SEEDS_VARIABLE}={} fails {stage}:\n{scenario}",
+                    scenario.seed
+                )
+            })?;
         }
         Ok(())
     };

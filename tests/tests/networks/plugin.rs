@@ -19,7 +19,11 @@ fn refuses(engine: &Engine, command: &str, reason: &str) -> Result<()> {
     Ok(())
 }
 
-fn wait_printed(engine: &Engine, command: &[&str], is_expected: impl Fn(&str) -> bool) -> Result<()> {
+fn wait_printed(
+    engine: &Engine,
+    command: &[&str],
+    is_expected: impl Fn(&str) -> bool,
+) -> Result<()> {
     wait_for("the expected output", LIMIT, || {
         let printed = engine.weave(command)?.stdout;
         ensure!(
@@ -41,13 +45,18 @@ fn address(engine: &Engine, container: &str, network: &str) -> Result<String> {
 
 /// Checks that a container reaches its host on `docker_gwbridge` only with the address that Docker has given it.
 fn check_gwbridge(engine: &Engine) -> Result<()> {
-    engine.run_with("box", &["--net=weave", "--name=forger", "--cap-add=NET_ADMIN"])?;
+    engine.run_with(
+        "box",
+        &["--net=weave", "--name=forger", "--cap-add=NET_ADMIN"],
+    )?;
     let host = engine.host();
     let gateway = host.sh("docker exec forger ip route | awk '/^default/ {print $3}'")?;
     let gateway: Ipv4Addr = gateway.trim().parse()?;
     engine.wait_ping("forger", gateway)?;
     let forged = Ipv4Addr::from_bits(gateway.to_bits() + 99);
-    host.sh(&format!("docker exec forger ip address add {forged}/32 dev eth0"))?;
+    host.sh(&format!(
+        "docker exec forger ip address add {forged}/32 dev eth0"
+    ))?;
     let ping = format!("docker exec forger ping -c 1 -W 1 -I {forged} {gateway}");
     refuses(engine, &ping, "100% packet loss")
 }

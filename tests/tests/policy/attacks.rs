@@ -127,36 +127,42 @@ fn an_address_of_this_host_does_not_open_another_host_that_has_it_too() {
 #[test]
 #[ignore = "needs root"]
 fn a_denial_holds_for_every_address_of_its_target() {
-    Plan::mesh(2).without_keys().dual_stack().test("pol-deny", |lab| {
-        let [evil, _, server] = App::launch_trio(lab)?;
-        let (namespace, second) = (server.container.netns(), Ipv4Addr::new(172, 17, 0, 2));
-        server
-            .container
-            .exec(&["ip", "address", "add", "172.17.0.2/16", "dev", "lo"])?
-            .ok()?;
-        let (mac, group) = (packets::mac(namespace, "ethwe")?, Ipv4Addr::new(239, 1, 1, 1));
-        let member = receiver(namespace, 0)?;
-        member.join_multicast_v4(&group, &server.ipv4()?)?;
-        let destinations = [
-            ([0xff; 6], Ipv4Addr::BROADCAST),
-            ([0xff; 6], Ipv4Addr::new(10, 47, 255, 255)),
-            ([0xff; 6], second),
-            ([1, 0, 0x5e, 0, 0, 1], Ipv4Addr::new(224, 0, 0, 1)),
-            ([1, 0, 0x5e, 1, 1, 1], group),
-            (mac, Ipv4Addr::BROADCAST),
-            (mac, second),
-        ];
-        for (port, (mac, ip)) in (100..).zip(destinations) {
-            check_arrives(namespace, port, || send_frame(&evil, mac, ip, port))?;
-        }
-        apply(lab.host(1)?, &[deny_egress("client", "server")])?;
-        for (port, (mac, ip)) in (200..).zip(destinations) {
-            check_dropped(lab, &receiver(namespace, port)?, || {
-                send_frame(&evil, mac, ip, port)
-            })?;
-        }
-        Ok(())
-    });
+    Plan::mesh(2)
+        .without_keys()
+        .dual_stack()
+        .test("pol-deny", |lab| {
+            let [evil, _, server] = App::launch_trio(lab)?;
+            let (namespace, second) = (server.container.netns(), Ipv4Addr::new(172, 17, 0, 2));
+            server
+                .container
+                .exec(&["ip", "address", "add", "172.17.0.2/16", "dev", "lo"])?
+                .ok()?;
+            let (mac, group) = (
+                packets::mac(namespace, "ethwe")?,
+                Ipv4Addr::new(239, 1, 1, 1),
+            );
+            let member = receiver(namespace, 0)?;
+            member.join_multicast_v4(&group, &server.ipv4()?)?;
+            let destinations = [
+                ([0xff; 6], Ipv4Addr::BROADCAST),
+                ([0xff; 6], Ipv4Addr::new(10, 47, 255, 255)),
+                ([0xff; 6], second),
+                ([1, 0, 0x5e, 0, 0, 1], Ipv4Addr::new(224, 0, 0, 1)),
+                ([1, 0, 0x5e, 1, 1, 1], group),
+                (mac, Ipv4Addr::BROADCAST),
+                (mac, second),
+            ];
+            for (port, (mac, ip)) in (100..).zip(destinations) {
+                check_arrives(namespace, port, || send_frame(&evil, mac, ip, port))?;
+            }
+            apply(lab.host(1)?, &[deny_egress("client", "server")])?;
+            for (port, (mac, ip)) in (200..).zip(destinations) {
+                check_dropped(lab, &receiver(namespace, port)?, || {
+                    send_frame(&evil, mac, ip, port)
+                })?;
+            }
+            Ok(())
+        });
 }
 
 #[test]
@@ -198,7 +204,11 @@ fn udp_conversations_end_when_a_policy_forbids_them() {
         // One client has rules before its conversations begin, the other gets its first ones later.
         apply(
             host,
-            &[network_policy("stranger", "stranger", json!({"ingress": [{}]}))],
+            &[network_policy(
+                "stranger",
+                "stranger",
+                json!({"ingress": [{}]}),
+            )],
         )?;
         let mut conversations = Vec::new();
         for (app, port) in [

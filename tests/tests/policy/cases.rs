@@ -83,9 +83,12 @@ pub fn steps(file: &Value, prefix: &str) -> impl Iterator<Item = Step> {
 /// is not probed. IPv6 uses the matrices in `expect6` if the step has them, else those of IPv4.
 fn expected(step: &Value, pods: &[&Pod]) -> BTreeMap<Cell, bool> {
     let mut cells = Vec::new();
-    for (family, matrices) in [&step["expect"], step.get("expect6").unwrap_or(&step["expect"])]
-        .iter()
-        .enumerate()
+    for (family, matrices) in [
+        &step["expect"],
+        step.get("expect6").unwrap_or(&step["expect"]),
+    ]
+    .iter()
+    .enumerate()
     {
         for (probes, rows) in matrices.as_object().unwrap() {
             for (protocol, number) in probes.split(' ').flat_map(|probe| probe.split_once('/')) {
@@ -96,7 +99,10 @@ fn expected(step: &Value, pods: &[&Pod]) -> BTreeMap<Cell, bool> {
                         .zip(text(row).chars())
                         .filter(|(_, mark)| *mark != '-');
                     cells.extend(probed.map(|(to, mark)| {
-                        ((from.addresses[family], to.addresses[family], port), mark == '.')
+                        (
+                            (from.addresses[family], to.addresses[family], port),
+                            mark == '.',
+                        )
                     }));
                 }
             }
@@ -138,15 +144,16 @@ impl<'a> Cluster<'a> {
     }
 
     fn set_namespace(&mut self, name: &str, labels: &Value) {
-        let object =
-            json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": name, "labels": labels}});
-        self.state.documents.insert(format!("Namespace/{name}"), object);
+        let object = json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": name, "labels": labels}});
+        self.state
+            .documents
+            .insert(format!("Namespace/{name}"), object);
     }
 
     /// Creates or replaces a pod. If `labels` is null, the existing pod keeps its labels.
     fn set_pod(&mut self, name: &str, labels: &Value, addresses: [IpAddr; 2]) {
-        let mut labels: Labels =
-            serde_json::from_value(labels.clone()).unwrap_or_else(|_| self.state.pods[name].labels.clone());
+        let mut labels: Labels = serde_json::from_value(labels.clone())
+            .unwrap_or_else(|_| self.state.pods[name].labels.clone());
         labels.insert(
             NAMESPACE_LABEL.to_owned(),
             name.split('/').next().unwrap().to_owned(),
@@ -157,7 +164,9 @@ impl<'a> Cluster<'a> {
                 format!("{}/{}", port["port"], text(&port["protocol"])),
             );
         }
-        self.state.pods.insert(name.to_owned(), Pod { labels, addresses });
+        self.state
+            .pods
+            .insert(name.to_owned(), Pod { labels, addresses });
     }
 
     /// Replaces the placeholders in an object: `${ip4:POD}` and `${ip6:POD}` by a pod's address, `${NAME}` by that
@@ -198,7 +207,9 @@ impl<'a> Cluster<'a> {
             ),
             "create-namespace" | "label-namespace" => self.set_namespace(namespace, labels),
             "delete-namespace" => {
-                self.state.documents.remove(&format!("Namespace/{namespace}"));
+                self.state
+                    .documents
+                    .remove(&format!("Namespace/{namespace}"));
                 self.state
                     .pods
                     .retain(|_, pod| pod.labels[NAMESPACE_LABEL] != namespace);

@@ -169,58 +169,69 @@ fn denials_are_explained_counted_and_logged() {
 #[test]
 #[ignore = "needs root"]
 fn a_directory_publishes_and_withdraws_its_documents() {
-    Plan::mesh(2).trusted().dual_stack().test("pol-directory", |lab| {
-        let (one, two, dir) = (lab.host(1)?, lab.host(2)?, tempfile::tempdir()?);
-        let (file, option) = (
-            dir.path().join("web.yaml"),
-            format!("--policy-dir={}", dir.path().display()),
-        );
+    Plan::mesh(2)
+        .trusted()
+        .dual_stack()
+        .test("pol-directory", |lab| {
+            let (one, two, dir) = (lab.host(1)?, lab.host(2)?, tempfile::tempdir()?);
+            let (file, option) = (
+                dir.path().join("web.yaml"),
+                format!("--policy-dir={}", dir.path().display()),
+            );
 
-        // A file in the directory is published to the other host.
-        std::fs::write(&file, ALLOW_WEB)?;
-        one.launch(&[&option])?;
-        two.launch(&[&one.address().to_string()])?;
-        wait_text("web.yaml on h1", || list(two))?;
+            // A file in the directory is published to the other host.
+            std::fs::write(&file, ALLOW_WEB)?;
+            one.launch(&[&option])?;
+            two.launch(&[&one.address().to_string()])?;
+            wait_text("web.yaml on h1", || list(two))?;
 
-        // An invalid edit is reported, and the last valid version stays in force.
-        // The file is not truncated first, because the daemon would take an empty file for a valid edit.
-        std::fs::File::options()
-            .write(true)
-            .open(&file)?
-            .write_all(ALLOW_WEB.replace("- from", "- form").as_bytes())?;
-        wait_text("web.yaml:9: spec.ingress[0].form: unknown field", || list(one))?;
-        ensure!(
-            list(one)?.contains("web.yaml on h1"),
-            "a mistake has withdrawn the document"
-        );
-
-        // Removing the file withdraws the document.
-        std::fs::remove_file(&file)?;
-        wait_text("No policies", || list(two))?;
-
-        // A document from `policy apply` overrides the one with the same name in the directory.
-        std::fs::write(
-            &file,
-            format!("{ALLOW_WEB}---\n{}", ALLOW_WEB.replace("allow-web", "second")),
-        )?;
-        wait_text("default/second", || list(two))?;
-        policy::apply(one, &[network_policy("allow-web", "server", json!({}))])?;
-        wait_text(
-            "overridden NetworkPolicy default/allow-web in web.yaml on h1",
-            || list(one),
-        )?;
-
-        // A file that is removed while the daemon is stopped is withdrawn at the next launch. The applied document
-        // stays.
-        one.weave(&["stop"])?.ok()?;
-        std::fs::remove_file(&file)?;
-        one.launch(&[&option, &two.address().to_string()])?;
-        for host in lab.hosts() {
-            wait_for("the withdrawal", LIMIT, || {
-                let listed = list(host)?;
-                Ok((listed.contains("applied on h1") && !listed.contains("second")).then_some(()))
+            // An invalid edit is reported, and the last valid version stays in force.
+            // The file is not truncated first, because the daemon would take an empty file for a valid edit.
+            std::fs::File::options()
+                .write(true)
+                .open(&file)?
+                .write_all(ALLOW_WEB.replace("- from", "- form").as_bytes())?;
+            wait_text("web.yaml:9: spec.ingress[0].form: unknown field", || {
+                list(one)
             })?;
-        }
-        Ok(())
-    });
+            ensure!(
+                list(one)?.contains("web.yaml on h1"),
+                "a mistake has withdrawn the document"
+            );
+
+            // Removing the file withdraws the document.
+            std::fs::remove_file(&file)?;
+            wait_text("No policies", || list(two))?;
+
+            // A document from `policy apply` overrides the one with the same name in the directory.
+            std::fs::write(
+                &file,
+                format!(
+                    "{ALLOW_WEB}---\n{}",
+                    ALLOW_WEB.replace("allow-web", "second")
+                ),
+            )?;
+            wait_text("default/second", || list(two))?;
+            policy::apply(one, &[network_policy("allow-web", "server", json!({}))])?;
+            wait_text(
+                "overridden NetworkPolicy default/allow-web in web.yaml on h1",
+                || list(one),
+            )?;
+
+            // A file that is removed while the daemon is stopped is withdrawn at the next launch. The applied document
+            // stays.
+            one.weave(&["stop"])?.ok()?;
+            std::fs::remove_file(&file)?;
+            one.launch(&[&option, &two.address().to_string()])?;
+            for host in lab.hosts() {
+                wait_for("the withdrawal", LIMIT, || {
+                    let listed = list(host)?;
+                    Ok(
+                        (listed.contains("applied on h1") && !listed.contains("second"))
+                            .then_some(()),
+                    )
+                })?;
+            }
+            Ok(())
+        });
 }

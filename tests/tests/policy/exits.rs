@@ -79,10 +79,15 @@ fn rules_hold_on_dockers_interfaces_from_the_first_packet_and_without_the_daemon
 fn an_address_on_dockers_bridge_neither_lends_labels_nor_escapes_a_denial() {
     plan(1).test("pol-bridge", |lab| {
         let site = Site::start(lab)?;
-        let [db, web, thief] = [site.run("db", "")?, site.run("web", "")?, site.run("thief", "")?];
+        let [db, web, thief] = [
+            site.run("db", "")?,
+            site.run("web", "")?,
+            site.run("thief", "")?,
+        ];
         let on_weave = site.engine.attach("db")?;
         site.engine.attach("web")?;
-        let from_web = json!({"ingress": [{"from": [{"podSelector": {"matchLabels": {"app": "web"}}}]}]});
+        let from_web =
+            json!({"ingress": [{"from": [{"podSelector": {"matchLabels": {"app": "web"}}}]}]});
         apply(lab.admin()?, &[network_policy("db", "db", from_web)])?;
         let [server, client] = [
             site.address_of("db", "bridge")?,
@@ -107,7 +112,10 @@ fn an_address_on_dockers_bridge_neither_lends_labels_nor_escapes_a_denial() {
                 .then_some(()))
         })?;
         receiver.set_nonblocking(true)?;
-        ensure!(receiver.recv(&mut [0]).is_err(), "the forged packet has arrived");
+        ensure!(
+            receiver.recv(&mut [0]).is_err(),
+            "the forged packet has arrived"
+        );
 
         let mut denial = deny_egress("web", "db");
         denial["spec"]["egress"][0]["to"] = json!([{"networks": [format!("{on_weave}/32")]}]);
@@ -204,7 +212,8 @@ fn a_forged_source_passes_no_policy_at_a_published_port() {
             .ok()?;
         host.weave(&["expose"])?.ok()?;
 
-        let from_web = json!({"ingress": [{"from": [{"podSelector": {"matchLabels": {"app": "web"}}}]}]});
+        let from_web =
+            json!({"ingress": [{"from": [{"podSelector": {"matchLabels": {"app": "web"}}}]}]});
         apply(lab.admin()?, &[network_policy("db", "db", from_web)])?;
         site.expect("neighbour", &[], &["db:80"])?;
 
@@ -281,13 +290,21 @@ fn expose_opens_nothing_to_an_internal_bridge() {
             target,
             b"closed",
         )?;
-        netns::send_as(&open.netns, site.address_of("open", "open")?, target, b"open")?;
+        netns::send_as(
+            &open.netns,
+            site.address_of("open", "open")?,
+            target,
+            b"open",
+        )?;
 
         let mut buffer = [0; 100];
         server.set_read_timeout(Some(LIMIT))?;
         let length = server.recv(&mut buffer)?;
 
-        ensure!(buffer[..length] == *b"open", "the internal bridge reaches db");
+        ensure!(
+            buffer[..length] == *b"open",
+            "the internal bridge reaches db"
+        );
         Ok(())
     });
 }
@@ -332,7 +349,10 @@ fn a_denial_holds_at_a_port_that_another_host_publishes() {
     plan(2).test("pol-far-port", |lab| {
         let site = Site::start(lab)?;
         let host = site.engine.host();
-        let _clients = [site.run("web", "--net=weave")?, site.run("job", "--net=weave")?];
+        let _clients = [
+            site.run("web", "--net=weave")?,
+            site.run("job", "--net=weave")?,
+        ];
         let other = Engine::start(lab.host(2)?)?;
         other.launch(&[&host.address().to_string()])?;
         // To the clients' host, the addresses of this network are not those of containers.
@@ -341,7 +361,12 @@ fn a_denial_holds_at_a_port_that_another_host_publishes() {
             .ok()?;
         other.run_with(
             "box",
-            &["--name=db", "--label=app=db", "--net=far", "--publish=8080:80"],
+            &[
+                "--name=db",
+                "--label=app=db",
+                "--net=far",
+                "--publish=8080:80",
+            ],
         )?;
         let _server = Server::start(&other.netns_of("db")?, 80, "server")?;
         let frontend = SocketAddr::new(other.host().address(), 8080).to_string();

@@ -16,7 +16,10 @@ use super::outside::{Site, plan};
 
 /// Creates an image with the files of `box` and these instructions of a Dockerfile.
 fn import(engine: &Engine<'_>, name: &str, instructions: &[&str]) -> Result<()> {
-    let files = directory(engine.host())?.join("image.tar").display().to_string();
+    let files = directory(engine.host())?
+        .join("image.tar")
+        .display()
+        .to_string();
     let changes = instructions.iter().flat_map(|line| ["--change", line]);
     let args: Vec<&str> = ["import"]
         .into_iter()
@@ -38,83 +41,111 @@ fn run<'a>(name: &'a str, image: &'a str, options: &'a str) -> Vec<&'a str> {
 #[test]
 #[ignore = "needs root"]
 fn labels_of_an_image_grant_nothing_and_lift_no_restriction() {
-    Plan::mesh(2).trusted().dual_stack().test("pol-images", |lab| {
-        let (world, other) = (World::start(lab.host(1)?)?, lab.host(2)?);
-        let engine = &world.engine;
-        world.launch(&["--ipalloc-init=consensus=1"])?;
-        other.launch(&["--ipalloc-init=consensus=1", &engine.host().address().to_string()])?;
+    Plan::mesh(2)
+        .trusted()
+        .dual_stack()
+        .test("pol-images", |lab| {
+            let (world, other) = (World::start(lab.host(1)?)?, lab.host(2)?);
+            let engine = &world.engine;
+            world.launch(&["--ipalloc-init=consensus=1"])?;
+            other.launch(&[
+                "--ipalloc-init=consensus=1",
+                &engine.host().address().to_string(),
+            ])?;
 
-        // `db` accepts only app=web of its namespace `shop`. `open` accepts everybody, but `guests` may send nothing.
-        let open = App::attach(other, "open")?;
-        let db = other.container("db")?;
-        let db_address = other.attach(&db, &["--namespace=shop", "--label=app=db"])?.pop();
-        let db_address = IpAddr::from(db_address.context("no address")?);
-        let from_web = json!({"ingress": [{"from": [{"podSelector": {"matchLabels": {"app": "web"}}}]}]});
-        let mut shop = network_policy("db", "db", from_web);
-        shop["metadata"]["namespace"] = "shop".into();
-        let mut guests = network_policy("closed", "", json!({"policyTypes": ["Ingress", "Egress"]}));
-        guests["metadata"]["namespace"] = "guests".into();
-        guests["spec"]["podSelector"] = json!({});
-        apply(lab.admin()?, &[shop, guests])?;
+            // `db` accepts only app=web of its namespace `shop`. `open` accepts everybody, but `guests` may send nothing.
+            let open = App::attach(other, "open")?;
+            let db = other.container("db")?;
+            let db_address = other
+                .attach(&db, &["--namespace=shop", "--label=app=db"])?
+                .pop();
+            let db_address = IpAddr::from(db_address.context("no address")?);
+            let from_web =
+                json!({"ingress": [{"from": [{"podSelector": {"matchLabels": {"app": "web"}}}]}]});
+            let mut shop = network_policy("db", "db", from_web);
+            shop["metadata"]["namespace"] = "shop".into();
+            let mut guests =
+                network_policy("closed", "", json!({"policyTypes": ["Ingress", "Egress"]}));
+            guests["metadata"]["namespace"] = "guests".into();
+            guests["spec"]["podSelector"] = json!({});
+            apply(lab.admin()?, &[shop, guests])?;
 
-        import(engine, "web", &["LABEL weave.namespace=shop app=web"])?;
-        import(engine, "guest", &["LABEL weave.namespace=guests"])?;
-        import(
-            engine,
-            "built",
-            &["LABEL com.docker.compose.project=shop com.docker.compose.oneoff=False"],
-        )?;
-        let compose = "-l com.docker.compose.project=shop -l com.docker.compose.config-hash=1 -l app=web";
-        // Name, image, options, and whether the container reaches `db` and `open`. The name says how it is attached.
-        let cases = [
-            ("proxy-compose", "built", compose, [true, true]),
-            ("proxy-trusted", "web", "-l weave.trust-image=true", [true, true]),
-            ("proxy-built", "built", "-l app=web", [false, true]),
-            (
-                "proxy-project",
-                "web",
-                "-l com.docker.compose.project=guests",
-                [false, false],
-            ),
-            ("proxy-same", "guest", "-l weave.namespace=guests", [false, false]),
-            ("plugin", "web", "--network=weave", [false, true]),
-            ("attach", "web", "", [false, true]),
-        ];
-        for (name, image, options, _) in cases {
-            match name {
-                "plugin" | "attach" => engine.docker(&run(name, image, options))?.ok()?,
-                _ => world.docker(&run(name, image, options))?.ok()?,
-            };
-        }
-        engine.attach("attach")?;
-        for (name, _, _, expected) in cases {
-            wait_for("the labels on the other host", LIMIT, || {
-                other.weave(&["policy", "show", name])?.ok().map(Some)
-            })?;
-            for (target, is_allowed) in [db_address, open.ip].into_iter().zip(expected).rev() {
-                if is_allowed {
-                    engine.wait_ping(name, target)?;
-                } else {
-                    let ping = engine.docker(&["exec", name, "ping", "-c1", "-W1", &target.to_string()])?;
-                    ensure!(
-                        ping.stdout.contains(" 0 packets received"),
-                        "{name} to {target}: {ping}"
-                    );
-                }
-                let check = other.weave(&["policy", "check", name, &format!("{target}:80")])?;
-                ensure!(check.success() == is_allowed, "{check}");
+            import(engine, "web", &["LABEL weave.namespace=shop app=web"])?;
+            import(engine, "guest", &["LABEL weave.namespace=guests"])?;
+            import(
+                engine,
+                "built",
+                &["LABEL com.docker.compose.project=shop com.docker.compose.oneoff=False"],
+            )?;
+            let compose =
+                "-l com.docker.compose.project=shop -l com.docker.compose.config-hash=1 -l app=web";
+            // Name, image, options, and whether the container reaches `db` and `open`. The name says how it is attached.
+            let cases = [
+                ("proxy-compose", "built", compose, [true, true]),
+                (
+                    "proxy-trusted",
+                    "web",
+                    "-l weave.trust-image=true",
+                    [true, true],
+                ),
+                ("proxy-built", "built", "-l app=web", [false, true]),
+                (
+                    "proxy-project",
+                    "web",
+                    "-l com.docker.compose.project=guests",
+                    [false, false],
+                ),
+                (
+                    "proxy-same",
+                    "guest",
+                    "-l weave.namespace=guests",
+                    [false, false],
+                ),
+                ("plugin", "web", "--network=weave", [false, true]),
+                ("attach", "web", "", [false, true]),
+            ];
+            for (name, image, options, _) in cases {
+                match name {
+                    "plugin" | "attach" => engine.docker(&run(name, image, options))?.ok()?,
+                    _ => world.docker(&run(name, image, options))?.ok()?,
+                };
             }
-        }
-        let shown = engine.weave(&["policy", "show", "proxy-project"])?.ok()?;
-        for part in [
-            "Namespace: guests",
-            "Ignored: app=web weave.namespace=shop",
-            "weave.trust-image",
-        ] {
-            ensure!(shown.contains(part), "{shown}");
-        }
-        Ok(())
-    });
+            engine.attach("attach")?;
+            for (name, _, _, expected) in cases {
+                wait_for("the labels on the other host", LIMIT, || {
+                    other.weave(&["policy", "show", name])?.ok().map(Some)
+                })?;
+                for (target, is_allowed) in [db_address, open.ip].into_iter().zip(expected).rev() {
+                    if is_allowed {
+                        engine.wait_ping(name, target)?;
+                    } else {
+                        let ping = engine.docker(&[
+                            "exec",
+                            name,
+                            "ping",
+                            "-c1",
+                            "-W1",
+                            &target.to_string(),
+                        ])?;
+                        ensure!(
+                            ping.stdout.contains(" 0 packets received"),
+                            "{name} to {target}: {ping}"
+                        );
+                    }
+                    let check = other.weave(&["policy", "check", name, &format!("{target}:80")])?;
+                    ensure!(check.success() == is_allowed, "{check}");
+                }
+            }
+            let shown = engine.weave(&["policy", "show", "proxy-project"])?.ok()?;
+            for part in [
+                "Namespace: guests",
+                "Ignored: app=web weave.namespace=shop",
+                "weave.trust-image",
+            ] {
+                ensure!(shown.contains(part), "{shown}");
+            }
+            Ok(())
+        });
 }
 
 #[test]
@@ -222,7 +253,11 @@ fn an_image_does_not_get_out_of_a_sandbox_of_the_proxy() {
         ensure!(!restarted.success(), "the sandbox starts without weave");
         let sentinel = leaks::sentinel();
         engine
-            .docker(&run("witness", "hostile", &format!("--env=DOMAIN={sentinel}")))?
+            .docker(&run(
+                "witness",
+                "hostile",
+                &format!("--env=DOMAIN={sentinel}"),
+            ))?
             .ok()?;
         wait_for("three health checks of a later container", LIMIT, || {
             Ok((site.dns.names_with(&sentinel).len() >= 3).then_some(()))

@@ -30,7 +30,9 @@ fn port(host: &Host) -> Result<String> {
     let links = host.exec(&["ip", "-br", "link"])?.ok()?;
     let mut names = links.lines().filter_map(|line| line.split('@').next());
     anyhow::Context::context(
-        names.find(|name| name.starts_with("vethwepl")).map(str::to_owned),
+        names
+            .find(|name| name.starts_with("vethwepl"))
+            .map(str::to_owned),
         "no port",
     )
 }
@@ -38,47 +40,54 @@ fn port(host: &Host) -> Result<String> {
 #[test]
 #[ignore = "needs root"]
 fn a_change_resets_the_connections_that_it_forbids_and_no_others() {
-    Plan::mesh(2).trusted().dual_stack().test("pol-reset", |lab| {
-        let ([client, outsider, server], host) = (App::launch_trio(lab)?, lab.host(1)?);
-        let (listener, high, far) = (server.listen(80)?, server.listen(50051)?, outsider.listen(40000)?);
-        let (allowed, forbidden) = (client.connect(&listener)?, outsider.connect(&listener)?);
-        // The listeners on ports 90 and 81 are dropped at once, so only the established connections remain.
-        let (outgoing, other_port) = (
-            server.connect(&outsider.listen(90)?)?,
-            client.connect(&server.listen(81)?)?,
-        );
-        // The port numbers of the next two connections suggest the wrong direction: an incoming connection to a port in
-        // the ephemeral range, and an outgoing one from a privileged port.
-        let high_port = client.connect(&high)?;
-        drop(high);
-        let low_port = server.inside(|| {
-            let socket = Socket::new(Domain::IPV4, Type::STREAM, None)?;
-            socket.bind(&SocketAddr::new(server.ip, 900).into())?;
-            socket.connect_timeout(&far.local_addr()?.into(), LIMIT)?;
-            Ok([socket.into(), far.accept()?.0])
-        })?;
+    Plan::mesh(2)
+        .trusted()
+        .dual_stack()
+        .test("pol-reset", |lab| {
+            let ([client, outsider, server], host) = (App::launch_trio(lab)?, lab.host(1)?);
+            let (listener, high, far) = (
+                server.listen(80)?,
+                server.listen(50051)?,
+                outsider.listen(40000)?,
+            );
+            let (allowed, forbidden) = (client.connect(&listener)?, outsider.connect(&listener)?);
+            // The listeners on ports 90 and 81 are dropped at once, so only the established connections remain.
+            let (outgoing, other_port) = (
+                server.connect(&outsider.listen(90)?)?,
+                client.connect(&server.listen(81)?)?,
+            );
+            // The port numbers of the next two connections suggest the wrong direction: an incoming connection to a port in
+            // the ephemeral range, and an outgoing one from a privileged port.
+            let high_port = client.connect(&high)?;
+            drop(high);
+            let low_port = server.inside(|| {
+                let socket = Socket::new(Domain::IPV4, Type::STREAM, None)?;
+                socket.bind(&SocketAddr::new(server.ip, 900).into())?;
+                socket.connect_timeout(&far.local_addr()?.into(), LIMIT)?;
+                Ok([socket.into(), far.accept()?.0])
+            })?;
 
-        // An ingress policy resets the incoming connections that it forbids, and leaves outgoing ones alone.
-        let [_, mut ingress] = only_between("client", "server", 80);
-        ingress["spec"]["policyTypes"] = json!(["Ingress"]);
-        apply(host, &[ingress])?;
-        check_reset(forbidden)?;
-        check_reset(other_port)?;
-        check_reset(high_port)?;
-        policy::exchange(&low_port)?;
-        policy::exchange(&outgoing)?;
+            // An ingress policy resets the incoming connections that it forbids, and leaves outgoing ones alone.
+            let [_, mut ingress] = only_between("client", "server", 80);
+            ingress["spec"]["policyTypes"] = json!(["Ingress"]);
+            apply(host, &[ingress])?;
+            check_reset(forbidden)?;
+            check_reset(other_port)?;
+            check_reset(high_port)?;
+            policy::exchange(&low_port)?;
+            policy::exchange(&outgoing)?;
 
-        // Restricting egress as well resets the server's outgoing connection.
-        apply(host, &only_between("client", "server", 80))?;
-        check_reset(outgoing)?;
-        policy::exchange(&allowed)?;
+            // Restricting egress as well resets the server's outgoing connection.
+            apply(host, &only_between("client", "server", 80))?;
+            check_reset(outgoing)?;
+            policy::exchange(&allowed)?;
 
-        // Attaching the client again keeps its connection, unless it loses the label that the policy allows.
-        host.attach(&client.container, &[])?;
-        policy::exchange(&allowed)?;
-        host.attach(&client.container, &["--label=app=other"])?;
-        check_reset(allowed)
-    });
+            // Attaching the client again keeps its connection, unless it loses the label that the policy allows.
+            host.attach(&client.container, &[])?;
+            policy::exchange(&allowed)?;
+            host.attach(&client.container, &["--label=app=other"])?;
+            check_reset(allowed)
+        });
 }
 
 #[test]
@@ -99,7 +108,9 @@ fn changes_neither_drop_allowed_packets_nor_pass_forbidden_ones() {
         // forbidden packet is sent first, so the server would receive it first if it passed.
         std::thread::scope(|scope| {
             let changing = scope.spawn(|| {
-                (0..8).try_for_each(|_| apply(host, &by_address).and_then(|()| apply(host, &by_label)))?;
+                (0..8).try_for_each(|_| {
+                    apply(host, &by_address).and_then(|()| apply(host, &by_label))
+                })?;
                 host.kill_daemon()?;
                 host.launch(&[])?;
                 apply(host, &by_address)
@@ -129,106 +140,113 @@ fn new_containers_neither_leak_nor_lose_their_first_packet() {
 #[test]
 #[ignore = "needs root"]
 fn a_reused_address_does_not_inherit_permissions() {
-    Plan::mesh(2).trusted().dual_stack().test("pol-reuse", |lab| {
-        let ([client, _, server], host) = (App::launch_trio(lab)?, lab.host(1)?);
-        apply(host, &only_between("client", "server", 80))?;
-        let listener = server.listen(80)?;
-        client.connect(&listener)?;
-        host.detach(&client.container, &[])?;
+    Plan::mesh(2)
+        .trusted()
+        .dual_stack()
+        .test("pol-reuse", |lab| {
+            let ([client, _, server], host) = (App::launch_trio(lab)?, lab.host(1)?);
+            apply(host, &only_between("client", "server", 80))?;
+            let listener = server.listen(80)?;
+            client.connect(&listener)?;
+            host.detach(&client.container, &[])?;
 
-        // The address goes first to the same network namespace, whose port gets the same name again, then to a new
-        // container. Both are denied until they have the label.
-        for container in [client.container, host.container("next")?] {
-            let cidr = format!("{}/12", client.ip);
-            let attached = host.weave(&["attach", &cidr, &container.id()])?;
-            ensure!(attached.success(), "{attached}");
-            let next = App {
-                container,
-                ip: client.ip,
-            };
-            next.cannot_connect(&listener)?;
-            host.attach(&next.container, &["--label=app=client", &cidr])?;
-            next.connect(&listener)?;
-            host.detach(&next.container, &[])?;
-        }
-        Ok(())
-    });
+            // The address goes first to the same network namespace, whose port gets the same name again, then to a new
+            // container. Both are denied until they have the label.
+            for container in [client.container, host.container("next")?] {
+                let cidr = format!("{}/12", client.ip);
+                let attached = host.weave(&["attach", &cidr, &container.id()])?;
+                ensure!(attached.success(), "{attached}");
+                let next = App {
+                    container,
+                    ip: client.ip,
+                };
+                next.cannot_connect(&listener)?;
+                host.attach(&next.container, &["--label=app=client", &cidr])?;
+                next.connect(&listener)?;
+                host.detach(&next.container, &[])?;
+            }
+            Ok(())
+        });
 }
 
 #[test]
 #[ignore = "needs root"]
 fn the_policy_outlives_the_daemon_and_is_repaired() {
-    Plan::mesh(2).trusted().dual_stack().test("pol-life", |lab| {
-        let ([client, outsider, server], host) = (App::launch_trio(lab)?, lab.host(2)?);
-        apply(lab.admin()?, &only_between("client", "server", 80))?;
-        let mut listener = server.listen(80)?;
-        let long_lived = client.connect(&listener)?;
-        let check_enforced = |listener: &_| {
-            client
-                .connect(listener)
-                .and_then(|_| outsider.cannot_connect(listener))
-        };
+    Plan::mesh(2)
+        .trusted()
+        .dual_stack()
+        .test("pol-life", |lab| {
+            let ([client, outsider, server], host) = (App::launch_trio(lab)?, lab.host(2)?);
+            apply(lab.admin()?, &only_between("client", "server", 80))?;
+            let mut listener = server.listen(80)?;
+            let long_lived = client.connect(&listener)?;
+            let check_enforced = |listener: &_| {
+                client
+                    .connect(listener)
+                    .and_then(|_| outsider.cannot_connect(listener))
+            };
 
-        // The policy stays enforced without the daemon, and new containers are refused.
-        lab.hosts()
-            .iter()
-            .try_for_each(|host| host.wait_connections(1, "established unencrypted fastdp"))?;
-        host.kill_daemon()?;
-        check_enforced(&listener)?;
-        let refused = host
-            .weave(&["attach", "10.40.9.9/12", &host.container("late")?.id()])?
-            .fails_with(7)?;
-        ensure!(refused.contains("Have you launched it?"), "{refused}");
-
-        // A new daemon, now without the fast path, enforces the policy and keeps existing connections.
-        let peer = lab.host(1)?.address().to_string();
-        host.launch(&["--no-fastdp", &peer])?;
-        check_enforced(&listener)?;
-        policy::exchange(&long_lived)?;
-        drop(long_lived);
-
-        // The daemon repairs each kind of damage: policy switched off, filters removed, bridge port deleted. `policy
-        // check` exits with 2 for a denial.
-        let [from, to] = [outsider.ip.to_string(), format!("{}:80", server.ip)];
-        let is_denied = || Ok((host.weave(&["policy", "check", &from, &to])?.code == 2).then_some(()));
-        let settings = weave_overlay::policy::pins::dir(host.bpf_dir()).join("POLICY");
-        // Zero the `Settings` entry (generation and flags), which clears `ENABLED` and lets all packets pass.
-        let switch_off = format!(
-            "bpftool map update pinned {} key 0 0 0 0 value 0 0 0 0 0 0 0 0",
-            settings.display()
-        );
-        for damage in [
-            switch_off,
-            format!("tc qdisc del dev {} clsact", port(host)?),
-            format!("ip link del {}", port(host)?),
-        ] {
-            wait_for("the rules", LIMIT, is_denied)?;
-            host.exec(&["sh", "-c", &damage])?.ok()?;
-            wait_for("the repair", LIMIT, || {
-                let filters = host
-                    .exec(&["tc", "filter", "show", "dev", &port(host)?, "egress"])?
-                    .ok()?;
-                Ok(is_denied()?.filter(|()| filters.contains("weave_pod_in")))
-            })?;
+            // The policy stays enforced without the daemon, and new containers are refused.
+            lab.hosts()
+                .iter()
+                .try_for_each(|host| host.wait_connections(1, "established unencrypted fastdp"))?;
+            host.kill_daemon()?;
             check_enforced(&listener)?;
-        }
+            let refused = host
+                .weave(&["attach", "10.40.9.9/12", &host.container("late")?.id()])?
+                .fails_with(7)?;
+            ensure!(refused.contains("Have you launched it?"), "{refused}");
 
-        // The stored policy is enforced after a reboot, even if no other host answers. Removing the pinned BPF objects
-        // simulates the reboot.
-        lab.host(1)?.kill_daemon()?;
-        host.detach(&server.container, &[])?;
-        host.kill_daemon()?;
-        std::fs::remove_dir_all(host.bpf_dir())?;
-        host.launch(&[])?;
-        listener = App::attach(host, "server2")?.listen(80)?;
-        App::attach(host, "client2")?.connect(&listener)?;
-        App::attach(host, "stranger2")?.cannot_connect(&listener)?;
+            // A new daemon, now without the fast path, enforces the policy and keeps existing connections.
+            let peer = lab.host(1)?.address().to_string();
+            host.launch(&["--no-fastdp", &peer])?;
+            check_enforced(&listener)?;
+            policy::exchange(&long_lived)?;
+            drop(long_lived);
 
-        // `reset` removes the pinned BPF objects.
-        host.weave(&["reset", "--force"])?.ok()?;
-        ensure!(!host.bpf_dir().exists());
-        Ok(())
-    });
+            // The daemon repairs each kind of damage: policy switched off, filters removed, bridge port deleted. `policy
+            // check` exits with 2 for a denial.
+            let [from, to] = [outsider.ip.to_string(), format!("{}:80", server.ip)];
+            let is_denied =
+                || Ok((host.weave(&["policy", "check", &from, &to])?.code == 2).then_some(()));
+            let settings = weave_overlay::policy::pins::dir(host.bpf_dir()).join("POLICY");
+            // Zero the `Settings` entry (generation and flags), which clears `ENABLED` and lets all packets pass.
+            let switch_off = format!(
+                "bpftool map update pinned {} key 0 0 0 0 value 0 0 0 0 0 0 0 0",
+                settings.display()
+            );
+            for damage in [
+                switch_off,
+                format!("tc qdisc del dev {} clsact", port(host)?),
+                format!("ip link del {}", port(host)?),
+            ] {
+                wait_for("the rules", LIMIT, is_denied)?;
+                host.exec(&["sh", "-c", &damage])?.ok()?;
+                wait_for("the repair", LIMIT, || {
+                    let filters = host
+                        .exec(&["tc", "filter", "show", "dev", &port(host)?, "egress"])?
+                        .ok()?;
+                    Ok(is_denied()?.filter(|()| filters.contains("weave_pod_in")))
+                })?;
+                check_enforced(&listener)?;
+            }
+
+            // The stored policy is enforced after a reboot, even if no other host answers. Removing the pinned BPF objects
+            // simulates the reboot.
+            lab.host(1)?.kill_daemon()?;
+            host.detach(&server.container, &[])?;
+            host.kill_daemon()?;
+            std::fs::remove_dir_all(host.bpf_dir())?;
+            host.launch(&[])?;
+            listener = App::attach(host, "server2")?.listen(80)?;
+            App::attach(host, "client2")?.connect(&listener)?;
+            App::attach(host, "stranger2")?.cannot_connect(&listener)?;
+
+            // `reset` removes the pinned BPF objects.
+            host.weave(&["reset", "--force"])?.ok()?;
+            ensure!(!host.bpf_dir().exists());
+            Ok(())
+        });
 }
 
 #[test]
@@ -258,7 +276,8 @@ fn a_host_without_bpf_refuses_containers_that_a_policy_selects() {
                 .weave(&["attach", "--label=app=db", &db.id()])?
                 .fails_with(1)?;
             ensure!(
-                refused.contains("default/closed applies") && refused.contains("BPF is not permitted"),
+                refused.contains("default/closed applies")
+                    && refused.contains("BPF is not permitted"),
                 "{refused}"
             );
             ensure!(port(host).is_err());
@@ -268,7 +287,8 @@ fn a_host_without_bpf_refuses_containers_that_a_policy_selects() {
             for command in ["status", "doctor"] {
                 let text = host.weave(&[command])?.stdout;
                 ensure!(
-                    text.contains("NOT ENFORCED: BPF") || text.contains("cannot enforce network policy"),
+                    text.contains("NOT ENFORCED: BPF")
+                        || text.contains("cannot enforce network policy"),
                     "{text}"
                 );
             }

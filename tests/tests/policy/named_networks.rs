@@ -25,8 +25,14 @@ fn major_version(site: &Site<'_>) -> Result<u32> {
 }
 
 /// Checks that the first ingress rules close a published port, but not an outbound connection that only receives.
-fn check_first_rules(site: &Site<'_>, web: &str, apply_rules: impl FnOnce() -> Result<()>) -> Result<()> {
-    let listener = netns::inside(site.outside.netns(), || Ok(TcpListener::bind((SITE, 9000))?))?;
+fn check_first_rules(
+    site: &Site<'_>,
+    web: &str,
+    apply_rules: impl FnOnce() -> Result<()>,
+) -> Result<()> {
+    let listener = netns::inside(site.outside.netns(), || {
+        Ok(TcpListener::bind((SITE, 9000))?)
+    })?;
     let mut subscriber = netns::inside(web, || Ok(TcpStream::connect((SITE, 9000))?))?;
     subscriber.set_read_timeout(Some(Duration::from_secs(20)))?;
 
@@ -49,13 +55,20 @@ fn check_frontends(site: &Site<'_>) -> Result<()> {
     for port in [8081, 8080] {
         let frontend = format!("{}:{port}", site.engine.host().address());
 
-        wait_for(&format!("the client's address at {frontend}"), LIMIT, || {
-            let answer = reach(site.outside.netns(), &frontend)?.request()?;
-            Ok((answer.client == site.outside.address()).then_some(()))
-        })?;
+        wait_for(
+            &format!("the client's address at {frontend}"),
+            LIMIT,
+            || {
+                let answer = reach(site.outside.netns(), &frontend)?.request()?;
+                Ok((answer.client == site.outside.address()).then_some(()))
+            },
+        )?;
     }
 
-    site.engine.weave(&["service", "remove", "8081"])?.ok().map(drop)
+    site.engine
+        .weave(&["service", "remove", "8081"])?
+        .ok()
+        .map(drop)
 }
 
 /// Starts sandboxes at the same time. The first thing that each does is to look up a listed name and another one.
@@ -104,8 +117,10 @@ fn rules_hold_at_the_gateway_of_a_named_network() {
         // Only published ports are open to the outside, even if Docker's own rules are gone.
         let host = site.engine.host();
         host.sh("iptables -I DOCKER-USER -j ACCEPT; iptables -t raw -F")?;
-        site.outside
-            .sh(&format!("ip route add 172.22.1.0/24 via {}", host.address()))?;
+        site.outside.sh(&format!(
+            "ip route add 172.22.1.0/24 via {}",
+            host.address()
+        ))?;
         check_closed(
             site.outside.netns(),
             &[&format!("{}:80", site.address_of("web", "shop")?)],

@@ -40,7 +40,11 @@ fn records(name: &str) -> Vec<Ipv4Addr> {
         "other.example" => OTHER,
         "metadata.example.com" => METADATA,
         "private.example.com" => PRIVATE,
-        "many.example.com" => return (1..=100).map(|last| Ipv4Addr::new(198, 18, 1, last)).collect(),
+        "many.example.com" => {
+            return (1..=100)
+                .map(|last| Ipv4Addr::new(198, 18, 1, last))
+                .collect();
+        }
         _ if name.ends_with(".many.example.com") => {
             let block = (NEXT.fetch_add(1, Ordering::Relaxed) % 256) as u8;
             return (1..=250)
@@ -51,7 +55,9 @@ fn records(name: &str) -> Vec<Ipv4Addr> {
             std::thread::sleep(SLOW_ANSWER);
             SITE
         }
-        _ if name.ends_with(".example.com") => return vec![NEXT.fetch_add(1, Ordering::Relaxed).into()],
+        _ if name.ends_with(".example.com") => {
+            return vec![NEXT.fetch_add(1, Ordering::Relaxed).into()];
+        }
         _ => "",
     };
     Vec::from_iter(fixed.parse().ok())
@@ -65,7 +71,10 @@ impl<'a> Site<'a> {
         outside.sh(&format!(
             "for to in 198.18.0.0/15 {METADATA} {PRIVATE}; do ip route add local $to dev lo; done"
         ))?;
-        host.sh(&format!("ip route replace default via {}", outside.address()))?;
+        host.sh(&format!(
+            "ip route replace default via {}",
+            outside.address()
+        ))?;
         let site = Self {
             engine: Engine::start(host)?,
             outside,
@@ -87,7 +96,8 @@ impl<'a> Site<'a> {
 
     /// Starts a container whose label `app` is its name, and which serves port 80.
     pub(super) fn run(&self, name: &str, options: &str) -> Result<Guest> {
-        let options = format!("--name={name} --label=app={name} --stop-signal=KILL --dns-search=. {options}");
+        let options =
+            format!("--name={name} --label=app={name} --stop-signal=KILL --dns-search=. {options}");
         self.engine
             .run_with("box", &Vec::from_iter(options.split_whitespace()))?;
         let netns = self.engine.netns_of(name)?;

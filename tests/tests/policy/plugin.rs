@@ -92,7 +92,8 @@ fn the_first_rules_of_a_host_dont_cut_off_a_starting_container() {
         fs::write(files.join("slow"), format!("start {}", id.trim()))?;
         engine.sh("docker start job >/dev/null 2>&1 &")?;
         read("started")?;
-        engine.sh("docker run -d --net weave --cap-drop NET_RAW -l weave.egress= box sleep 9999")?;
+        engine
+            .sh("docker run -d --net weave --cap-drop NET_RAW -l weave.egress= box sleep 9999")?;
         fs::write(shared.join("go"), "")?;
         let status = read("status")?;
         fs::remove_file(files.join("slow"))?;

@@ -79,7 +79,8 @@ struct Cluster<'a> {
 impl Cluster<'_> {
     /// Returns the host of a pod, chosen by a checksum of its name so that pods are spread over both hosts.
     fn host_of(&self, pod: &str) -> Result<&Host> {
-        self.lab.host(1 + pod.bytes().map(usize::from).sum::<usize>() % 2)
+        self.lab
+            .host(1 + pod.bytes().map(usize::from).sum::<usize>() % 2)
     }
 
     /// Detaches the pods that are gone or have new addresses, then attaches those that are new or changed.
@@ -133,7 +134,9 @@ impl Cluster<'_> {
                 for ip in pod.addresses {
                     self.sockets.insert(
                         ip,
-                        wait_for("the address", LIMIT, || Sockets::open(&container, ip).map(Some))?,
+                        wait_for("the address", LIMIT, || {
+                            Sockets::open(&container, ip).map(Some)
+                        })?,
                     );
                 }
             }
@@ -171,7 +174,8 @@ impl Cluster<'_> {
     fn check(&self, step: u8, expected: &BTreeMap<Cell, bool>) -> Result<()> {
         let forbidden = expected.values().filter(|is_allowed| !**is_allowed).count() as u64;
         let drops = policy::denied(self.lab)? + forbidden;
-        let (mut arrived, mut working, mut streams) = (BTreeSet::new(), BTreeSet::new(), BTreeMap::new());
+        let (mut arrived, mut working, mut streams) =
+            (BTreeSet::new(), BTreeSet::new(), BTreeMap::new());
         // A forbidden packet ends the wait at once (inner `Err`). Missing packets and drops are retried (outer `Err`).
         wait_for("all verdicts", LIMIT, || {
             for (ip, sockets) in &self.sockets {
@@ -211,7 +215,12 @@ impl Cluster<'_> {
 
     /// Reads all queued probes, echoes those over UDP, and accepts TCP connections. A UDP probe is added to `arrived`,
     /// and to `working` once its echo has come back. An SCTP probe is added to `working` when it arrives.
-    fn receive(&self, step: u8, arrived: &mut BTreeSet<Cell>, working: &mut BTreeSet<Cell>) -> Result<()> {
+    fn receive(
+        &self,
+        step: u8,
+        arrived: &mut BTreeSet<Cell>,
+        working: &mut BTreeSet<Cell>,
+    ) -> Result<()> {
         let port = |protocol, probe: [u8; 12]| Port {
             protocol,
             number: probe[3].into(),
@@ -224,12 +233,18 @@ impl Cluster<'_> {
                 }
             }
             working.extend(
-                received(&sockets.sctp, step).map(|(probe, from)| (from.ip(), *ip, port(SCTP, probe))),
+                received(&sockets.sctp, step)
+                    .map(|(probe, from)| (from.ip(), *ip, port(SCTP, probe))),
             );
             working.extend(
-                received(&sockets.client, step).map(|(probe, from)| (*ip, from.ip(), port(UDP, probe))),
+                received(&sockets.client, step)
+                    .map(|(probe, from)| (*ip, from.ip(), port(UDP, probe))),
             );
-            while sockets.listeners.iter().any(|listener| listener.accept().is_ok()) {}
+            while sockets
+                .listeners
+                .iter()
+                .any(|listener| listener.accept().is_ok())
+            {}
         }
         Ok(())
     }

@@ -85,29 +85,32 @@ impl Kernel {
             };
             let sides: BTreeMap<_, _> = world.holders.iter().map(side).collect();
             for ((source, destination, port), expected) in step.expected {
-                let passes = [(Egress, source, destination), (Ingress, destination, source)]
-                    .iter()
-                    .all(|&(direction, own, other)| {
-                        let (ifindex, rules) = &sides[&own];
-                        let probe = Probe {
-                            ifindex: *ifindex,
-                            direction,
-                            source,
-                            destination,
-                            port,
-                            is_from_host: false,
-                        };
-                        let is_denied =
-                            self.0.test(direction, &(&probe).into()).unwrap().action == Verdict::DENY;
-                        let explained = rules[direction as usize].decide(other, port);
-                        assert_eq!(
-                            is_denied,
-                            matches!(explained, Decision::Denied(_)),
-                            "{}: {probe:?}",
-                            step.name
-                        );
-                        !is_denied
-                    });
+                let passes = [
+                    (Egress, source, destination),
+                    (Ingress, destination, source),
+                ]
+                .iter()
+                .all(|&(direction, own, other)| {
+                    let (ifindex, rules) = &sides[&own];
+                    let probe = Probe {
+                        ifindex: *ifindex,
+                        direction,
+                        source,
+                        destination,
+                        port,
+                        is_from_host: false,
+                    };
+                    let is_denied =
+                        self.0.test(direction, &(&probe).into()).unwrap().action == Verdict::DENY;
+                    let explained = rules[direction as usize].decide(other, port);
+                    assert_eq!(
+                        is_denied,
+                        matches!(explained, Decision::Denied(_)),
+                        "{}: {probe:?}",
+                        step.name
+                    );
+                    !is_denied
+                });
                 ensure!(
                     passes == expected,
                     "{}: {source} to {destination} {port}\n{}",
@@ -192,8 +195,8 @@ fn pair() -> State {
             },
         )
     };
-    let documents =
-        only_between("client", "server", 80).map(|document| (document["metadata"].to_string(), document));
+    let documents = only_between("client", "server", 80)
+        .map(|document| (document["metadata"].to_string(), document));
     State {
         documents: documents.into(),
         pods: [("client", 1), ("server", 2)].map(pod).into(),
@@ -219,13 +222,18 @@ fn unusual_frames_do_not_get_around_the_rules() {
         // Offsets in a frame: EtherType at 12, IPv4 header at 14 (total length at 16), transport header at 34.
         let udp = |port| packet(UDP, "10.0.0.1:40000", &format!("10.0.0.2:{port}"));
         // Sets the IPv4 identification and the fragment offset field, in which 0x2000 is "more fragments".
-        let fragment =
-            |frame, id: u8, offset: u16| patched(frame, 18, [[0, id], offset.to_be_bytes()].as_flattened());
+        let fragment = |frame, id: u8, offset: u16| {
+            patched(frame, 18, [[0, id], offset.to_be_bytes()].as_flattened())
+        };
         let with_options = |port| {
             // 0x46 declares a header of 24 bytes. Its four bytes of options look like UDP ports, with the allowed port
             // 80.
             let payload = [&udp(80)[34..38], &udp(port)[34..]].concat();
-            patched(frame(UDP, ip("10.0.0.1"), ip("10.0.0.2"), &payload), 14, &[0x46])
+            patched(
+                frame(UDP, ip("10.0.0.1"), ip("10.0.0.2"), &payload),
+                14,
+                &[0x46],
+            )
         };
         let behind_headers = |count: usize, port| {
             // IPv6 destination options headers (protocol 60), each with 80 where UDP has its destination port.
@@ -246,7 +254,11 @@ fn unusual_frames_do_not_get_around_the_rules() {
         let cases = [
             ("allowed port", udp(80), true),
             ("other port", udp(81), false),
-            ("other protocol", packet(SCTP, "10.0.0.1:1", "10.0.0.2:80"), false),
+            (
+                "other protocol",
+                packet(SCTP, "10.0.0.1:1", "10.0.0.2:80"),
+                false,
+            ),
             // Protocol 47 is GRE.
             ("tunnel", packet(47, "10.0.0.1:1", "10.0.0.2:80"), false),
             ("IPv4 options", with_options(80), true),
@@ -259,7 +271,11 @@ fn unusual_frames_do_not_get_around_the_rules() {
             ),
             ("first fragment", fragment(udp(80), 1, 0x2000), true),
             ("its second fragment", fragment(udp(81), 1, 3), true),
-            ("forbidden first fragment", fragment(udp(81), 2, 0x2000), false),
+            (
+                "forbidden first fragment",
+                fragment(udp(81), 2, 0x2000),
+                false,
+            ),
             (
                 "second fragment that looks allowed",
                 fragment(udp(80), 2, 3),
@@ -286,8 +302,16 @@ fn unusual_frames_do_not_get_around_the_rules() {
             ("ARP", patched(udp(81), 12, &[8, 6]), true),
             // Only multicast groups that a receiver has to join pass without a rule.
             ("multicast", packet(UDP, "10.0.0.9:1", "239.1.1.1:81"), true),
-            ("all hosts", packet(UDP, "10.0.0.9:1", "224.0.0.1:81"), false),
-            ("all nodes", packet(UDP, "[fd00::9]:1", "[ff02::1]:81"), false),
+            (
+                "all hosts",
+                packet(UDP, "10.0.0.9:1", "224.0.0.1:81"),
+                false,
+            ),
+            (
+                "all nodes",
+                packet(UDP, "[fd00::9]:1", "[ff02::1]:81"),
+                false,
+            ),
             (
                 "solicited node",
                 packet(UDP, "[fd00::9]:1", "[ff02::1:ff00:2]:81"),
@@ -345,13 +369,20 @@ fn flows_without_a_socket_get_replies_until_the_rules_or_the_peer_change() {
             // The reply and the error pass only after the request.
             ensure!(arrive(kernel) == [false; 2] && !kernel.passes(SERVER, Egress, reply.clone()));
             ensure!(
-                kernel.passes(CLIENT, Egress, request.clone()) && kernel.passes(SERVER, Ingress, request)
+                kernel.passes(CLIENT, Egress, request.clone())
+                    && kernel.passes(SERVER, Ingress, request)
             );
             ensure!(arrive(kernel) == [true; 2] && kernel.passes(SERVER, Egress, reply.clone()));
 
             // Without its labels, the server (the last pod) may no longer be contacted, so its replies are dropped.
             let mut forbidding = state.clone();
-            forbidding.pods.last_entry().unwrap().get_mut().labels.clear();
+            forbidding
+                .pods
+                .last_entry()
+                .unwrap()
+                .get_mut()
+                .labels
+                .clear();
             kernel.enforce(&forbidding)?;
             ensure!(
                 !arrive(kernel)[0],

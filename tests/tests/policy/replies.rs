@@ -16,7 +16,8 @@ fn check_replies(lab: &Lab) -> Result<()> {
     apply(lab.admin()?, &only_between("client", "server", 80))?;
 
     // While nothing listens, the client gets the server's TCP reset and its ICMP "port unreachable".
-    let refused = client.inside(|| Ok(TcpStream::connect_timeout(&(server.ip, 80).into(), LIMIT)))?;
+    let refused =
+        client.inside(|| Ok(TcpStream::connect_timeout(&(server.ip, 80).into(), LIMIT)))?;
     ensure!(refused.is_err_and(|error| error.kind() == ErrorKind::ConnectionRefused));
     let connected = client.udp(0)?;
     connected.connect((server.ip, 80))?;
@@ -36,7 +37,11 @@ fn check_replies(lab: &Lab) -> Result<()> {
 
     // UDP replies pass to connected and unconnected sockets, and in fragments (9000 bytes).
     let (echo, mut buffer) = (server.udp(80)?, [0; 9000]);
-    for (socket, size) in [(&connected, 1), (&client.udp(0)?, 1), (&client.udp(0)?, 9000)] {
+    for (socket, size) in [
+        (&connected, 1),
+        (&client.udp(0)?, 1),
+        (&client.udp(0)?, 9000),
+    ] {
         socket.set_read_timeout(Some(LIMIT / 60))?;
         echo.set_read_timeout(Some(LIMIT / 60))?;
         wait_for("an echo", LIMIT, || {
@@ -87,7 +92,9 @@ fn check_replies(lab: &Lab) -> Result<()> {
     // host, which would be allowed. ff02::1 is the all-nodes group, and 3000 bytes need fragments.
     let bind = |app: &App| app.inside(|| Ok(UdpSocket::bind("[::]:6000")?));
     let (all_nodes, caller) = (bind(&server)?, bind(&outsider)?);
-    check_dropped(lab, &all_nodes, || caller.send_to(&[0; 3000], "[ff02::1]:6000"))?;
+    check_dropped(lab, &all_nodes, || {
+        caller.send_to(&[0; 3000], "[ff02::1]:6000")
+    })?;
 
     // Forging the client's source address does not give the outsider the client's permissions.
     outsider
@@ -96,7 +103,15 @@ fn check_replies(lab: &Lab) -> Result<()> {
         .ok()?;
     outsider
         .container
-        .exec(&["ip", "route", "add", "local", &client.ip.to_string(), "dev", "lo"])?
+        .exec(&[
+            "ip",
+            "route",
+            "add",
+            "local",
+            &client.ip.to_string(),
+            "dev",
+            "lo",
+        ])?
         .ok()?;
     let spoofed = outsider.inside(|| Ok(UdpSocket::bind((client.ip, 0))?))?;
     // The second, unforged packet provides the denial to wait for, even if the forged one is dropped without a count.
@@ -105,7 +120,10 @@ fn check_replies(lab: &Lab) -> Result<()> {
     })?;
 
     // A server that is isolated for ingress only receives replies to its own pings, but cannot be pinged.
-    apply(lab.admin()?, &[network_policy("server", "server", json!({}))])?;
+    apply(
+        lab.admin()?,
+        &[network_policy("server", "server", json!({}))],
+    )?;
     server.container.wait_ping(outsider.ip)?;
     outsider.container.no_ping(server.ip)
 }

@@ -56,7 +56,9 @@ fn wait_ended(open: &[Client]) -> Result<()> {
     };
     std::thread::scope(|scope| {
         let threads = Vec::from_iter(open.iter().map(|client| scope.spawn(move || wait(client))));
-        threads.into_iter().try_for_each(|thread| thread.join().unwrap())
+        threads
+            .into_iter()
+            .try_for_each(|thread| thread.join().unwrap())
     })
 }
 
@@ -153,7 +155,8 @@ fn reassembled_fragments_do_not_count_as_sent_by_the_host() {
         route_to_containers(lan, host)?;
         let db = App::attach(host, "db")?;
         host.weave(&["expose"])?.ok()?;
-        let bind = |namespace, port| netns::inside(namespace, || Ok(UdpSocket::bind(("::", port))?));
+        let bind =
+            |namespace, port| netns::inside(namespace, || Ok(UdpSocket::bind(("::", port))?));
         let (receiver, outside, local) = (
             bind(db.container.netns(), 53)?,
             bind(lan.netns(), 0)?,
@@ -175,7 +178,10 @@ fn reassembled_fragments_do_not_count_as_sent_by_the_host() {
                     }
                     Ok(seen.contains(&awaited).then_some(()))
                 })?;
-                ensure!(!seen.contains(&3), "a datagram from the LAN has arrived at {to}");
+                ensure!(
+                    !seen.contains(&3),
+                    "a datagram from the LAN has arrived at {to}"
+                );
             }
             Ok(())
         };

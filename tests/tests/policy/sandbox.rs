@@ -103,7 +103,8 @@ fn a_sandbox_reaches_what_its_label_lists_and_nothing_else() {
 
 /// Returns policies that let the containers with this label `app` reach some domains, and nothing else.
 fn only_names(app: &str, domains: &[&str]) -> [Value; 2] {
-    let subject = json!({"pods": {"namespaceSelector": {}, "podSelector": {"matchLabels": {"app": app}}}});
+    let subject =
+        json!({"pods": {"namespaceSelector": {}, "podSelector": {"matchLabels": {"app": app}}}});
     let rule = json!({"action": "Accept", "to": [{"domainNames": domains}]});
     let spec = json!({"tier": "Admin", "priority": 1, "subject": subject, "egress": [rule]});
     let names = json!({"apiVersion": "policy.networking.k8s.io/v1alpha2", "kind": "ClusterNetworkPolicy", "metadata": {"name": "names"}, "spec": spec});
@@ -120,14 +121,21 @@ fn a_new_rule_opens_earlier_lookups_unless_they_lead_to_the_host() {
         let site = Site::start(lab)?;
         let host = site.engine.host();
         host.sh("ip route add local 198.18.1.0/24 dev lo")?;
-        let early = site.run("early", &format!("--net=weave --dns={}", site.outside.address()))?;
+        let early = site.run(
+            "early",
+            &format!("--net=weave --dns={}", site.outside.address()),
+        )?;
         site.expect("early", &["example.org:443", "many.example.com:443"], &[])?;
 
         apply(
             lab.admin()?,
             &only_names("early", &["example.org", "*.example.com"]),
         )?;
-        site.expect("early", &[&format!("{SITE}:443")], &[&format!("{OTHER}:443")])?;
+        site.expect(
+            "early",
+            &[&format!("{SITE}:443")],
+            &[&format!("{OTHER}:443")],
+        )?;
         check_closed(&early.netns, &["198.18.1.1:443"])
     });
 }
@@ -338,7 +346,9 @@ fn no_connection_is_denied_however_often_the_addresses_of_a_name_change() {
             socket.connect(DOCKER_DNS)?;
             socket.set_read_timeout(Some(LIMIT))?;
             // A cached answer would repeat an address.
-            (0..10_000).try_for_each(|number| look_up_and_connect(&socket, &format!("n{number}.example.com")))
+            (0..10_000).try_for_each(|number| {
+                look_up_and_connect(&socket, &format!("n{number}.example.com"))
+            })
         })?;
         let flows = site.engine.weave(&["flows", "--denied"])?.ok()?;
         ensure!(!flows.contains("DENIED"), "{flows}");
@@ -347,7 +357,8 @@ fn no_connection_is_denied_however_often_the_addresses_of_a_name_change() {
         lasting.request()?;
 
         site.expect("quiet", &["many.example.com:443"], &["example.org:443"])?;
-        (1..=100).try_for_each(|last| reach(&quiet.netns, &format!("198.18.1.{last}:443")).map(drop))
+        (1..=100)
+            .try_for_each(|last| reach(&quiet.netns, &format!("198.18.1.{last}:443")).map(drop))
     });
 }
 
@@ -386,14 +397,19 @@ fn apt_and_git_work_in_a_sandbox() {
             .filter(|path| std::fs::exists(path).unwrap_or(false));
         let mounts = String::from_iter(shared.map(|path| format!(" --volume={path}:{path}:ro")));
         let fetch = |options: &str| {
-            let options = format!("run --rm --net=weave --dns-search=. {mounts} {options} box sh -c");
+            let options =
+                format!("run --rm --net=weave --dns-search=. {mounts} {options} box sh -c");
             site.engine
                 .docker(&Vec::from_iter(options.split_whitespace().chain([FETCH])))
         };
         // Without the label apt follows an SRV record, as it does at Debian's archive.
         fetch(&format!("--name=first --dns={}", site.outside.address()))?.ok()?;
-        let suggested = "weave.egress=_http._tcp.deb.example.com:53/udp,example.org:80,mirror.example.com:80";
-        site.wait_printed("policy suggest", &[&format!("{suggested},other.example:80 ")])?;
+        let suggested =
+            "weave.egress=_http._tcp.deb.example.com:53/udp,example.org:80,mirror.example.com:80";
+        site.wait_printed(
+            "policy suggest",
+            &[&format!("{suggested},other.example:80 ")],
+        )?;
         for label in [suggested, "weave.egress=deb.example.com:80,example.org:80"] {
             let output = fetch(&format!("--cap-drop=NET_RAW --label={label}"))?;
             ensure!(output.stdout == "contents\ncloned\nrefused\n", "{output}");

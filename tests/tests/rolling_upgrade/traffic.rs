@@ -46,13 +46,22 @@ impl Traffic {
     pub(super) fn connect(&mut self, name: String, from: &str, to: SocketAddr) -> Result<()> {
         let client = Client::reach(from, Protocol::Tcp, to, "echo").context(name.clone())?;
         self.repeat(name, move || {
-            client.request().map(drop).context("the connection has broken")
+            client
+                .request()
+                .map(drop)
+                .context("the connection has broken")
         });
         Ok(())
     }
 
     /// Keeps sending from one network namespace to an address in another, where nothing may arrive.
-    pub(super) fn intrude(&mut self, name: String, from: &str, to: &str, address: IpAddr) -> Result<()> {
+    pub(super) fn intrude(
+        &mut self,
+        name: String,
+        from: &str,
+        to: &str,
+        address: IpAddr,
+    ) -> Result<()> {
         let open = |namespace| netns::inside(namespace, || Ok(UdpSocket::bind("0.0.0.0:0")?));
         let (sender, receiver) = (open(from)?, open(to)?);
         sender.set_nonblocking(true)?;
@@ -70,7 +79,12 @@ impl Traffic {
 
     /// Waits until each thread has made further steps. Fails if any has failed since its start.
     pub(super) fn check(&mut self) -> Result<()> {
-        for Flow { name, steps, thread } in &mut self.0 {
+        for Flow {
+            name,
+            steps,
+            thread,
+        } in &mut self.0
+        {
             let before = steps.load(Ordering::Relaxed);
             wait_for(name, LIMIT, || {
                 let has_ended = thread.as_ref().is_some_and(JoinHandle::is_finished);

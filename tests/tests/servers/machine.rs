@@ -84,7 +84,8 @@ impl<'a> Machine<'a> {
             self.name, self.addresses
         );
         let mut qemu = self.host.command("sh")?;
-        qemu.arg(prepared("qemu")).current_dir(self.directory.path());
+        qemu.arg(prepared("qemu"))
+            .current_dir(self.directory.path());
         qemu.args("-M q35 -cpu Westmere -m 1G -nodefaults -no-reboot -display none".split(' '));
         qemu.args("-serial file:console -drive file=disk.img,format=raw,if=virtio,cache=unsafe -device virtio-rng-pci".split(' '));
         qemu.args([
@@ -93,16 +94,19 @@ impl<'a> Machine<'a> {
             "-device",
             CARD,
         ]);
-        qemu.arg("-kernel").arg(prepared(self.suite).join("vmlinuz"));
-        qemu.arg("-initrd").arg(prepared(self.suite).join("initrd.img"));
+        qemu.arg("-kernel")
+            .arg(prepared(self.suite).join("vmlinuz"));
+        qemu.arg("-initrd")
+            .arg(prepared(self.suite).join("initrd.img"));
         let mut qemu = Background::start(qemu.args(["-append", &options]))?;
         let booted = wait_for("the boot", SLOW_LIMIT, || {
             ensure!(qemu.is_running()?, Fatal(qemu.printed()?));
             self.sh("systemctl is-system-running --wait | grep -x 'running\\|degraded'")
                 .map(Some)
         });
-        booted
-            .with_context(|| fs::read_to_string(self.directory.path().join("console")).unwrap_or_default())?;
+        booted.with_context(|| {
+            fs::read_to_string(self.directory.path().join("console")).unwrap_or_default()
+        })?;
         self.qemu = Some(qemu);
         let stopped = self.sh(STOP_STRAY_UDEV)?;
         if !stopped.is_empty() {

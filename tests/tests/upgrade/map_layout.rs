@@ -28,10 +28,18 @@ impl Types {
         };
         match found["kind"].as_str().unwrap() {
             "INT" | "ENUM" => format!("{}B", found["size"]),
-            "ARRAY" => format!("{}[{}]", self.describe(&found["type_id"]), found["nr_elems"]),
+            "ARRAY" => format!(
+                "{}[{}]",
+                self.describe(&found["type_id"]),
+                found["nr_elems"]
+            ),
             "STRUCT" | "UNION" => {
                 let fields = found["members"].as_array().unwrap().iter().map(field);
-                format!("{}B {{{}}}", found["size"], Vec::from_iter(fields).join(", "))
+                format!(
+                    "{}B {{{}}}",
+                    found["size"],
+                    Vec::from_iter(fields).join(", ")
+                )
             }
             _ => self.describe(&found["type_id"]),
         }

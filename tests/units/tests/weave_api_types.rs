@@ -50,7 +50,12 @@ fn info_texts() {
 fn remaining_steps_of_a_password_change() {
     let names = |names: &[&str]| names.iter().map(|name| (*name).to_owned()).collect();
     for (begun, previous, different, expected) in [
-        (true, &[][..], &[][..], &["'weave password finish' on each"][..]),
+        (
+            true,
+            &[][..],
+            &[][..],
+            &["'weave password finish' on each"][..],
+        ),
         (true, &["a", "b"], &[], &["previous password: a, b."]),
         (
             true,

@@ -77,11 +77,17 @@ async fn host_and_port_are_parsed() {
 
     for invalid in ["", ":6783", "host:port", "host:70000", "a b", "[fd00::1"] {
         let error = resolve(invalid, 6783, None).await.unwrap_err().to_string();
-        assert!(error.contains("should be host[:port]"), "{invalid}: {error}");
+        assert!(
+            error.contains("should be host[:port]"),
+            "{invalid}: {error}"
+        );
     }
 
     let error = resolve("a:b:c", 6783, None).await.unwrap_err();
-    assert_eq!(error.to_string(), "address a:b:c:0: too many colons in address");
+    assert_eq!(
+        error.to_string(),
+        "address a:b:c:0: too many colons in address"
+    );
 }
 
 #[test]
@@ -96,7 +102,11 @@ fn peers_are_classified_without_dns_queries() {
         "a b",
     ];
     let parsed = ParsedPeers::new(&texts.map(str::to_owned), 6783);
-    let known: Vec<String> = parsed.known.iter().map(|peer| peer.addr.to_string()).collect();
+    let known: Vec<String> = parsed
+        .known
+        .iter()
+        .map(|peer| peer.addr.to_string())
+        .collect();
     let expected = [
         "10.0.0.1:6783",
         "[fd00::1]:6783",
@@ -105,7 +115,11 @@ fn peers_are_classified_without_dns_queries() {
     ];
     assert_eq!(known, expected);
     assert_eq!(parsed.names, ["two.test:7000"]);
-    let error_contains =
-        |at: usize, part: &str| parsed.errors.get(at).is_some_and(|line| line.contains(part));
+    let error_contains = |at: usize, part: &str| {
+        parsed
+            .errors
+            .get(at)
+            .is_some_and(|line| line.contains(part))
+    };
     assert!(error_contains(0, "link-local") && error_contains(1, "host[:port]"));
 }

@@ -72,7 +72,8 @@ impl Container {
     #[must_use]
     pub fn password(&self) -> Option<Password> {
         let mut variables = self.config["Env"].as_array()?.iter().rev();
-        let text = variables.find_map(|variable| variable.as_str()?.strip_prefix("WEAVE_PASSWORD="))?;
+        let text =
+            variables.find_map(|variable| variable.as_str()?.strip_prefix("WEAVE_PASSWORD="))?;
         (!text.is_empty()).then(|| Password::new(text.into()))
     }
 
@@ -102,7 +103,9 @@ impl Container {
             if name == DB_PREFIX {
                 db_prefix = value;
             } else if FILES.contains(&name) {
-                settings.args.push(format!("{name}={}", self.on_host(value)?));
+                settings
+                    .args
+                    .push(format!("{name}={}", self.on_host(value)?));
             }
         }
         settings.db_prefix = self.on_host(db_prefix)?;
@@ -124,7 +127,10 @@ impl Container {
             );
         }
         for limit in ["Memory", "NanoCpus", "CpuShares", "CpuQuota"] {
-            if self.host_config[limit].as_u64().is_some_and(|value| value > 0) {
+            if self.host_config[limit]
+                .as_u64()
+                .is_some_and(|value| value > 0)
+            {
                 settings.notes.push(format!(
                     "WARNING: the container's limit {limit} has no effect: set it with 'systemctl edit weave'."
                 ));
@@ -166,7 +172,10 @@ mod tests {
         container
             .args
             .insert(0, "--tlskey=/home/weave/tls/key.pem".to_owned());
-        assert!(matches!(container.settings(), Err(Unsuitable::NotMounted(_))));
+        assert!(matches!(
+            container.settings(),
+            Err(Unsuitable::NotMounted(_))
+        ));
         container.mounts.push(Mount {
             source: "/root/proxy.key".into(),
             destination: "/home/weave/tls/key.pem".into(),

@@ -46,7 +46,9 @@ const FLAGS: &[(&str, ArgumentKind, FlagAction)] = &[
     (
         "expect-npc",
         Boolean,
-        Refuse("weave-npc does not work with this version; 'weave kube' enforces network policies itself"),
+        Refuse(
+            "weave-npc does not work with this version; 'weave kube' enforces network policies itself",
+        ),
     ),
     ("host-root", Value, NO_CONTAINER),
     (
@@ -70,12 +72,16 @@ const FLAGS: &[(&str, ArgumentKind, FlagAction)] = &[
     (
         "reclaim-after",
         Value,
-        Note("hosts that join with a token from 'weave invite --ephemeral' are removed by themselves"),
+        Note(
+            "hosts that join with a token from 'weave invite --ephemeral' are removed by themselves",
+        ),
     ),
     (
         "token",
         Value,
-        Refuse("there is no discovery service any more; list the peers on the command line instead"),
+        Refuse(
+            "there is no discovery service any more; list the peers on the command line instead",
+        ),
     ),
     (
         "version",
@@ -128,12 +134,16 @@ pub fn find(matches: &clap::ArgMatches, layer: &mut Layer) -> Found {
     let mut refusals = Vec::new();
     for (name, kind, action) in FLAGS {
         let is_set = match kind {
-            Value => matches.get_one::<String>(name).map(|value| !value.is_empty()),
+            Value => matches
+                .get_one::<String>(name)
+                .map(|value| !value.is_empty()),
             Boolean => matches.get_one::<bool>(name).copied(),
         };
         match (is_set, action) {
             (Some(true), Refuse(why)) => refusals.push(format!("--{name}: {why}.")),
-            (Some(true), Note(why)) => notes.push(format!("WARNING: --{name} has no effect: {why}.")),
+            (Some(true), Note(why)) => {
+                notes.push(format!("WARNING: --{name} has no effect: {why}."))
+            }
             _ => {}
         }
     }
@@ -152,7 +162,9 @@ pub fn find(matches: &clap::ArgMatches, layer: &mut Layer) -> Found {
         refusals.push("--min-protocol-version must be in range [1,2]".to_owned());
     } else if version == Some(&1) {
         let why = "weave speaks only version 2 of the protocol, which Weave Net 2 speaks as well";
-        notes.push(format!("WARNING: --min-protocol-version=1 has no effect: {why}."));
+        notes.push(format!(
+            "WARNING: --min-protocol-version=1 has no effect: {why}."
+        ));
     }
     let refused = (!refusals.is_empty()).then(|| refusals.join("\n"));
     Found { notes, refused }

@@ -9,7 +9,8 @@ use std::fmt::Write as _;
 use weave_api_types::fastdp::drops;
 use weave_api_types::password::PasswordChange;
 use weave_api_types::{
-    Connection, Dns, DnsEntry, FastDatapath, Ipam, Repairs, Report, Router, Sleeve, State, VersionCheck,
+    Connection, Dns, DnsEntry, FastDatapath, Ipam, Repairs, Report, Router, Sleeve, State,
+    VersionCheck,
 };
 use weave_types::units;
 
@@ -79,7 +80,11 @@ fn counts<'a>(counts: impl IntoIterator<Item = (usize, &'a str)>) -> Option<Stri
 
 fn summary(report: &Report) -> String {
     let mut out = String::new();
-    let version = format!("{} ({})", report.version, version_check(&report.version_check));
+    let version = format!(
+        "{} ({})",
+        report.version,
+        version_check(&report.version_check)
+    );
     line(&mut out, "Version", &version);
     router(&mut out, report);
     if let Some(ipam) = &report.ipam {
@@ -146,20 +151,37 @@ fn router(out: &mut String, report: &Report) {
     let max = router.protocol_max_version;
     let mut versions = format!("{} {min}", router.protocol);
     versions.extend((min != max).then(|| format!("..{max}")));
-    let with_state = |state| router.connections.iter().filter(|c| c.state == state).count();
+    let with_state = |state| {
+        router
+            .connections
+            .iter()
+            .filter(|c| c.state == state)
+            .count()
+    };
     let by_state = counts(State::ALL.map(|s| (with_state(s), s.as_str())));
     let links = router.peers.iter().flat_map(|p| &p.connections);
     let (established, pending): (Vec<_>, Vec<_>) = links.partition(|c| c.established);
-    let peer_connections = counts([(established.len(), "established"), (pending.len(), "pending")]);
+    let peer_connections = counts([
+        (established.len(), "established"),
+        (pending.len(), "pending"),
+    ]);
 
     service(out, "router");
     line(out, "Protocol", &versions);
-    line(out, "Name", &format!("{}({})", router.name, router.nick_name));
+    line(
+        out,
+        "Name",
+        &format!("{}({})", router.name, router.nick_name),
+    );
     if let Some(renamed) = &router.renamed {
         let why = renamed.strip_prefix("renamed ").unwrap_or(renamed);
         line(out, "Renamed", why);
     }
-    if let Some(process) = report.process.as_ref().filter(|process| process.restarts > 0) {
+    if let Some(process) = report
+        .process
+        .as_ref()
+        .filter(|process| process.restarts > 0)
+    {
         line(out, "Restarts", &process.restarted());
     }
     line(
@@ -167,15 +189,24 @@ fn router(out: &mut String, report: &Report) {
         "Encryption",
         encryption(router.encryption, &router.trusted_subnets),
     );
-    for step in router.password_change.iter().flat_map(PasswordChange::steps) {
+    for step in router
+        .password_change
+        .iter()
+        .flat_map(PasswordChange::steps)
+    {
         line(out, "Password", &format!("being changed. {step}"));
     }
     line(out, "PeerDiscovery", on(router.peer_discovery));
     line(out, "Targets", &router.targets.len().to_string());
     let connections = with_reason(router.connections.len(), &by_state.unwrap_or_default());
     line(out, "Connections", &connections);
-    let peer_connections = peer_connections.map_or(String::new(), |c| format!(" (with {c} connections)"));
-    line(out, "Peers", &format!("{}{peer_connections}", router.peers.len()));
+    let peer_connections =
+        peer_connections.map_or(String::new(), |c| format!(" (with {c} connections)"));
+    line(
+        out,
+        "Peers",
+        &format!("{}{peer_connections}", router.peers.len()),
+    );
     line(out, "TrustedSubnets", &list(&router.trusted_subnets));
     if !router.peers_behind.is_empty() {
         line(out, "PeersBehind", &list(&router.peers_behind));
@@ -204,14 +235,18 @@ fn with_reason(value: impl std::fmt::Display, reason: &str) -> String {
 
 /// Total number of dropped packets, with the number per reason.
 fn total_line<'a>(out: &mut String, label: &str, counts: impl Iterator<Item = (&'a str, u64)>) {
-    let (kinds, numbers): (Vec<_>, Vec<_>) = counts.map(|(kind, n)| (format!("{kind} {n}"), n)).unzip();
+    let (kinds, numbers): (Vec<_>, Vec<_>) =
+        counts.map(|(kind, n)| (format!("{kind} {n}"), n)).unzip();
     let total: u64 = numbers.iter().sum();
     line(out, label, &with_reason(total, &kinds.join(", ")));
 }
 
 fn policy_service(out: &mut String, policy: &weave_api_types::policy::Policy) {
     service(out, "policy");
-    let failure = policy.failure.as_ref().map(|why| format!("NOT ENFORCED: {why}"));
+    let failure = policy
+        .failure
+        .as_ref()
+        .map(|why| format!("NOT ENFORCED: {why}"));
     line(out, "Status", failure.as_deref().unwrap_or("ready"));
     let documents = format!("{} ({} audit only)", policy.documents, policy.audited);
     line(out, "Documents", &documents);
@@ -233,7 +268,11 @@ fn repairs_service(out: &mut String, repairs: &Repairs) {
     let is_ready = repairs.problems.is_empty();
     let status = if is_ready { "ready" } else { "failing" };
     service(out, "upkeep");
-    line(out, "Status", &with_reason(status, &repairs.problems.join("; ")));
+    line(
+        out,
+        "Status",
+        &with_reason(status, &repairs.problems.join("; ")),
+    );
     let counts = repairs.counts.iter().map(|(kind, n)| (kind.as_str(), *n));
     total_line(out, "Repairs", counts);
     if !repairs.latest.is_empty() {
@@ -261,15 +300,27 @@ fn fast_datapath(out: &mut String, fastdp: &FastDatapath) {
         let remark = ovs.problem.as_ref().unwrap_or(&packets);
         line(out, "Flows", &with_reason(ovs.flows, remark));
     }
-    line(out, "Program", &with_reason(program, &fastdp.program.version));
+    line(
+        out,
+        "Program",
+        &with_reason(program, &fastdp.program.version),
+    );
     if is_loaded && fastdp.open_vswitch.is_none() {
         line(out, "Attach", &fastdp.attach);
-        line(out, "XDP", &with_reason(&fastdp.xdp.mode, &fastdp.xdp.reason));
+        line(
+            out,
+            "XDP",
+            &with_reason(&fastdp.xdp.mode, &fastdp.xdp.reason),
+        );
     }
     if !fastdp.interfaces.is_empty() {
         line(out, "Interfaces", &fastdp.interfaces);
     }
-    line(out, "MTU", &with_reason(fastdp.mtu.bytes, &fastdp.mtu.reason));
+    line(
+        out,
+        "MTU",
+        &with_reason(fastdp.mtu.bytes, &fastdp.mtu.reason),
+    );
     if !fastdp.is_available() {
         return;
     }
@@ -289,7 +340,9 @@ fn repairs(fastdp: &FastDatapath) -> Option<String> {
     let maps = Vec::from_iter(repaired().map(|map| format!("{} {}", map.name, map.entries)));
     let maps = maps.join(", ");
     let ago = units::duration(last);
-    Some(format!("{total} entries of BPF maps ({maps}; last {ago} ago)"))
+    Some(format!(
+        "{total} entries of BPF maps ({maps}; last {ago} ago)"
+    ))
 }
 
 fn version_check(check: &VersionCheck) -> String {
@@ -349,18 +402,33 @@ fn width<'a>(min_width: usize, layout: Layout, texts: impl Iterator<Item = &'a s
 
 fn peers(report: &Report, layout: Layout) -> String {
     let mut out = String::new();
-    let links = || report.router.peers.iter().flat_map(|peer| &peer.connections);
-    let names: Vec<String> = links().map(|c| format!("{}({})", c.name, c.nick_name)).collect();
+    let links = || {
+        report
+            .router
+            .peers
+            .iter()
+            .flat_map(|peer| &peer.connections)
+    };
+    let names: Vec<String> = links()
+        .map(|c| format!("{}({})", c.name, c.nick_name))
+        .collect();
     let widest = width(37, layout, names.iter().map(String::as_str));
     let addresses = width(21, layout, links().map(|c| c.address.as_str()));
     for peer in &report.router.peers {
         let _ = writeln!(out, "{}({})", peer.name, peer.nick_name);
         for c in &peer.connections {
             let other = format!("{}({})", c.name, c.nick_name);
-            let state = if c.established { "established" } else { "pending" };
+            let state = if c.established {
+                "established"
+            } else {
+                "pending"
+            };
             let arrow = arrow(c.outbound);
             let address = &c.address;
-            let _ = writeln!(out, "   {arrow} {address:<addresses$} {other:<widest$} {state}");
+            let _ = writeln!(
+                out,
+                "   {arrow} {address:<addresses$} {other:<widest$} {state}"
+            );
         }
     }
     out
@@ -374,7 +442,8 @@ fn dns(dns: &Dns, router: &Router, layout: Layout) -> String {
         let at = entry.hostname.len().checked_sub(suffix.len());
         let split = at.and_then(|at| entry.hostname.split_at_checked(at));
         let bare = split.filter(|(_, end)| end.eq_ignore_ascii_case(&suffix));
-        bare.map_or(entry.hostname.as_str(), |(bare, _)| bare).to_owned()
+        bare.map_or(entry.hostname.as_str(), |(bare, _)| bare)
+            .to_owned()
     };
     let live = || dns.entries.iter().filter(|e| e.tombstone == 0);
     if layout == Layout::Aligned {
@@ -390,12 +459,19 @@ fn dns(dns: &Dns, router: &Router, layout: Layout) -> String {
             let host = host.map_or(&entry.origin, |peer| &peer.nick_name);
             [name(entry), entry.address.clone(), container, host.clone()]
         };
-        return weave_types::table::render(["NAME", "ADDRESS", "CONTAINER", "HOST"], live().map(row));
+        return weave_types::table::render(
+            ["NAME", "ADDRESS", "CONTAINER", "HOST"],
+            live().map(row),
+        );
     }
     for entry in live() {
         let name = name(entry);
         let id: String = entry.container_id.chars().take(12).collect();
-        let _ = writeln!(out, "{name:<12} {:<15} {id:>12} {}", entry.address, entry.origin);
+        let _ = writeln!(
+            out,
+            "{name:<12} {:<15} {id:>12} {}",
+            entry.address, entry.origin
+        );
     }
     out
 }

@@ -37,7 +37,9 @@ fn main() -> io::Result<()> {
     }
     if !is_complete {
         let severity = if is_release { "error" } else { "warning" };
-        println!("cargo::{severity}=weave-ctl lacks its BPF programs: run `cargo xtask build-ebpf`");
+        println!(
+            "cargo::{severity}=weave-ctl lacks its BPF programs: run `cargo xtask build-ebpf`"
+        );
     }
     Ok(())
 }

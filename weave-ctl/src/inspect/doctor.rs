@@ -45,9 +45,16 @@ pub(crate) async fn doctor_all(format: Format, env: &Env) -> Outcome {
     let is_complete = view.silent.iter().all(|host| host.why == Silence::WeaveNet)
         && view.hosts.iter().all(|host| host.gaps.is_empty());
     if format.json {
-        let row = |host| BTreeMap::from_iter(view.names().map(|(peer, name)| (name, view.path(host, peer))));
+        let row = |host| {
+            BTreeMap::from_iter(
+                view.names()
+                    .map(|(peer, name)| (name, view.path(host, peer))),
+            )
+        };
         let paths = BTreeMap::from_iter(view.hosts.iter().map(|host| (&host.name, row(host))));
-        print_json(&json!({"findings": causes, "paths": paths, "silent": view.silent, "gaps": gaps}))?;
+        print_json(
+            &json!({"findings": causes, "paths": paths, "silent": view.silent, "gaps": gaps}),
+        )?;
     } else {
         let mut text = if view.names().count() <= MAX_MATRIX {
             matrix(&view)
@@ -55,7 +62,9 @@ pub(crate) async fn doctor_all(format: Format, env: &Env) -> Outcome {
             summary(&view)
         };
         for (severity, heading) in HEADINGS {
-            let group = causes.iter().filter(|cause| cause.finding.severity() == severity);
+            let group = causes
+                .iter()
+                .filter(|cause| cause.finding.severity() == severity);
             let group = describe_all(group);
             if !group.is_empty() {
                 text += &format!(
@@ -75,7 +84,9 @@ pub(crate) async fn doctor_all(format: Format, env: &Env) -> Outcome {
             0 => "nothing found, but not everything could be checked",
             _ => &format!("{broken} to repair"),
         };
-        out(&format!("{text}\n{result}; {answered} of {all} hosts answered\n"));
+        out(&format!(
+            "{text}\n{result}; {answered} of {all} hosts answered\n"
+        ));
     }
     match (broken, is_complete) {
         (0, true) => Ok(()),
@@ -95,8 +106,14 @@ fn describe_all<'a>(causes: impl Iterator<Item = &'a Cause>) -> String {
             text += &describe(cause);
         }
     }
-    for (id, count) in counts.into_iter().filter(|(_, count)| *count > MAX_OF_A_KIND) {
-        text += &format!("  {id}: {} more, which --json lists\n", count - MAX_OF_A_KIND);
+    for (id, count) in counts
+        .into_iter()
+        .filter(|(_, count)| *count > MAX_OF_A_KIND)
+    {
+        text += &format!(
+            "  {id}: {} more, which --json lists\n",
+            count - MAX_OF_A_KIND
+        );
     }
     text
 }
@@ -137,7 +154,8 @@ fn summary(view: &ClusterView) -> String {
         }
         let mut line = format!("{count} {name}");
         if matches!(kind, PathKind::Relayed | PathKind::Down) {
-            let pairs = paths.map(|(_, host, peer)| format!("{} to {}", host.name, view.name_of(peer)));
+            let pairs =
+                paths.map(|(_, host, peer)| format!("{} to {}", host.name, view.name_of(peer)));
             line += &format!(": {}", some_of(pairs));
         }
         text += &wrapped("  ", &line);
@@ -164,7 +182,11 @@ fn matrix(view: &ClusterView) -> String {
                 let known = SIGNS.iter().find(|(kind, _)| Some(*kind) == path);
                 known.map_or('?', |(_, sign)| *sign)
             };
-            text.extend(block.iter().map(|(_, (to, _))| format!("{:>cell$}", sign(to))));
+            text.extend(
+                block
+                    .iter()
+                    .map(|(_, (to, _))| format!("{:>cell$}", sign(to))),
+            );
         }
         text.push('\n');
     }

@@ -42,7 +42,9 @@ impl FlowsArgs {
     /// Keeps the aggregates that the arguments select.
     fn select(&self, view: &ClusterView, mut aggregates: Vec<FlowAggregate>) -> Vec<FlowAggregate> {
         aggregates.retain(|aggregate| aggregate.denied || !self.denied);
-        let Some(name) = &self.name else { return aggregates };
+        let Some(name) = &self.name else {
+            return aggregates;
+        };
         let selected = BTreeSet::from_iter(
             view.select(name)
                 .into_iter()
@@ -73,7 +75,9 @@ pub(crate) async fn flows(mut args: FlowsArgs, env: &Env) -> Outcome {
     }
     let aggregates = args.select(&view, view.aggregates());
     if args.json {
-        return print_json(&json!({"flows": aggregates, "silent": view.silent, "gaps": view.gaps()}));
+        return print_json(
+            &json!({"flows": aggregates, "silent": view.silent, "gaps": view.gaps()}),
+        );
     }
     let aggregates = Vec::from_iter(view.folded(aggregates).into_values());
     let rows = aggregates.iter().map(|aggregate| {
@@ -164,7 +168,11 @@ async fn follow(args: &FlowsArgs, env: &Env) -> Outcome {
         let new = args.select(view, picture.new);
         let time = weave_types::calendar::log_time(std::time::SystemTime::now());
         let line = |aggregate: &FlowAggregate| {
-            let lead = format!("{} {:<8} ", time.get(11..19).unwrap_or(&time), verdict(aggregate));
+            let lead = format!(
+                "{} {:<8} ",
+                time.get(11..19).unwrap_or(&time),
+                verdict(aggregate)
+            );
             let count = aggregate.connections;
             let bytes = units::bytes(aggregate.bytes);
             let plural = if count == 1 { "" } else { "s" };
@@ -173,7 +181,10 @@ async fn follow(args: &FlowsArgs, env: &Env) -> Outcome {
         };
         let mut text = String::new();
         if args.json {
-            text.extend(new.iter().map(|aggregate| format!("{}\n", json!(aggregate))));
+            text.extend(
+                new.iter()
+                    .map(|aggregate| format!("{}\n", json!(aggregate))),
+            );
         } else {
             for (key, aggregate) in view.folded(new) {
                 text += &line(&aggregate);
@@ -189,8 +200,7 @@ async fn follow(args: &FlowsArgs, env: &Env) -> Outcome {
 }
 
 /// Commands that try a suggestion, and then enforce it.
-const APPLY: &str =
-    "    weave policy apply --audit -f FILE\n  Then enforce them:\n    weave policy apply -f FILE\n";
+const APPLY: &str = "    weave policy apply --audit -f FILE\n  Then enforce them:\n    weave policy apply -f FILE\n";
 const APPLY_WITH_KUBECTL: &str = "    kubectl annotate --local -f FILE weave.works/audit=true -o json | kubectl apply -f -\n  \
     Then enforce them:\n    kubectl apply -f FILE\n";
 
@@ -210,7 +220,10 @@ pub(crate) struct SuggestArgs {
 
 pub(crate) async fn suggest(args: SuggestArgs, env: &Env) -> Outcome {
     let view = query_cluster(&env.client(), Wanted::flows(KEPT)).await?;
-    let namespace = args.namespace.as_deref().map(|name| name.trim_end_matches('/'));
+    let namespace = args
+        .namespace
+        .as_deref()
+        .map(|name| name.trim_end_matches('/'));
     let is_wanted = |end: &&End| namespace.is_none_or(|name| end.namespace == name);
     let (aggregates, untranslated) = view.judged();
     // Jobs that have ended will run again.
@@ -225,9 +238,14 @@ pub(crate) async fn suggest(args: SuggestArgs, env: &Env) -> Outcome {
         bail!("There is no container{place}: see 'weave ls'.");
     }
     // A host that does not count would have its containers' own connections denied.
-    let counting = view.hosts.iter().filter(|host| host.watched_seconds.is_some());
+    let counting = view
+        .hosts
+        .iter()
+        .filter(|host| host.watched_seconds.is_some());
     let counting = Vec::from_iter(counting.map(|host| &host.name));
-    let unseen = view.containers().filter(|one| !counting.contains(&&one.host));
+    let unseen = view
+        .containers()
+        .filter(|one| !counting.contains(&&one.host));
     let unseen = BTreeSet::from_iter(unseen.map(|one| one.end.folded()));
     let is_unseen = |end: &&End| unseen.contains(&end.folded());
     let (skipped, subjects): (Vec<_>, Vec<_>) = subjects.into_iter().partition(is_unseen);
@@ -239,15 +257,21 @@ pub(crate) async fn suggest(args: SuggestArgs, env: &Env) -> Outcome {
         let mut all = aggregates
             .iter()
             .filter(|one| !one.denied && one.answered && !one.is_only_probed());
-        all.any(|one| one.from.kind != Kind::Container && one.to == **server && one.port.number == *port)
+        all.any(|one| {
+            one.from.kind != Kind::Container && one.to == **server && one.port.number == *port
+        })
     };
     let published = view.hosts.iter().flat_map(|host| &host.published);
     let (used, unused): (Vec<_>, Vec<_>) = published.filter_map(server).partition(is_used);
     exported.extend(used);
     let mut found = weave_inspect::suggest::suggest(&subjects, &running, &aggregates, &exported)
         .map_err(Failure::error)?;
-    let untranslated = untranslated.into_iter().filter(|(client, _)| is_wanted(&client));
-    found.warnings.extend(untranslated.map(|(_, warning)| warning));
+    let untranslated = untranslated
+        .into_iter()
+        .filter(|(client, _)| is_wanted(&client));
+    found
+        .warnings
+        .extend(untranslated.map(|(_, warning)| warning));
     for (end, port) in unused {
         let is_open = exported
             .iter()

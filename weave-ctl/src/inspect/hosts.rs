@@ -78,7 +78,9 @@ pub(crate) async fn hosts(args: HostsArgs, env: &Env) -> Outcome {
             ));
         }
         Some(LeaseStatus {
-            lessor, seconds_left, ..
+            lessor,
+            seconds_left,
+            ..
         }) => {
             let left = units::duration(*seconds_left);
             progress(&format!(
@@ -98,7 +100,9 @@ pub(crate) async fn hosts(args: HostsArgs, env: &Env) -> Outcome {
 
 fn show_grants(cluster: Option<Cluster>, format: &Format) -> Outcome {
     let Some(Cluster { mut hosts, .. }) = cluster else {
-        bail!("This cluster has no host keys, so every host may do everything: see 'weave init --help'.");
+        bail!(
+            "This cluster has no host keys, so every host may do everything: see 'weave init --help'."
+        );
     };
     hosts.retain(|host| !host.role.is_excluded());
     let cells = |host: &Host| {
@@ -127,7 +131,9 @@ fn severity(row: &Row) -> Severity {
     match row.path {
         Path::Blocked | Path::Down => Severity::Problem,
         Path::Relayed | Path::SleeveOverTcp => Severity::Warning,
-        Path::ThisHost | Path::Fastdp | Path::Sleeve | Path::Idle | Path::Excluded => Severity::Note,
+        Path::ThisHost | Path::Fastdp | Path::Sleeve | Path::Idle | Path::Excluded => {
+            Severity::Note
+        }
     }
 }
 

@@ -41,14 +41,18 @@ pub(crate) async fn ls(args: LsArgs, env: &Env) -> Outcome {
     );
     warn(view.gaps());
     match &args.name {
-        Some(name) if containers.is_empty() && view.host_called(name).is_none() => Err(names::unknown(name)),
+        Some(name) if containers.is_empty() && view.host_called(name).is_none() => {
+            Err(names::unknown(name))
+        }
         _ => Ok(()),
     }
 }
 
 /// Returns the row of a container, and one more for each further address.
 fn rows(container: &Container) -> Vec<(Severity, [String; 6])> {
-    let Container { end, host, state, .. } = container;
+    let Container {
+        end, host, state, ..
+    } = container;
     let severity = match state {
         ContainerState::Running | ContainerState::Stopped => Severity::Note,
         ContainerState::Paused | ContainerState::Unknown => Severity::Warning,
@@ -71,11 +75,19 @@ fn rows(container: &Container) -> Vec<(Severity, [String; 6])> {
     ];
     let mut rows = vec![(
         severity,
-        first.map(|cell| if cell.is_empty() { "-".to_owned() } else { cell }),
+        first.map(|cell| {
+            if cell.is_empty() {
+                "-".to_owned()
+            } else {
+                cell
+            }
+        }),
     )];
-    rows.extend(
-        addresses
-            .map(|(address, network)| (severity, ["", "", "", "", &address, network].map(str::to_owned))),
-    );
+    rows.extend(addresses.map(|(address, network)| {
+        (
+            severity,
+            ["", "", "", "", &address, network].map(str::to_owned),
+        )
+    }));
     rows
 }

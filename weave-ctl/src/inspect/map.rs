@@ -85,7 +85,8 @@ pub(crate) async fn map(args: MapArgs, env: &Env) -> Outcome {
     let first = watcher.next().await?;
     warn(first.view.gaps());
     let port = args.port;
-    let cannot_listen = |error| failure!("cannot listen on port {port}: {error}; choose another --port");
+    let cannot_listen =
+        |error| failure!("cannot listen on port {port}: {error}; choose another --port");
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port)).await;
     let listener = listener.map_err(cannot_listen)?;
     let port = listener.local_addr().map_err(cannot_listen)?.port();
@@ -97,16 +98,24 @@ pub(crate) async fn map(args: MapArgs, env: &Env) -> Outcome {
          Press Ctrl-C to stop.\n"
     ));
     // All browsers share one cluster query, and there is none while no page is open.
-    let latest = Arc::new(Mutex::new((watcher, Instant::now(), first.to_json().to_string())));
+    let latest = Arc::new(Mutex::new((
+        watcher,
+        Instant::now(),
+        first.to_json().to_string(),
+    )));
     let data = async move || {
         let (watcher, at, json) = &mut *latest.lock().await;
         if at.elapsed() > INTERVAL / 2 {
             let picture = watcher.next().await;
-            let picture = picture.map_err(|failure| (StatusCode::SERVICE_UNAVAILABLE, failure.text))?;
+            let picture =
+                picture.map_err(|failure| (StatusCode::SERVICE_UNAVAILABLE, failure.text))?;
             *at = Instant::now();
             *json = picture.to_json().to_string();
         }
-        let headers = [(CONTENT_TYPE, "application/json"), (CACHE_CONTROL, "no-store")];
+        let headers = [
+            (CONTENT_TYPE, "application/json"),
+            (CACHE_CONTROL, "no-store"),
+        ];
         Ok::<_, (StatusCode, String)>((headers, json.clone()))
     };
     let hint = "Use the address that 'weave map' printed.\n";

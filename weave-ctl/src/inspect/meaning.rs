@@ -5,7 +5,9 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use futures_util::{StreamExt as _, stream};
-use weave_inspect::messages::{ClusterView, Container, Found, Kind, Outcome, Probe, RunProbe, Test};
+use weave_inspect::messages::{
+    ClusterView, Container, Found, Kind, Outcome, Probe, RunProbe, Test,
+};
 use weave_types::hostname::Hostname;
 
 use super::{TIMEOUT, call};
@@ -33,7 +35,8 @@ impl Meaning {
     }
 
     fn is_same(&self, other: &Self) -> bool {
-        let [own, others] = [self, other].map(|one| one.servers.iter().map(|server| &server.addresses));
+        let [own, others] =
+            [self, other].map(|one| one.servers.iter().map(|server| &server.addresses));
         self.text == other.text && own.eq(others)
     }
 }
@@ -60,7 +63,9 @@ pub(super) async fn group_by_meaning(
         };
         (result, replicas)
     };
-    let answers = stream::iter(by_host.into_values()).map(ask).buffered(CONCURRENCY);
+    let answers = stream::iter(by_host.into_values())
+        .map(ask)
+        .buffered(CONCURRENCY);
     let answers: Vec<_> = with_progress(Some("Looking up the name ..."), answers.collect()).await;
 
     let mut groups = Vec::<(Meaning, Vec<Container>)>::new();
@@ -131,7 +136,9 @@ fn interpret(
     let who = format!("{} on {}", source.end, source.host);
     let namesakes = view.containers_called(text);
     let found = result.as_ref().ok();
-    let Some((found, address)) = found.and_then(|found| Some((found, found.addresses.iter().min()?))) else {
+    let Some((found, address)) =
+        found.and_then(|found| Some((found, found.addresses.iter().min()?)))
+    else {
         let why = result.err().map(|why| format!(" ({why})"));
         let remark = match view.resolve(text, Some(&source.end.namespace)).as_deref() {
             Ok([server, ..]) => Some(format!(
@@ -161,7 +168,10 @@ fn interpret(
     if meaning.text.eq_ignore_ascii_case(text) {
         return (meaning, None);
     }
-    let mut remark = format!("for {who}, {text} means {}.", meaning.text.trim_end_matches('.'));
+    let mut remark = format!(
+        "for {who}, {text} means {}.",
+        meaning.text.trim_end_matches('.')
+    );
     if let Some(Container { end, .. }) = namesakes.first() {
         remark += &format!(
             " To test a container of that name instead, write {}/{}.",

@@ -32,10 +32,16 @@ use super::{Failure, Outcome, note, out};
 /// Time limit for the daemon, which waits up to 20 s for the probes and checks of other hosts.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(35);
 
-async fn call<O: Operation>(client: &Client, request: &O, limit: Duration) -> Result<O::Response, Failure> {
+async fn call<O: Operation>(
+    client: &Client,
+    request: &O,
+    limit: Duration,
+) -> Result<O::Response, Failure> {
     let reply = within(limit, client.try_send(request)).await?;
     reply.map_err(|error| match error.code {
-        ErrorCode::Forbidden => failure!("This command needs root, or membership of the group 'weave'."),
+        ErrorCode::Forbidden => {
+            failure!("This command needs root, or membership of the group 'weave'.")
+        }
         _ => Failure::error(error),
     })
 }

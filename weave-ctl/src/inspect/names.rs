@@ -18,8 +18,7 @@ const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
 /// Largest number of pairs of replicas that are all checked.
 const MAX_PAIRS: usize = 256;
 /// Advice for a host that is named, but isn't on the weave network. Rules may treat each of its other addresses differently.
-pub(super) const USE_HOST_ADDRESS: &str =
-    "give one of the host's own addresses instead of its name; 'ip address' on that host shows them";
+pub(super) const USE_HOST_ADDRESS: &str = "give one of the host's own addresses instead of its name; 'ip address' on that host shows them";
 
 /// Parses `NAME[:PORT[/PROTOCOL]]`.
 pub(crate) fn destination(text: &str) -> Result<(String, Option<Port>), Failure> {
@@ -36,7 +35,10 @@ pub(crate) fn destination(text: &str) -> Result<(String, Option<Port>), Failure>
 
 /// Replaces a name that only this host can look up, such as `pid:N` or the path of a namespace, with the container's address.
 pub(super) async fn canonical(text: &str, view: &ClusterView, env: &Env) -> String {
-    if text.parse::<IpAddr>().is_ok() || view.host_called(text).is_some() || !view.select(text).is_empty() {
+    if text.parse::<IpAddr>().is_ok()
+        || view.host_called(text).is_some()
+        || !view.select(text).is_empty()
+    {
         return text.to_owned();
     }
     let records = within(LOOKUP_TIMEOUT, container::records(text, env))
@@ -48,7 +50,9 @@ pub(super) async fn canonical(text: &str, view: &ClusterView, env: &Env) -> Stri
 
 /// Returns the error for a name that selects nothing.
 pub(super) fn unknown(name: &str) -> Failure {
-    failure!("No container, service, namespace or host is called {name}. See 'weave ls' and 'weave hosts'.")
+    failure!(
+        "No container, service, namespace or host is called {name}. See 'weave ls' and 'weave hosts'."
+    )
 }
 
 /// Resolves names for commands that otherwise need no cluster query. It makes at most one.
@@ -99,8 +103,10 @@ impl<'a> Resolver<'a> {
         let near = clients.first().map_or("", |client| &client.end.namespace);
         let to = view.follow_aliases(to, near);
         if let Some(call) = view.call(to, near, port) {
-            let connections = call.and_then(|call| to_backends(view, &call, (from, &clients), port));
-            return connections.map_err(|broken| failure!("{}. See '{}'.", broken.what, broken.run));
+            let connections =
+                call.and_then(|call| to_backends(view, &call, (from, &clients), port));
+            return connections
+                .map_err(|broken| failure!("{}. See '{}'.", broken.what, broken.run));
         }
         let groups = group_by_meaning(&daemon, view, clients, to).await;
         let mut all = Vec::new();
@@ -134,7 +140,9 @@ impl<'a> Resolver<'a> {
     async fn view(&mut self) -> Result<&ClusterView, Failure> {
         let view = match &mut self.view {
             Some(view) => view,
-            empty => empty.insert(super::query_cluster(&self.env.client(), Wanted::default()).await),
+            empty => {
+                empty.insert(super::query_cluster(&self.env.client(), Wanted::default()).await)
+            }
         };
         view.as_ref().map_err(Failure::clone)
     }
@@ -149,7 +157,9 @@ impl<'a> Resolver<'a> {
         let found = match view.resolve(&canonical(text, view, env).await, near) {
             Ok(found) => found,
             Err(Unresolved::Unknown) => return Ok(vec![Container::default()]),
-            Err(Unresolved::Ambiguous(names)) => bail!("{text} is ambiguous: write {}", names.join(" or ")),
+            Err(Unresolved::Ambiguous(names)) => {
+                bail!("{text} is ambiguous: write {}", names.join(" or "))
+            }
         };
         if let Some(one) = found.iter().find(|one| one.addresses.is_empty()) {
             if one.end.kind == Kind::Host {
@@ -167,7 +177,13 @@ impl<'a> Resolver<'a> {
     pub(crate) async fn local_ids(&mut self, text: &str) -> Vec<String> {
         if self.view.is_none() {
             let client = self.env.client().without_waiting();
-            self.view = Some(within(LOOKUP_TIMEOUT, super::query_cluster(&client, Wanted::default())).await);
+            self.view = Some(
+                within(
+                    LOOKUP_TIMEOUT,
+                    super::query_cluster(&client, Wanted::default()),
+                )
+                .await,
+            );
         }
         let Some(Ok(view)) = &self.view else {
             return Vec::new();
@@ -188,7 +204,11 @@ fn connection(
     port: Port,
 ) -> CheckConnection {
     let choose = |own: &[IpAddr], others: &[IpAddr], name: &str| {
-        let fits = |address: &&IpAddr| others.iter().any(|other| other.is_ipv4() == address.is_ipv4());
+        let fits = |address: &&IpAddr| {
+            others
+                .iter()
+                .any(|other| other.is_ipv4() == address.is_ipv4())
+        };
         let address = own.iter().find(fits).or(own.first());
         address.map_or_else(|| name.to_owned(), IpAddr::to_string)
     };
@@ -242,7 +262,11 @@ fn pairs<'a, C, S>(clients: &'a [C], servers: &'a [S]) -> Vec<(&'a C, &'a S)> {
     let is_small = clients.len().saturating_mul(servers.len()) <= MAX_PAIRS;
     let mut pairs = Vec::new();
     for (index, client) in clients.iter().enumerate() {
-        let count = if is_small || index == 0 { servers.len() } else { 1 };
+        let count = if is_small || index == 0 {
+            servers.len()
+        } else {
+            1
+        };
         pairs.extend(servers.iter().take(count).map(|server| (client, server)));
     }
     pairs
@@ -266,7 +290,8 @@ mod tests {
             ("[fd00::1]:53/udp", "fd00::1", Some(53)),
             ("7a:00:00:00:00:22", "7a:00:00:00:00:22", None),
         ] {
-            let parsed = super::destination(text).map(|(name, port)| (name, port.map(|port| port.number)));
+            let parsed =
+                super::destination(text).map(|(name, port)| (name, port.map(|port| port.number)));
             assert_eq!(parsed, Ok((name.to_owned(), port)));
         }
     }

@@ -79,7 +79,11 @@ impl Watcher {
         };
         let services = view.folded(aggregates.into_values());
         let services = services.into_iter().map(with_rate).collect();
-        Ok(Picture { view, new, services })
+        Ok(Picture {
+            view,
+            new,
+            services,
+        })
     }
 
     /// Returns a picture that has rates.

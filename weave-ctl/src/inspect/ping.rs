@@ -101,17 +101,22 @@ pub(crate) async fn ping(args: PingArgs, env: &Env) -> Outcome {
     };
     let mut view = query_cluster(&client, wanted).await?;
     for host in &mut view.hosts {
-        host.containers.retain(|one| one.state != ContainerState::Stopped);
+        host.containers
+            .retain(|one| one.state != ContainerState::Stopped);
     }
     let this_host = view.hosts.first().map(|host| format!("host:{}", host.peer));
     let from = names::canonical(&args.from.or(this_host).unwrap_or_default(), &view, env).await;
     let (to, port) = args.to;
     let to = names::canonical(&to, &view, env).await;
     if port == ECHO && !args.format.json && view.host_called(&to).is_none() {
-        note("NOTE: without a port, this tests ICMP echo. To test a service, add :PORT to the destination.");
+        note(
+            "NOTE: without a port, this tests ICMP echo. To test a service, add :PORT to the destination.",
+        );
     }
     let later = LaterView::default();
-    let pairs = Trace::new(&client, &view, &later).pairs(&from, &to, port).await;
+    let pairs = Trace::new(&client, &view, &later)
+        .pairs(&from, &to, port)
+        .await;
     if let Ok(pairs) = &pairs {
         view = idle::open_paths(&client, view, wanted, pairs).await?;
     }
@@ -140,7 +145,10 @@ pub(crate) async fn ping(args: PingArgs, env: &Env) -> Outcome {
         .min_by_key(|attempt| std::cmp::Reverse(attempt.exit_status()));
     let mut json = worst.map(Attempt::to_json).unwrap_or_default();
     json["attempts"] = attempts.iter().map(Attempt::to_json).collect();
-    let working = attempts.iter().filter(|attempt| attempt.result.is_ok()).count();
+    let working = attempts
+        .iter()
+        .filter(|attempt| attempt.result.is_ok())
+        .count();
     let total = match attempts.len() {
         1 => String::new(),
         all => format!("\n{working} of {all} connections work\n"),

@@ -97,7 +97,8 @@ async fn show(
                 () = tokio::time::sleep(KEYS) => {}
             }
             while event::poll(Duration::ZERO)? {
-                if matches!(event::read()?, Event::Key(key) if !screen.press(key.code, key.modifiers)) {
+                if matches!(event::read()?, Event::Key(key) if !screen.press(key.code, key.modifiers))
+                {
                     return Ok(());
                 }
                 terminal.draw(|frame| screen.draw(frame, &picture))?;
@@ -150,7 +151,8 @@ impl Screen {
         self.networks = networks.map(|network| network.name.clone()).collect();
         if let Some(network) = &self.network {
             let services = view.containers().filter(|one| one.is_on(network));
-            let services = BTreeSet::from_iter(services.map(|one| (&one.end.namespace, &one.end.service)));
+            let services =
+                BTreeSet::from_iter(services.map(|one| (&one.end.namespace, &one.end.service)));
             let is_on = |end: &End| services.contains(&(&end.namespace, &end.service));
             flows.retain(|(aggregate, _)| is_on(&aggregate.from) || is_on(&aggregate.to));
         }
@@ -175,7 +177,8 @@ impl Screen {
         let all_hosts = Vec::from_iter(all_hosts.chain(view.silent.iter().map(silent_row)));
         let host_rows = hosts_height(frame.area().width, &all_hosts).min(frame.area().height / 3);
         let [head, upper, lower, foot] =
-            Layout::vertical([Length(1), Fill(1), Length(host_rows), Length(5)]).areas(frame.area());
+            Layout::vertical([Length(1), Fill(1), Length(host_rows), Length(5)])
+                .areas(frame.area());
         let answered = view.hosts.len();
         let containers = view.containers().count();
         let title = format!(" weave top: {answered} of {hosts} hosts, {containers} containers");
@@ -275,7 +278,11 @@ fn draw_table<const N: usize>(
         })
     });
     let list = List::new(items).highlight_style(Style::new().reversed());
-    frame.render_stateful_widget(list, body, &mut ListState::default().with_selected(selected));
+    frame.render_stateful_widget(
+        list,
+        body,
+        &mut ListState::default().with_selected(selected),
+    );
 }
 
 fn host_row(view: &ClusterView, host: &Host) -> (Severity, [String; 5]) {
@@ -284,9 +291,14 @@ fn host_row(view: &ClusterView, host: &Host) -> (Severity, [String; 5]) {
         *counts.entry(view.path(host, peer).to_string()).or_default() += 1;
     }
     let mut paths = Vec::from_iter(counts.iter().map(|(path, count)| format!("{count} {path}")));
-    let round_trips = host.links.values().filter_map(|link| link.round_trip_micros);
+    let round_trips = host
+        .links
+        .values()
+        .filter_map(|link| link.round_trip_micros);
     let slowest = round_trips.max();
-    paths.extend(slowest.map(|micros| format!("up to {}", units::latency(Duration::from_micros(micros)))));
+    paths.extend(
+        slowest.map(|micros| format!("up to {}", units::latency(Duration::from_micros(micros)))),
+    );
     let cells = [
         host.name.clone(),
         host.containers.len().to_string(),

@@ -39,10 +39,13 @@ fn slot(scratch: &Scratch) -> Option<&'static mut Slot> {
     }
     let [.., remote, ports, _] = *flow.words();
     // Fibonacci hashing.
-    let hash = (remote.rotate_left(40) ^ ports).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> (64 - SLOT_BITS);
+    let hash =
+        (remote.rotate_left(40) ^ ports).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> (64 - SLOT_BITS);
     let index = hash as u32 & !1 | u32::from(packet.direction == Direction::Egress);
     // SAFETY: the entry belongs to this CPU, on which programs do not interrupt each other.
-    POLICY_CACHE.get_ptr_mut(index).map(|slot| unsafe { &mut *slot })
+    POLICY_CACHE
+        .get_ptr_mut(index)
+        .map(|slot| unsafe { &mut *slot })
 }
 
 /// Returns the destination's MAC address, and above it whether the packet is past its port, where it leaves no trace in the
@@ -61,7 +64,9 @@ fn ticks() -> u32 {
 /// Returns whether the same rules have allowed the packet's flow a moment ago.
 #[inline(always)]
 pub fn allows(scratch: &Scratch) -> bool {
-    let Some(slot) = slot(scratch) else { return false };
+    let Some(slot) = slot(scratch) else {
+        return false;
+    };
     slot.flow.is_same(&scratch.packet.flow)
         && slot.generation == scratch.settings.generation
         && ticks().wrapping_sub(slot.filled) < LIFETIME

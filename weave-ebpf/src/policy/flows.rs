@@ -54,7 +54,12 @@ fn is_reply(ctx: &TcContext, scratch: &mut Scratch) -> bool {
         }
         return false;
     }
-    match socket::find(ctx, &scratch.packet, scratch.port.netns_id, &mut scratch.tuple) {
+    match socket::find(
+        ctx,
+        &scratch.packet,
+        scratch.port.netns_id,
+        &mut scratch.tuple,
+    ) {
         Socket::Connected if is_tcp => true,
         Socket::Connecting if is_allowed => true,
         // The UDP flow is older than the port's rules, or was pushed out of the table.
@@ -106,7 +111,12 @@ pub fn expect_replies(ctx: &TcContext, scratch: &mut Scratch) {
             table::renew(scratch, Ingress);
             table::renew(scratch, Egress);
         }
-        match socket::find(ctx, &scratch.packet, scratch.port.netns_id, &mut scratch.tuple) {
+        match socket::find(
+            ctx,
+            &scratch.packet,
+            scratch.port.netns_id,
+            &mut scratch.tuple,
+        ) {
             Socket::Missing => {}
             Socket::Listening if direction == Egress => {}
             _ => return,
@@ -119,7 +129,10 @@ pub fn expect_replies(ctx: &TcContext, scratch: &mut Scratch) {
     if kind == Kind::Request {
         return table::add(scratch, Subject::Packet, direction);
     }
-    if table::renew(scratch, direction) || table::renew(scratch, direction.reverse()) || kind == Kind::Reset {
+    if table::renew(scratch, direction)
+        || table::renew(scratch, direction.reverse())
+        || kind == Kind::Reset
+    {
         return;
     }
     // A TCP connection whose entry was pushed out gets a new one, unless the container seems to have opened it.
@@ -143,7 +156,8 @@ fn guess_origin(scratch: &Scratch) -> Option<Direction> {
         (false, true) => Some(Ingress),
         (false, false) => None,
         (true, true) => {
-            let is_early = scratch.packet.direction == Egress || now + GRACE_S < grace_until + SHORT_GRACE_S;
+            let is_early =
+                scratch.packet.direction == Egress || now + GRACE_S < grace_until + SHORT_GRACE_S;
             let inbound = rules::verdict(scratch, Ingress);
             let is_server = inbound.action == Verdict::ALLOW && inbound.rule >= Verdict::FIRST_RULE;
             (is_early && !is_server).then_some(Egress)

@@ -6,9 +6,9 @@ use aya_ebpf::helpers::generated::bpf_ktime_get_ns;
 use aya_ebpf::macros::btf_map;
 use weave_common::MAX_SOURCES;
 use weave_common::policy::{
-    AddressIdentity, AddressKey, DENIAL_RING_SIZE, Denial, FlowSet, FlowSetKey, HostSettings, MAX_ADDRESSES,
-    MAX_COUNTED_PORTS, MAX_COUNTED_RULES, MAX_NAMES, MAX_RULES, NameKey, NamedKey, PortKey, PortRules,
-    ResolvedName, RuleKey, Settings, Verdict,
+    AddressIdentity, AddressKey, DENIAL_RING_SIZE, Denial, FlowSet, FlowSetKey, HostSettings,
+    MAX_ADDRESSES, MAX_COUNTED_PORTS, MAX_COUNTED_RULES, MAX_NAMES, MAX_RULES, NameKey, NamedKey,
+    PortKey, PortRules, ResolvedName, RuleKey, Settings, Verdict,
 };
 
 use super::parse::Packet;
@@ -29,7 +29,8 @@ pub static POLICY_PORTS: HashMap<PortKey, PortRules, { 2 * MAX_SOURCES as usize 
 
 /// Port of each container with egress rules, by its MAC address as `mac_word` returns it. Only for `Settings::AFTER_NAT`.
 #[btf_map]
-pub static POLICY_SENDERS: HashMap<u64, u32, { 2 * MAX_SOURCES as usize }, ON_DEMAND> = HashMap::new();
+pub static POLICY_SENDERS: HashMap<u64, u32, { 2 * MAX_SOURCES as usize }, ON_DEMAND> =
+    HashMap::new();
 
 /// Identity of each address and address block.
 #[btf_map]
@@ -60,7 +61,8 @@ pub static POLICY_DENIED: PerCpuHashMap<u32, u64, { MAX_COUNTED_RULES as usize }
 
 /// Blocked attempts to connect, by protocol and destination port (control.md 6.8).
 #[btf_map]
-pub static POLICY_BLOCKED: PerCpuHashMap<u32, u64, { MAX_COUNTED_PORTS as usize }> = PerCpuHashMap::new();
+pub static POLICY_BLOCKED: PerCpuHashMap<u32, u64, { MAX_COUNTED_PORTS as usize }> =
+    PerCpuHashMap::new();
 
 /// Samples of denied packets for the daemon.
 #[btf_map]

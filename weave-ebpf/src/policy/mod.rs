@@ -48,8 +48,9 @@ const LEAVING: u32 = 32;
 /// the port's filters. The frame is counted.
 #[inline(always)]
 pub fn allows(ctx: &TcContext, port: u32, direction: Direction) -> bool {
-    let is_denied = settings()
-        .is_some_and(|settings| verdict(ctx, settings, port, direction as u32).action == Verdict::DENY);
+    let is_denied = settings().is_some_and(|settings| {
+        verdict(ctx, settings, port, direction as u32).action == Verdict::DENY
+    });
     aggregates::count(ctx, port, direction, is_denied);
     !is_denied
 }
@@ -69,7 +70,10 @@ pub fn filter(ctx: &TcContext, direction: Direction) -> i32 {
     let (test, arrived_at, priority) = unsafe {
         let input = |at: usize| (&raw const (*skb).cb[at]).read_volatile();
         (
-            (input(test_run::PORT), TEST | (input(test_run::MODE) & 3) << 2),
+            (
+                input(test_run::PORT),
+                TEST | (input(test_run::MODE) & 3) << 2,
+            ),
             (&raw const (*skb).ingress_ifindex).read_volatile(),
             (&raw const (*skb).priority).read_volatile(),
         )
@@ -89,7 +93,11 @@ pub fn filter(ctx: &TcContext, direction: Direction) -> i32 {
         return NEXT;
     }
     // No rule of ours marks what this host sends to other bridges.
-    if role == Role::Secondary && direction == Direction::Ingress && arrived_at == 0 && has_socket(ctx) {
+    if role == Role::Secondary
+        && direction == Direction::Ingress
+        && arrived_at == 0
+        && has_socket(ctx)
+    {
         flags |= TRUSTED;
     }
     // Neither the source address nor a missing ingress interface shows that this host has sent a packet: masquerading
@@ -180,7 +188,12 @@ fn verdict(ctx: &TcContext, settings: u64, port: u32, flags: u32) -> Verdict {
 /// `skb` is the context of the running program.
 #[unsafe(no_mangle)]
 #[inline(never)]
-unsafe extern "C" fn policy_verdict(skb: *mut __sk_buff, settings: u64, port: u32, flags: u32) -> u64 {
+unsafe extern "C" fn policy_verdict(
+    skb: *mut __sk_buff,
+    settings: u64,
+    port: u32,
+    flags: u32,
+) -> u64 {
     // Real packets can interrupt a test run, which therefore has memory of its own.
     let job = u32::from(flags & TEST != 0);
     let Some(scratch) = POLICY_JOBS.get_ptr_mut(job) else {
@@ -215,7 +228,10 @@ fn set_verdict(ctx: &TcContext, scratch: &mut Scratch, only_remembers: bool) {
         return;
     }
     // SAFETY: the entry consists of integers. A plain copy would become a loop over single bytes.
-    if let Some(host) = POLICY_HOST.get_ptr(0).map(|host| unsafe { host.read_volatile() }) {
+    if let Some(host) = POLICY_HOST
+        .get_ptr(0)
+        .map(|host| unsafe { host.read_volatile() })
+    {
         scratch.host = host;
     }
     if only_remembers {
@@ -224,8 +240,9 @@ fn set_verdict(ctx: &TcContext, scratch: &mut Scratch, only_remembers: bool) {
     }
     let is_final = evaluate(ctx, scratch);
     // The sender's port has reported the audited packets that it has judged.
-    let is_reported =
-        scratch.verdict.action == Verdict::AUDIT && scratch.is_leaving && priority(ctx) != mark::DEFERRED;
+    let is_reported = scratch.verdict.action == Verdict::AUDIT
+        && scratch.is_leaving
+        && priority(ctx) != mark::DEFERRED;
     if scratch.verdict.action == Verdict::ALLOW {
         if is_final {
             cache::add(scratch);
@@ -277,7 +294,10 @@ fn evaluate(ctx: &TcContext, scratch: &mut Scratch) -> bool {
         }
         _ => return true,
     }
-    if host_nat::is_on() && scratch.packet.direction == Direction::Ingress && priority(ctx) == mark::ANSWER {
+    if host_nat::is_on()
+        && scratch.packet.direction == Direction::Ingress
+        && priority(ctx) == mark::ANSWER
+    {
         return false;
     }
     rules::evaluate_as_request(scratch);
@@ -338,13 +358,16 @@ fn has_address(port: u32, source: &Source, address: [u64; 2], is_ipv6: bool) -> 
 #[inline(never)]
 fn is_misaddressed(scratch: &Scratch) -> bool {
     let packet = &scratch.packet;
-    if packet.direction == Direction::Egress || packet.kind == Kind::Unreadable || scratch.is_trusted {
+    if packet.direction == Direction::Egress
+        || packet.kind == Kind::Unreadable
+        || scratch.is_trusted
+    {
         return false;
     }
     // A real frame may have a chosen MAC address by now (`substitute.rs`). The daemon's test runs have that of the host.
     let is_real_unicast = scratch.job == 0 && !scratch.is_flooded();
-    let Some(own) =
-        source(packet.flow.ifindex).filter(|own| is_real_unicast || mac_word(own.mac) == scratch.to_mac)
+    let Some(own) = source(packet.flow.ifindex)
+        .filter(|own| is_real_unicast || mac_word(own.mac) == scratch.to_mac)
     else {
         return false;
     };

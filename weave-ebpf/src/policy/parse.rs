@@ -128,7 +128,8 @@ impl Packet {
 /// MAC address as a [`mac_word`].
 #[inline(always)]
 pub fn frame(ctx: &TcContext, packet: &mut Packet) -> u64 {
-    let (ether_type, to_mac) = eth(ctx).map_or((0, 0), |eth| (eth.ether_type, mac_word(eth.dst_addr)));
+    let (ether_type, to_mac) =
+        eth(ctx).map_or((0, 0), |eth| (eth.ether_type, mac_word(eth.dst_addr)));
     match ether_type {
         ETH_P_IP | ETH_P_IPV6 => {
             packet.is_ipv6 = ether_type == ETH_P_IPV6;
@@ -204,8 +205,10 @@ fn ipv6(ctx: &TcContext, packet: &mut Packet) -> Kind {
     if !packet.load(ctx, Ipv6Hdr::LEN as u32) || packet.header.0[0] >> 4 != 6 {
         return Kind::Unreadable;
     }
-    let (local, remote) =
-        packet.local_and_remote(packet.header.get::<Ipv6, 8>(), packet.header.get::<Ipv6, 24>());
+    let (local, remote) = packet.local_and_remote(
+        packet.header.get::<Ipv6, 8>(),
+        packet.header.get::<Ipv6, 24>(),
+    );
     packet.flow.local = local;
     packet.flow.remote = remote;
     // An IPv4-mapped address (::ffff:0:0/96) would match the rules for that IPv4 address.
@@ -280,7 +283,9 @@ fn tcp(packet: &mut Packet) -> Kind {
         Kind::Data
     } else if flags & (SYN | ACK) == SYN {
         Kind::Request
-    } else if packet.has_more_fragments || packet.at + u32::from(packet.header.0[12] >> 4) * 4 < packet.end {
+    } else if packet.has_more_fragments
+        || packet.at + u32::from(packet.header.0[12] >> 4) * 4 < packet.end
+    {
         Kind::Data
     } else if flags & RST != 0 {
         Kind::Reset
@@ -304,7 +309,9 @@ fn icmp(packet: &mut Packet) -> Kind {
         // Destination unreachable, packet too big, time exceeded, parameter problem.
         (false, 3 | 11 | 12) | (true, 1..=4) => Kind::Error,
         // Neighbour solicitation and advertisement.
-        (true, 135 | 136) if packet.end <= packet.at + MAX_DISCOVERY && !leaves_site(packet) => Kind::Exempt,
+        (true, 135 | 136) if packet.end <= packet.at + MAX_DISCOVERY && !leaves_site(packet) => {
+            Kind::Exempt
+        }
         // Multicast listener discovery, and router solicitation.
         (true, 130..=133 | 143) if is_multicast(packet) => Kind::Membership,
         _ => Kind::Request,
@@ -318,7 +325,10 @@ fn leaves_site(packet: &Packet) -> bool {
     let remote = u64::from_be(packet.flow.remote[0]);
     let is_global = remote >> 61 == 1;
     let is_link_local = local >> 56 == 0xfe;
-    packet.direction == Direction::Egress && is_global && !is_link_local && (local ^ remote) >> 16 != 0
+    packet.direction == Direction::Egress
+        && is_global
+        && !is_link_local
+        && (local ^ remote) >> 16 != 0
 }
 
 /// Returns whether the destination is a multicast group.

@@ -36,7 +36,9 @@ pub fn denial(scratch: &mut Scratch) {
     if packet.kind != Kind::Request && (packet.kind != Kind::Data || packet.has_protocol(TCP)) {
         return;
     }
-    if scratch.verdict.action == Verdict::DENY && (packet.has_protocol(TCP) || packet.has_protocol(UDP)) {
+    if scratch.verdict.action == Verdict::DENY
+        && (packet.has_protocol(TCP) || packet.has_protocol(UDP))
+    {
         count_blocked(
             packet.flow.protocol as u8,
             u16::from_be(packet.port_towards(packet.direction)),

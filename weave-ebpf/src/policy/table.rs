@@ -6,7 +6,9 @@
 
 use aya_ebpf::bindings::BPF_NOEXIST;
 use aya_ebpf::helpers::generated::bpf_map_lookup_elem;
-use weave_common::policy::{Direction, FLOW_LEVELS, Flow, FlowSet, FlowSetKey, FlowState, ICMP, ICMPV6, TCP};
+use weave_common::policy::{
+    Direction, FLOW_LEVELS, Flow, FlowSet, FlowSetKey, FlowState, ICMP, ICMPV6, TCP,
+};
 
 use super::maps::{POLICY_JOBS, POLICY_TRACKED, Scratch, now_s};
 use super::parse::{Kind, Packet};
@@ -61,7 +63,9 @@ extern "C" fn policy_table(job: u32, flags: u32) -> u32 {
     let now = now_s();
     let state = match find(scratch, packet, flags) {
         Some(state) if flags & ADD != 0 => state,
-        Some(state) if state.expires_s < now || state.owner != owner && state.owner != 0 && owner != 0 => {
+        Some(state)
+            if state.expires_s < now || state.owner != owner && state.owner != 0 && owner != 0 =>
+        {
             return 0;
         }
         Some(_) if flags & RENEW == 0 => return 1,
@@ -103,7 +107,11 @@ fn find(scratch: &Scratch, packet: &Packet, flags: u32) -> Option<&'static mut F
     let hash = hash(scratch, &packet.flow);
     for level in 0..FLOW_LEVELS {
         let set = set(key(scratch, flags, level, hash))?;
-        if let Some(state) = set.ways.iter_mut().find(|state| state.flow.is_same(&packet.flow)) {
+        if let Some(state) = set
+            .ways
+            .iter_mut()
+            .find(|state| state.flow.is_same(&packet.flow))
+        {
             return Some(state);
         }
     }
@@ -113,13 +121,22 @@ fn find(scratch: &Scratch, packet: &Packet, flags: u32) -> Option<&'static mut F
 /// Returns an expired entry of the first level that has one, or else the entry of the last level that would expire
 /// first.
 #[inline(always)]
-fn make_room(scratch: &Scratch, packet: &Packet, flags: u32, now: u32) -> Option<&'static mut FlowState> {
+fn make_room(
+    scratch: &Scratch,
+    packet: &Packet,
+    flags: u32,
+    now: u32,
+) -> Option<&'static mut FlowState> {
     let hash = hash(scratch, &packet.flow);
     for level in 0..FLOW_LEVELS {
         let key = key(scratch, flags, level, hash);
         let Some(set) = set(key) else {
             // If memory is short, the flow's next packet tries again.
-            let _ = POLICY_TRACKED.insert(&full_length_key(key).0, &scratch.empty_set, BPF_NOEXIST.into());
+            let _ = POLICY_TRACKED.insert(
+                &full_length_key(key).0,
+                &scratch.empty_set,
+                BPF_NOEXIST.into(),
+            );
             return set(key)?.ways.first_mut();
         };
         // The minimum is taken without a branch, for the verifier's sake. That of Linux 5.10 cannot follow an index.
@@ -137,7 +154,11 @@ fn make_room(scratch: &Scratch, packet: &Packet, flags: u32, now: u32) -> Option
 #[inline(never)]
 fn hash(scratch: &Scratch, flow: &Flow) -> u32 {
     // Fibonacci hashing of each word in turn.
-    let mix = |hash: u64, word: &u64| (hash ^ word).wrapping_mul(0x9e37_79b9_7f4a_7c15).rotate_left(32);
+    let mix = |hash: u64, word: &u64| {
+        (hash ^ word)
+            .wrapping_mul(0x9e37_79b9_7f4a_7c15)
+            .rotate_left(32)
+    };
     flow.words().iter().fold(u64::from(scratch.host.seed), mix) as u32
 }
 

@@ -30,13 +30,22 @@ pub fn is_deferred(ctx: &TcContext, scratch: &Scratch) -> bool {
 #[inline(always)]
 pub fn mark(ctx: &TcContext, scratch: &Scratch, is_reply: bool) {
     let is_checked = is_reply && scratch.packet.kind != Kind::Fragment;
-    set_priority(ctx, if is_checked { mark::CHECKED } else { mark::DEFERRED });
+    set_priority(
+        ctx,
+        if is_checked {
+            mark::CHECKED
+        } else {
+            mark::DEFERRED
+        },
+    );
 }
 
 #[inline(always)]
 fn sender(mac: [u8; 6]) -> Option<u32> {
     // SAFETY: reads an integer of the map.
-    POLICY_SENDERS.get_ptr(mac_word(mac)).map(|port| unsafe { *port })
+    POLICY_SENDERS
+        .get_ptr(mac_word(mac))
+        .map(|port| unsafe { *port })
 }
 
 /// Way out of the bridge or the host.
@@ -51,7 +60,9 @@ pub enum Exit {
 /// Returns whether the egress rules of its sender let a frame pass an exit.
 #[inline(always)]
 pub fn may_leave(ctx: &TcContext, exit: Exit) -> bool {
-    let Some(settings) = settings() else { return true };
+    let Some(settings) = settings() else {
+        return true;
+    };
     if bytemuck::cast::<u64, Settings>(settings).flags & Settings::AFTER_NAT == 0 {
         return true;
     }
@@ -74,8 +85,7 @@ fn unjudged_sender(ctx: &TcContext) -> Option<u32> {
     match priority(ctx) {
         mark::CHECKED | mark::ANSWER | mark::TRACKED => None,
         // A translation gives a frame a unicast address.
-        other => {
-            mark::sender(other).or_else(|| sender(eth(ctx).filter(|eth| !is_group(eth.dst_addr))?.src_addr))
-        }
+        other => mark::sender(other)
+            .or_else(|| sender(eth(ctx).filter(|eth| !is_group(eth.dst_addr))?.src_addr)),
     }
 }

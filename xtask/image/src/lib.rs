@@ -89,7 +89,11 @@ fn copy_tool(directory: &Path, name: &str) -> Result<BTreeSet<PathBuf>> {
     let Some(place) = places.into_iter().find(|place| place.join(name).is_file()) else {
         return Ok(BTreeSet::new());
     };
-    copy_into(directory, &place.join(name), &Path::new("/usr/sbin").join(name))?;
+    copy_into(
+        directory,
+        &place.join(name),
+        &Path::new("/usr/sbin").join(name),
+    )?;
     for entry in fs::read_dir(place)?.flatten() {
         if fs::read_link(entry.path()).is_ok_and(|target| target == Path::new(name)) {
             symlink(name, directory.join("usr/sbin").join(entry.file_name()))?;
@@ -104,7 +108,9 @@ fn libraries(program: &Path) -> Result<BTreeSet<PathBuf>> {
     if output.contains("not found") {
         bail!("a library of {} is missing: {output}", program.display());
     }
-    let found = output.split_whitespace().filter(|word| word.starts_with('/'));
+    let found = output
+        .split_whitespace()
+        .filter(|word| word.starts_with('/'));
     Ok(found.map(PathBuf::from).collect())
 }
 
@@ -115,7 +121,8 @@ fn path_in(directory: &Path, path: &Path) -> PathBuf {
 fn copy_into(directory: &Path, from: &Path, to: &Path) -> Result<()> {
     let to = path_in(directory, to);
     fs::create_dir_all(to.parent().unwrap_or(directory))?;
-    fs::copy(from, &to).with_context(|| format!("cannot copy {} to {}", from.display(), to.display()))?;
+    fs::copy(from, &to)
+        .with_context(|| format!("cannot copy {} to {}", from.display(), to.display()))?;
     Ok(())
 }
 
@@ -161,7 +168,8 @@ pub fn archive(rootfs: &Path, tag: &str, arch: &str, container: &Value, to: &Pat
     let kind = "application/vnd.oci.image.manifest.v1+json";
     fs::write(
         &new,
-        json!({"schemaVersion": 2, "mediaType": kind, "config": config, "layers": [layer]}).to_string(),
+        json!({"schemaVersion": 2, "mediaType": kind, "config": config, "layers": [layer]})
+            .to_string(),
     )?;
     let mut manifest = store("manifest.v1+json")?;
     let name = if tag.contains('/') {
@@ -178,7 +186,10 @@ pub fn archive(rootfs: &Path, tag: &str, arch: &str, container: &Value, to: &Pat
     };
     let files = [
         ("oci-layout", json!({"imageLayoutVersion": "1.0.0"})),
-        ("index.json", json!({"schemaVersion": 2, "manifests": [manifest]})),
+        (
+            "index.json",
+            json!({"schemaVersion": 2, "manifests": [manifest]}),
+        ),
         (
             "manifest.json",
             json!([{"Config": path(&config), "RepoTags": [tag], "Layers": [path(&layer)]}]),
@@ -243,12 +254,18 @@ fn plugin_config() -> Value {
     let variables = [
         ("LOG_LEVEL", "debug, info, warning or error"),
         ("EXTRA_ARGS", "more options for weave launch"),
-        ("WEAVE_PASSWORD", "password that encrypts traffic between hosts"),
+        (
+            "WEAVE_PASSWORD",
+            "password that encrypts traffic between hosts",
+        ),
         (
             "WEAVE_MTU",
             "MTU of containers, in bytes; chosen automatically if empty",
         ),
-        ("WEAVE_MULTICAST", "1: adds a multicast route in all networks"),
+        (
+            "WEAVE_MULTICAST",
+            "1: adds a multicast route in all networks",
+        ),
         ("IPALLOC_RANGE", "address range that weave allocates from"),
         ("WEAVE_HTTP_ADDR", "listen address of the HTTP API"),
         (

@@ -73,7 +73,9 @@ fn weave(host: &Host, line: &str) -> Result<String> {
 /// Creates an encrypted cluster. The hosts share this machine's name and service manager, so they need two further options.
 fn create_cluster(first: &Host, second: &Host) -> Result<()> {
     println!("h1# weave init");
-    first.weave(&["init", "--no-restart", "--nickname=h1"])?.ok()?;
+    first
+        .weave(&["init", "--no-restart", "--nickname=h1"])?
+        .ok()?;
     let token = weave(first, "invite --token-only")?;
     println!("WEAVE1-…\nh2# weave join WEAVE1-…");
     // A busy machine may need longer than the command waits.
@@ -91,7 +93,10 @@ fn request_by_name(host: &Host, client: &Container, web: &Container) -> Result<(
     print!("{resolver}");
     let directory = host.run_dir().with_file_name("demo");
     fs::create_dir_all(&directory)?;
-    fs::write(directory.join("resolv.conf"), format!("nameserver {resolver}"))?;
+    fs::write(
+        directory.join("resolv.conf"),
+        format!("nameserver {resolver}"),
+    )?;
     fs::write(directory.join("index.html"), "Hello from web on h2\n")?;
     let directory = directory.to_string_lossy();
     let _server = web.spawn(&["busybox", "httpd", "-f", "-h", &directory])?;
@@ -115,7 +120,9 @@ fn show(lab: &Lab, first: &Host, second: &Host) -> Result<()> {
     heading("A request by name, over the encrypted path");
     let (one, one_address) = first.attached("client")?;
     let (two, two_address) = second.attached("web")?;
-    println!("h1# weave attach netns:client\n{one_address}\nh2# weave attach netns:web\n{two_address}");
+    println!(
+        "h1# weave attach netns:client\n{one_address}\nh2# weave attach netns:web\n{two_address}"
+    );
     println!("h2# weave dns-add netns:web -h web.weave.local");
     second
         .weave(&["dns-add", &two.id(), "-h", "web.weave.local"])?
@@ -137,14 +144,25 @@ fn show(lab: &Lab, first: &Host, second: &Host) -> Result<()> {
     print!("{}", weave(first, "hosts")?);
     println!("Path:     BPF programs in the kernel, over VXLAN");
     let ping = one
-        .exec(&["ping", "-n", "-c", "4", "-i", "0.2", &two_address.to_string()])?
+        .exec(&[
+            "ping",
+            "-n",
+            "-c",
+            "4",
+            "-i",
+            "0.2",
+            &two_address.to_string(),
+        ])?
         .ok()?;
     let average = ping
         .rsplit(" = ")
         .next()
         .and_then(|times| times.split('/').nth(1));
     println!("ping:     {} ms", average.context("ping gave no summary")?);
-    println!("iperf3:   {} Gb/s", iperf3(&one, &two, &two_address.to_string())?);
+    println!(
+        "iperf3:   {} Gb/s",
+        iperf3(&one, &two, &two_address.to_string())?
+    );
     println!("bpftool:  {}", map_entries(first)?);
     for host in [second, first] {
         host.weave(&["reset", "--force"])?.ok()?;
@@ -178,7 +196,9 @@ fn map_entries(host: &Host) -> Result<String> {
             .find(|pin| pin.ends_with(name))
             .with_context(|| format!("no map {name} is pinned"))?;
         let dump = process::run(
-            Command::new("bpftool").args(["map", "dump", "pinned"]).arg(pin),
+            Command::new("bpftool")
+                .args(["map", "dump", "pinned"])
+                .arg(pin),
             LIMIT,
         )?
         .ok()?;
@@ -197,7 +217,9 @@ fn map_entries(host: &Host) -> Result<String> {
 }
 
 fn files(directory: &Path, found: &mut Vec<PathBuf>) -> Result<()> {
-    for entry in fs::read_dir(directory).with_context(|| format!("no pins in {}", directory.display()))? {
+    for entry in
+        fs::read_dir(directory).with_context(|| format!("no pins in {}", directory.display()))?
+    {
         let path = entry?.path();
         if path.is_dir() {
             files(&path, found)?;

@@ -38,13 +38,18 @@ impl<'a> Docker<'a> {
     fn docker(&self, args: &[&str], through_proxy: bool) -> Result<String> {
         let socket = self.host.run_dir().join("weave.sock");
         let (env, prompt) = if through_proxy {
-            (Some(format!("unix://{}", socket.display())), "(weave-ctl env) ")
+            (
+                Some(format!("unix://{}", socket.display())),
+                "(weave-ctl env) ",
+            )
         } else {
             (None, "")
         };
         println!("{}# {prompt}docker {}", self.host.name(), args.join(" "));
         let mut command: Command = self.host.command("docker")?;
-        command.args(args).envs(env.map(|host| ("DOCKER_HOST", host)));
+        command
+            .args(args)
+            .envs(env.map(|host| ("DOCKER_HOST", host)));
         process::run(&mut command, LIMIT)?.ok()
     }
 
@@ -91,7 +96,12 @@ pub fn show(lab: &Lab) -> Result<()> {
 
     heading("By hand: weave-ctl attach");
     first.docker(
-        &[&run[..], &["plain", "--hostname", "plain.weave.local"], &sleep].concat(),
+        &[
+            &run[..],
+            &["plain", "--hostname", "plain.weave.local"],
+            &sleep,
+        ]
+        .concat(),
         false,
     )?;
     first.weave(&["attach", "plain"])?;
@@ -104,7 +114,10 @@ pub fn show(lab: &Lab) -> Result<()> {
     heading("As a network of Docker's");
     for docker in [&first, &second] {
         let name = format!("member-{}", docker.host.name());
-        docker.docker(&[&run[..], &[&name, "--net", "weave"], &sleep].concat(), false)?;
+        docker.docker(
+            &[&run[..], &[&name, "--net", "weave"], &sleep].concat(),
+            false,
+        )?;
         all.push(docker.wait_for_address(&name)?);
     }
 
@@ -113,9 +126,11 @@ pub fn show(lab: &Lab) -> Result<()> {
         for to in all.iter().filter(|to| to.name != from.name) {
             let target = to.address.to_string();
             let ping = ["exec", &from.name, "ping", "-c", "1", "-W", "1", &target];
-            wait_for(&format!("{} to reach {}", from.name, to.name), LIMIT, || {
-                from.on.engine.docker(&ping)?.ok().map(Some)
-            })?;
+            wait_for(
+                &format!("{} to reach {}", from.name, to.name),
+                LIMIT,
+                || from.on.engine.docker(&ping)?.ok().map(Some),
+            )?;
             println!("{} -> {} ok", from.name, to.name);
         }
     }
@@ -124,8 +139,14 @@ pub fn show(lab: &Lab) -> Result<()> {
         Ok((!found.trim().is_empty()).then_some(found))
     })?;
     println!("h1# weave-ctl dns-lookup proxied\n{}", named.trim());
-    let expected = all.iter().find(|one| one.name == "proxied").context("started")?;
-    ensure!(named.trim() == expected.address.to_string(), "another address");
+    let expected = all
+        .iter()
+        .find(|one| one.name == "proxied")
+        .context("started")?;
+    ensure!(
+        named.trim() == expected.address.to_string(),
+        "another address"
+    );
     print!(
         "{}",
         second.docker(&["exec", "proxied", "ping", "-c", "1", "plain"], false)?

@@ -52,7 +52,9 @@ pub fn show(lab: &Lab) -> Result<()> {
                 .attach(&container, &[&options[0], &options[1]])?
                 .pop()
                 .context("no address")?;
-            let listener = netns::inside(container.netns(), || Ok(TcpListener::bind((address, port))?))?;
+            let listener = netns::inside(container.netns(), || {
+                Ok(TcpListener::bind((address, port))?)
+            })?;
             thread::spawn(move || {
                 listener
                     .incoming()
@@ -71,11 +73,10 @@ pub fn show(lab: &Lab) -> Result<()> {
         for (from, to) in replicas(client)
             .flat_map(|from| replicas(server).map(move |to| (from.1.netns().to_owned(), to.2)))
         {
-            let call =
-                move || {
-                    Ok(TcpStream::connect_timeout(&to, Duration::from_millis(900))?
-                        .write_all(&vec![0; kilobytes << 10])?)
-                };
+            let call = move || {
+                Ok(TcpStream::connect_timeout(&to, Duration::from_millis(900))?
+                    .write_all(&vec![0; kilobytes << 10])?)
+            };
             thread::spawn(move || {
                 loop {
                     let _may_be_denied = netns::inside(&from, call);
@@ -96,7 +97,9 @@ pub fn show(lab: &Lab) -> Result<()> {
     for line in ["flows", "ping web api:8080", "ping grafana db:5432"] {
         println!(
             "\nh1# weave {line}\n{}",
-            host.weave(&Vec::from_iter(line.split(' ')))?.stdout.trim_end()
+            host.weave(&Vec::from_iter(line.split(' ')))?
+                .stdout
+                .trim_end()
         );
     }
     heading("The map");

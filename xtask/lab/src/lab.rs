@@ -87,7 +87,8 @@ fn state_file() -> PathBuf {
 /// Returns the existing lab.
 pub fn load() -> Result<Lab> {
     let path = state_file();
-    let text = fs::read_to_string(&path).context("there is no lab; make one: cargo xtask lab up 2")?;
+    let text =
+        fs::read_to_string(&path).context("there is no lab; make one: cargo xtask lab up 2")?;
     serde_json::from_str(&text).with_context(|| format!("{} is damaged", path.display()))
 }
 
@@ -102,7 +103,10 @@ fn up(hosts: u8, line: bool, launch: bool, built: bool) -> Result<()> {
     let Some(lab) = create(plan, built)? else {
         return Ok(());
     };
-    heading(&format!("{hosts} hosts{}", if line { " in a line" } else { "" }));
+    heading(&format!(
+        "{hosts} hosts{}",
+        if line { " in a line" } else { "" }
+    ));
     for host in lab.hosts() {
         println!(
             "  {}  {:<12} network namespace {}",
@@ -117,7 +121,9 @@ fn up(hosts: u8, line: bool, launch: bool, built: bool) -> Result<()> {
     } else {
         println!("  next: cargo xtask lab exec h1 weave-ctl init --nickname h1");
     }
-    println!("  cargo xtask lab attach h1 c1 | exec h1 weave-ctl status | exec h1/c1 ping ADDRESS | down");
+    println!(
+        "  cargo xtask lab attach h1 c1 | exec h1 weave-ctl status | exec h1/c1 ping ADDRESS | down"
+    );
     Ok(())
 }
 
@@ -158,7 +164,10 @@ fn attach(host: &str, container: &str, addresses: &[String]) -> Result<()> {
     let got = host.attach(&container, &addresses)?;
     println!(
         "{}",
-        got.iter().map(ToString::to_string).collect::<Vec<_>>().join(" ")
+        got.iter()
+            .map(ToString::to_string)
+            .collect::<Vec<_>>()
+            .join(" ")
     );
     Ok(())
 }

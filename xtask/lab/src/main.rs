@@ -69,11 +69,17 @@ enum Task {
     #[command(hide = true)]
     PingpongServer { bind: SocketAddr },
     #[command(hide = true)]
-    PingpongClient { server: SocketAddr, milliseconds: u64 },
+    PingpongClient {
+        server: SocketAddr,
+        milliseconds: u64,
+    },
     #[command(hide = true)]
     UdpReceiver { bind: SocketAddr },
     #[command(hide = true)]
-    UdpSender { receiver: SocketAddr, milliseconds: u64 },
+    UdpSender {
+        receiver: SocketAddr,
+        milliseconds: u64,
+    },
     #[command(hide = true)]
     HttpLoad {
         task: String,
@@ -153,7 +159,10 @@ fn main() -> ExitCode {
         Task::Bench { arguments, .. } => bench::run(&arguments),
         Task::Sim(args) => sim::run(&args),
         Task::PingpongServer { bind } => bench::pingpong::serve(bind),
-        Task::PingpongClient { server, milliseconds } => bench::pingpong::measure(server, milliseconds),
+        Task::PingpongClient {
+            server,
+            milliseconds,
+        } => bench::pingpong::measure(server, milliseconds),
         Task::UdpReceiver { bind } => bench::udp::receive(bind),
         Task::UdpSender {
             receiver,

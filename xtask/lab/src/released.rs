@@ -26,8 +26,8 @@ pub fn build_and_rerun() -> Result<()> {
     setup::run(setup::Detail::Changes)?;
     let program = xtask::build::release(Arch::HOST)?.with_file_name("xtask-lab");
     // This program must be optimised too, because it sends, receives and relays the traffic.
-    let optimised =
-        ["xtask-lab", "weave-tests"].map(|name| format!("--config=profile.dev.package.{name}.opt-level=2"));
+    let optimised = ["xtask-lab", "weave-tests"]
+        .map(|name| format!("--config=profile.dev.package.{name}.opt-level=2"));
     compile(
         cargo()
             .args(["build", "--workspace", "--bin=xtask-lab", "--locked"])

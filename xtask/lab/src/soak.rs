@@ -122,7 +122,9 @@ pub fn run(args: &Args) -> Result<()> {
         let time = Duration::from_secs_f64(minutes * 60.0);
         println!("{}", weave_sim::soak(time, seed_from_clock())?);
         let first = seed_from_clock();
-        (first..).take(HOSTILE_SEEDS).for_each(weave_sim::hostile::run);
+        (first..)
+            .take(HOSTILE_SEEDS)
+            .for_each(weave_sim::hostile::run);
         println!("hostile member: no harm in {HOSTILE_SEEDS} runs from seed {first}");
         println!("{}", weave_sim::ephemeral::churn(seed_from_clock(), 5000));
     }
@@ -145,7 +147,9 @@ fn chaos(args: &Args) -> Result<()> {
         seed,
         hosts: *hosts,
         time: Duration::from_secs_f64(minutes * 60.0),
-        replay: format!("cargo xtask soak --only chaos --minutes {minutes} --hosts {hosts} --seed {seed}"),
+        replay: format!(
+            "cargo xtask soak --only chaos --minutes {minutes} --hosts {hosts} --seed {seed}"
+        ),
     };
     let lab = chaos.plan().build("chaos")?;
     match chaos.run(&lab) {
@@ -184,7 +188,8 @@ fn reachability(args: &Args) -> Result<()> {
     let mut summary = reachability::Summary::default();
     for seed in (first..=u64::MAX).take(args.configurations.div_ceil(reachability::PER_LAB)) {
         let lab = reachability::plan().build("reach")?;
-        reachability::run(&lab, seed, &mut summary).inspect_err(|_| eprintln!("{}", lab.diagnose()))?;
+        reachability::run(&lab, seed, &mut summary)
+            .inspect_err(|_| eprintln!("{}", lab.diagnose()))?;
         println!("seed {seed}: {summary}");
     }
     Ok(())

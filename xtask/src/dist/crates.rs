@@ -62,8 +62,18 @@ fn linked(manifest: &str, programs: &[&str], target: &str) -> Result<BTreeSet<Cr
     tree.extend(programs.iter().flat_map(|name| ["--package", name]));
     let tree = output(&tree)?;
     let names: BTreeSet<&str> = tree.lines().collect();
-    let metadata = output(&["metadata", "--format-version=1", "--filter-platform", target])?;
-    let all = serde_json::from_str::<Metadata>(&metadata)?.packages.into_iter();
+    let metadata = output(&[
+        "metadata",
+        "--format-version=1",
+        "--filter-platform",
+        target,
+    ])?;
+    let all = serde_json::from_str::<Metadata>(&metadata)?
+        .packages
+        .into_iter();
     let is_linked = |one: &Crate| names.contains(format!("{} v{}", one.name, one.version).as_str());
-    Ok(all.filter(|one| one.source.is_some()).filter(is_linked).collect())
+    Ok(all
+        .filter(|one| one.source.is_some())
+        .filter(is_linked)
+        .collect())
 }

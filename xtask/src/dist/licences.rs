@@ -33,7 +33,11 @@ pub fn notices<'a>(crates: impl Iterator<Item = &'a Crate>) -> Result<String> {
         }
     }
     let section = |(text, names): (String, BTreeSet<String>)| {
-        format!("\n{:=<80}\n{}\n\n{text}\n", "", Vec::from_iter(names).join(", "))
+        format!(
+            "\n{:=<80}\n{}\n\n{text}\n",
+            "",
+            Vec::from_iter(names).join(", ")
+        )
     };
     let texts: String = texts.into_iter().map(section).collect();
     Ok(format!(

@@ -91,10 +91,19 @@ enum Kind {
 
 /// Builds the files of a release.
 pub fn run(arguments: &Arguments) -> Result<()> {
-    let key = arguments.public_key.as_deref().map(PublicKey::read).transpose()?;
+    let key = arguments
+        .public_key
+        .as_deref()
+        .map(PublicKey::read)
+        .transpose()?;
     tools::check(arguments)?;
 
-    let out = std::path::absolute(arguments.out.clone().unwrap_or_else(|| target().join("dist")))?;
+    let out = std::path::absolute(
+        arguments
+            .out
+            .clone()
+            .unwrap_or_else(|| target().join("dist")),
+    )?;
     if arguments.out.is_none() {
         let _missing = fs::remove_dir_all(&out);
     }
@@ -119,7 +128,10 @@ pub fn run(arguments: &Arguments) -> Result<()> {
     let mut sums = String::new();
     for file in files {
         let name = file.file_name().unwrap_or_default().display();
-        println!("{:>8.1} MB  {name}", fs::metadata(&file)?.len() as f64 / 1e6);
+        println!(
+            "{:>8.1} MB  {name}",
+            fs::metadata(&file)?.len() as f64 / 1e6
+        );
         sums += &format!("{}  {name}\n", sha256(&file)?);
     }
     let checksums = out.join("SHA256SUMS");
@@ -133,7 +145,12 @@ pub fn run(arguments: &Arguments) -> Result<()> {
 
 fn make(arguments: &Arguments, key: Option<&PublicKey>, work: &Path, out: &Path) -> Result<()> {
     let place = arguments.place.clone().unwrap_or_default();
-    let program_for = |arch| arguments.program.clone().map_or_else(|| build::release(arch), Ok);
+    let program_for = |arch| {
+        arguments
+            .program
+            .clone()
+            .map_or_else(|| build::release(arch), Ok)
+    };
 
     let architectures = arguments.architectures();
     let crates = architectures.iter().copied().map(crates::contained);
@@ -231,12 +248,26 @@ fn template(name: &str) -> Result<String> {
 }
 
 /// Creates the files of the image: the program, and Debian's packages of the tools that it runs.
-fn root_file_system(directory: &Path, files: &tree::Sources<'_>, arch: Arch, work: &Path) -> Result<()> {
-    let debian = Archive::open(work, arch, &[IMAGE_SUITE, &format!("{IMAGE_SUITE}-security")])?;
+fn root_file_system(
+    directory: &Path,
+    files: &tree::Sources<'_>,
+    arch: Arch,
+    work: &Path,
+) -> Result<()> {
+    let debian = Archive::open(
+        work,
+        arch,
+        &[IMAGE_SUITE, &format!("{IMAGE_SUITE}-security")],
+    )?;
     debian.download_with_dependencies(&weave_image::PACKAGES, false)?;
     debian.unpack(
         directory,
-        &["./usr/share/man", "./usr/share/locale", "*/gconv", "*/changelog*"],
+        &[
+            "./usr/share/man",
+            "./usr/share/locale",
+            "*/gconv",
+            "*/changelog*",
+        ],
     )?;
     weave_image::add_program(directory, files.program)?;
     files.write_licences(&directory.join("usr/share/doc/weave"))
@@ -247,7 +278,11 @@ fn chart(place: &Place, work: &Path, out: &Path) -> Result<()> {
     let source = root().join("contrib/kubernetes");
     let copy = |name: &str, to: PathBuf| -> Result<()> {
         let text = fs::read_to_string(source.join(name))?;
-        tree::write_file(&to, text.replace(&Place::default().image, &place.image), 0o644)
+        tree::write_file(
+            &to,
+            text.replace(&Place::default().image, &place.image),
+            0o644,
+        )
     };
     for name in [
         "Chart.yaml",
@@ -294,5 +329,10 @@ pub fn install(prefix: &Path) -> Result<()> {
     } else {
         as_root("sh")?
     };
-    run_command(shell.arg(out.join("install.sh")).arg("--prefix").arg(prefix))
+    run_command(
+        shell
+            .arg(out.join("install.sh"))
+            .arg("--prefix")
+            .arg(prefix),
+    )
 }

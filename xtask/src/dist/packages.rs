@@ -47,7 +47,9 @@ impl Package<'_> {
         for name in SCRIPTS {
             write_file(&tree.join("DEBIAN").join(name), self.fill(name)?, 0o755)?;
         }
-        run(Command::new("sh").args(["-ec", COMPLETE_DEB]).current_dir(&tree))?;
+        run(Command::new("sh")
+            .args(["-ec", COMPLETE_DEB])
+            .current_dir(&tree))?;
 
         let file = out.join(format!("weave_{VERSION}_{}.deb", self.arch));
         let compression = if is_release { "-Zxz" } else { "-Znone" };
@@ -93,13 +95,16 @@ impl Package<'_> {
     fn write_tree(&self, name: &str) -> Result<PathBuf> {
         let tree = self.directory.join(name);
         self.files.write(&tree.join("usr"), "/usr")?;
-        run(Command::new("gzip").arg("-9nr").arg(tree.join("usr/share/man")))?;
+        run(Command::new("gzip")
+            .arg("-9nr")
+            .arg(tree.join("usr/share/man")))?;
         Ok(tree)
     }
 
     /// Reads a template, and fills in the values of this package.
     fn fill(&self, name: &str) -> Result<String> {
-        let date = last_commit("%aD").unwrap_or_else(|| "Sat, 01 Jan 2000 00:00:00 +0000".to_owned());
+        let date =
+            last_commit("%aD").unwrap_or_else(|| "Sat, 01 Jan 2000 00:00:00 +0000".to_owned());
         Ok(template(name)?
             .replace("#FUNCTIONS#", &template("functions.sh")?)
             // Both formats sort a version with `~` before the one without it.
@@ -137,6 +142,12 @@ fn maintainer() -> String {
 fn last_commit(format: &str) -> Option<String> {
     output_of(
         "git",
-        &["-C", root().to_str()?, "log", "-1", &format!("--format={format}")],
+        &[
+            "-C",
+            root().to_str()?,
+            "log",
+            "-1",
+            &format!("--format={format}"),
+        ],
     )
 }

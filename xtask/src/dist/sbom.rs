@@ -59,7 +59,12 @@ fn library(ecosystem: &str, name: &str, version: &str, licence: &str) -> Value {
 
 fn standard_library() -> Result<Value> {
     let version = version_from("rustc", "--version").context("rustc prints no version")?;
-    Ok(library("generic", "rust-std", &version, "MIT OR Apache-2.0"))
+    Ok(library(
+        "generic",
+        "rust-std",
+        &version,
+        "MIT OR Apache-2.0",
+    ))
 }
 
 /// The version of glibc's package is preferred, because it also tells which security fixes are included.
@@ -70,12 +75,16 @@ fn c_library(arch: Arch) -> Result<Value> {
     } else {
         format!("libc6-dev-{arch}-cross")
     };
-    let packaged = output_of("dpkg-query", &["--show", "--showformat=${Version}", &package]);
+    let packaged = output_of(
+        "dpkg-query",
+        &["--show", "--showformat=${Version}", &package],
+    );
     let version = match packaged {
         None if is_native => version_from("getconf", "GNU_LIBC_VERSION"),
         version => version,
     };
-    let version = version.with_context(|| format!("the version of glibc is unknown: install {package}"))?;
+    let version =
+        version.with_context(|| format!("the version of glibc is unknown: install {package}"))?;
     Ok(library("generic", "glibc", &version, "LGPL-2.1-or-later"))
 }
 

@@ -19,14 +19,17 @@ pub struct PublicKey(String);
 impl PublicKey {
     /// Reads a file such as `id_ed25519.pub`.
     pub fn read(file: &Path) -> Result<Self> {
-        let text = fs::read_to_string(file).with_context(|| format!("cannot read {}", file.display()))?;
+        let text =
+            fs::read_to_string(file).with_context(|| format!("cannot read {}", file.display()))?;
 
         let mut words = text.split_whitespace();
         match (words.next(), words.next()) {
             (Some(kind), Some(value)) if KEY_TYPES.iter().any(|start| kind.starts_with(start)) => {
                 Ok(Self(format!("{kind} {value}")))
             }
-            _ => bail!("--public-key needs a public SSH key: the .pub file from 'ssh-keygen -t ed25519'"),
+            _ => bail!(
+                "--public-key needs a public SSH key: the .pub file from 'ssh-keygen -t ed25519'"
+            ),
         }
     }
 

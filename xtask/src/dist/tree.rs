@@ -9,7 +9,11 @@ use anyhow::{Context, Result};
 
 use crate::shell::{output_of, root, run};
 
-const UNITS: [&str; 3] = ["weave.service", "weave-standby.service", "weave-plugin.socket"];
+const UNITS: [&str; 3] = [
+    "weave.service",
+    "weave-standby.service",
+    "weave-plugin.socket",
+];
 /// Files that keep network managers away from weave's interfaces, each with its directory.
 const EXCLUSIONS: [(&str, &str); 3] = [
     ("05-weave.link", "lib/systemd/network"),
@@ -45,7 +49,11 @@ pub struct Sources<'a> {
 impl Sources<'_> {
     /// Writes all files into `directory`, for an installation at `prefix`.
     pub fn write(&self, directory: &Path, prefix: &str) -> Result<()> {
-        write_file(&directory.join("bin/weave-ctl"), fs::read(self.program)?, 0o755)?;
+        write_file(
+            &directory.join("bin/weave-ctl"),
+            fs::read(self.program)?,
+            0o755,
+        )?;
         for unit in UNITS {
             let text = fs::read_to_string(root().join("contrib/systemd").join(unit))?;
             write_file(
@@ -82,7 +90,9 @@ impl Sources<'_> {
             .context("weave-ctl writes no configuration file")?;
         write_file(&documents.join("config.toml"), template + "\n", 0o644)?;
         self.write_licences(&documents)?;
-        run(Command::new("chmod").args(["-R", "u=rwX,go=rX"]).arg(directory))
+        run(Command::new("chmod")
+            .args(["-R", "u=rwX,go=rX"])
+            .arg(directory))
     }
 
     /// Writes the licences of weave and of its parts into a directory.
@@ -92,7 +102,11 @@ impl Sources<'_> {
             fs::read(root().join("LICENSE"))?,
             0o644,
         )?;
-        write_file(&directory.join("THIRD-PARTY-LICENSES.txt"), self.notices, 0o644)
+        write_file(
+            &directory.join("THIRD-PARTY-LICENSES.txt"),
+            self.notices,
+            0o644,
+        )
     }
 }
 

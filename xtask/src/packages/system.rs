@@ -13,8 +13,16 @@ struct PackageNames {
 }
 
 impl PackageNames {
-    const fn new(debian: &'static str, fedora: Option<&'static str>, arch: Option<&'static str>) -> Self {
-        Self { debian, fedora, arch }
+    const fn new(
+        debian: &'static str,
+        fedora: Option<&'static str>,
+        arch: Option<&'static str>,
+    ) -> Self {
+        Self {
+            debian,
+            fedora,
+            arch,
+        }
     }
 }
 

@@ -48,13 +48,15 @@ impl Binary {
              {program} --format=pretty --exact none $({program} --list --ignored --format=terse | sed 's/: test$//')"
         ))?;
         let mut tests = Vec::new();
-        for function in output.lines().filter_map(|line| line.strip_suffix(": test")) {
+        for function in output
+            .lines()
+            .filter_map(|line| line.strip_suffix(": test"))
+        {
             let ignored = format!("test {function} ... ignored");
             let reason = output.lines().find_map(|line| line.strip_prefix(&ignored));
             let mut requirements = match reason {
-                Some(reason) => {
-                    Requirement::parse_list(reason.trim_start_matches(", ")).context(function.to_owned())?
-                }
+                Some(reason) => Requirement::parse_list(reason.trim_start_matches(", "))
+                    .context(function.to_owned())?,
                 None => BTreeSet::new(),
             };
             if requirements.contains(&Requirement::Root) && USE_BPF.contains(&self.package()) {

@@ -96,7 +96,8 @@ impl Group {
 
     fn contains(&self, test: &Test) -> bool {
         let needs_datapath = test.requirements.iter().any(|one| one.is_datapath());
-        (self.has_all_datapaths && needs_datapath) || self.members.iter().any(|name| test.matches(name))
+        (self.has_all_datapaths && needs_datapath)
+            || self.members.iter().any(|name| test.matches(name))
     }
 }
 

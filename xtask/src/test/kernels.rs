@@ -55,7 +55,13 @@ struct Run {
 }
 
 impl Run {
-    fn tests(&mut self, results: &mut Results, kernel: Kernel, arch: Arch, name: Option<&str>) -> Result<()> {
+    fn tests(
+        &mut self,
+        results: &mut Results,
+        kernel: Kernel,
+        arch: Arch,
+        name: Option<&str>,
+    ) -> Result<()> {
         let options = match name {
             None => [
                 "--workspace",
@@ -73,7 +79,14 @@ impl Run {
         let preparation = fs::File::create(target().join("kernel-tests.lock"))?;
         preparation.lock()?;
         let is_for_gate = name == Some(ESP_AND_VERIFIER);
-        tools::install(results, if is_for_gate { Tier::Gate } else { Tier::Nightly })?;
+        tools::install(
+            results,
+            if is_for_gate {
+                Tier::Gate
+            } else {
+                Tier::Nightly
+            },
+        )?;
         let guest = Guest::prepare(kernel, arch)?;
         let has_kubernetes = name == Some(IPVS);
         if has_kubernetes {
@@ -81,14 +94,17 @@ impl Run {
         } else if !is_for_gate && name != Some(SMOKE) {
             unpack_open_vswitch()?;
         }
-        self.features.push(("release".to_owned(), guest.release.clone()));
+        self.features
+            .push(("release".to_owned(), guest.release.clone()));
         // Everything is built first, because a machine does not notice when files of the host change.
         let programs = build_programs(&options, arch)?;
         drop(preparation);
         if name.is_none_or(|name| name == two_machines::NAME) {
             let start = Instant::now();
             let result = two_machines::run(&guest, &programs);
-            results.tests.push(self.finish(two_machines::NAME, start, result));
+            results
+                .tests
+                .push(self.finish(two_machines::NAME, start, result));
         }
         if name == Some(two_machines::NAME) {
             return Ok(());
@@ -128,14 +144,20 @@ impl Run {
             finished.push(result);
         }
         results.record(finished, |index| {
-            let again = Machine::boot(&guest).map(|mut machine| self.test(&mut machine, &tests[index]));
+            let again =
+                Machine::boot(&guest).map(|mut machine| self.test(&mut machine, &tests[index]));
             again.is_ok_and(|(result, _)| result.outcome == Outcome::Passed)
         });
         Ok(())
     }
 
     /// Divides the tests among `first` and further machines. Returns the result and the output of each, in their order.
-    fn side_by_side(&self, guest: &Guest, first: Machine, tests: &[Test]) -> Result<Vec<(Finished, String)>> {
+    fn side_by_side(
+        &self,
+        guest: &Guest,
+        first: Machine,
+        tests: &[Test],
+    ) -> Result<Vec<(Finished, String)>> {
         let next = AtomicUsize::new(0);
         let work = |mut idle: Option<Machine>| -> Result<Vec<_>> {
             let mut done = Vec::new();
@@ -161,7 +183,11 @@ impl Run {
             let others: Vec<_> = (1..machines).map(|_| scope.spawn(|| work(None))).collect();
             let mut done = work(Some(first))?;
             for other in others {
-                done.extend(other.join().map_err(|_| anyhow!("a thread has panicked"))??);
+                done.extend(
+                    other
+                        .join()
+                        .map_err(|_| anyhow!("a thread has panicked"))??,
+                );
             }
             done.sort_by_key(|(index, _)| *index);
             Ok(done.into_iter().map(|(_, result)| result).collect())
@@ -172,11 +198,12 @@ impl Run {
     fn test(&self, machine: &mut Machine, test: &Test) -> (Finished, String) {
         let start = Instant::now();
         let mut output = String::new();
-        let result = match machine.stream(&test.script(), TIMEOUT, |line| output.extend([line, "\n"])) {
-            Ok(0) if output.contains("test result: ok. 1 passed") => Ok(()),
-            Ok(code) => Err(anyhow!("{output}exit status {code}")),
-            Err(error) => Err(anyhow!("{output}{error:#}")),
-        };
+        let result =
+            match machine.stream(&test.script(), TIMEOUT, |line| output.extend([line, "\n"])) {
+                Ok(0) if output.contains("test result: ok. 1 passed") => Ok(()),
+                Ok(code) => Err(anyhow!("{output}exit status {code}")),
+                Err(error) => Err(anyhow!("{output}{error:#}")),
+            };
         (self.finish(&test.function, start, result), output)
     }
 
@@ -203,13 +230,17 @@ impl Run {
         let passed = tests.iter().filter(|test| test.outcome == Outcome::Passed);
         let summary = format!("{} of {} passed", passed.count(), tests.len());
         self.features.push(("smoke group".to_owned(), summary));
-        self.features.push(("kernel".to_owned(), self.label.clone()));
+        self.features
+            .push(("kernel".to_owned(), self.label.clone()));
         let text = fs::read_to_string(root().join(TABLE))?;
         let mut lines: Vec<&str> = text.lines().collect();
         let top = lines.iter().position(|line| line.starts_with("| kernel |"));
         let top = top.with_context(|| format!("{TABLE} has no table of kernels"))?;
         let cell = |heading: &str| {
-            let feature = self.features.iter().find(|(name, _)| name == heading.trim());
+            let feature = self
+                .features
+                .iter()
+                .find(|(name, _)| name == heading.trim());
             feature.map_or("?", |(_, value)| value)
         };
         let cells: Vec<&str> = lines[top].trim_matches('|').split('|').map(cell).collect();

@@ -42,7 +42,9 @@ pub enum Scope<'a> {
 /// Runs tests, and adds their outcomes to `results`. Only a failed setup or build stops the run.
 pub fn run(results: &mut Results, scope: Scope) {
     if let Scope::Tier(tier) = scope
-        && results.stage("Setup", |results| set_up(results, tier)).is_none()
+        && results
+            .stage("Setup", |results| set_up(results, tier))
+            .is_none()
     {
         return;
     }
@@ -58,23 +60,29 @@ pub fn run(results: &mut Results, scope: Scope) {
         });
     }
 
-    let (privileged, unprivileged): (Vec<_>, Vec<_>) = tests.into_iter().partition(Test::needs_root);
+    let (privileged, unprivileged): (Vec<_>, Vec<_>) =
+        tests.into_iter().partition(Test::needs_root);
     let (kubernetes, privileged): (Vec<_>, Vec<_>) = privileged
         .into_iter()
         .partition(|test| test.requirements.contains(&Requirement::Kubernetes));
-    let run_tests = |results: &mut Results, tests, report| run_tests(results, scope, &build, tests, report);
+    let run_tests =
+        |results: &mut Results, tests, report| run_tests(results, scope, &build, tests, report);
     if !unprivileged.is_empty() {
         results.stage("Tests without root", |results| {
             run_tests(results, unprivileged, "unprivileged")
         });
     }
     if !privileged.is_empty() {
-        results.stage("Tests as root", |results| run_tests(results, privileged, "root"));
+        results.stage("Tests as root", |results| {
+            run_tests(results, privileged, "root")
+        });
     }
     if !kubernetes.is_empty() {
         results.stage("Tests with Kubernetes", |results| {
             // Without a source, a failed download would make the tests run on a much older Kubernetes.
-            let source = results.is_strict.then_some(setup_kubernetes::Source::CondaForge);
+            let source = results
+                .is_strict
+                .then_some(setup_kubernetes::Source::CondaForge);
             setup_kubernetes::run(source)?;
             run_tests(results, kubernetes, "kubernetes")
         });
@@ -98,7 +106,8 @@ fn is_met(requirement: Requirement) -> bool {
     } else {
         Ok(Command::new("sh"))
     };
-    let status = shell.and_then(|mut shell| Ok(shell.args(["-c", &requirement.probe()]).status()?));
+    let status =
+        shell.and_then(|mut shell| Ok(shell.args(["-c", &requirement.probe()]).status()?));
     status.is_ok_and(|status| status.success())
 }
 
@@ -134,7 +143,8 @@ fn build_tests(results: &mut Results, scope: Scope) -> Result<(Build, Vec<Test>)
         tests.extend(binary.tests(|script| stdout_of(Command::new("sh").args(["-c", script])))?);
     }
     // Modules called `tests` have unit tests, which need no lab.
-    let needs_lab = |test: &&Test| test.binary.name == END_TO_END && !test.function.contains("::tests::");
+    let needs_lab =
+        |test: &&Test| test.binary.name == END_TO_END && !test.function.contains("::tests::");
     for test in tests.iter().filter(needs_lab) {
         ensure!(
             test.needs_root(),
@@ -166,7 +176,10 @@ fn run_tests(
     };
     let is_named = matches!(scope, Scope::Named(_));
     if is_named && !requirements.is_empty() {
-        tools::install(results, tests.iter().map(Tier::of).max().unwrap_or(Tier::First))?;
+        tools::install(
+            results,
+            tests.iter().map(Tier::of).max().unwrap_or(Tier::First),
+        )?;
         for build in requirements.into_iter().filter_map(Requirement::build) {
             build()?;
         }
@@ -182,10 +195,16 @@ fn run_tests(
         );
         return Ok(());
     }
-    results.record(build.run(&tests, &format!("{directory}/{report}"))?, |index| {
-        let name = tests[index].function.replace("::", ".");
-        let again = build.run(&tests[index..=index], &format!("{directory}/repeated-{name}"));
-        again.is_ok_and(|finished| finished.iter().all(|test| test.outcome == Outcome::Passed))
-    });
+    results.record(
+        build.run(&tests, &format!("{directory}/{report}"))?,
+        |index| {
+            let name = tests[index].function.replace("::", ".");
+            let again = build.run(
+                &tests[index..=index],
+                &format!("{directory}/repeated-{name}"),
+            );
+            again.is_ok_and(|finished| finished.iter().all(|test| test.outcome == Outcome::Passed))
+        },
+    );
     Ok(())
 }

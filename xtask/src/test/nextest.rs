@@ -49,7 +49,11 @@ impl Build {
             .args(build.get_args())
             .args(options)
             .current_dir(root());
-        let list = stdout_of(list.args(["--locked", "--list-type=binaries-only", "--message-format=json"]))?;
+        let list = stdout_of(list.args([
+            "--locked",
+            "--list-type=binaries-only",
+            "--message-format=json",
+        ]))?;
         let metadata = stdout_of(cargo().args(["metadata", "--no-deps", "--format-version=1"]))?;
 
         let directory = target().join(format!("nextest/run-{}", std::process::id()));
@@ -57,12 +61,18 @@ impl Build {
         fs::create_dir_all(directory.join("default"))?;
         fs::write(directory.join("binaries.json"), &list)?;
         fs::write(directory.join("cargo.json"), metadata)?;
-        fs::write(directory.join("store.toml"), format!("store.dir = {directory:?}"))?;
+        fs::write(
+            directory.join("store.toml"),
+            format!("store.dir = {directory:?}"),
+        )?;
         let binaries = serde_json::from_str::<List>(&list)?
             .binaries
             .into_values()
             .collect();
-        Ok(Self { binaries, directory })
+        Ok(Self {
+            binaries,
+            directory,
+        })
     }
 
     /// Runs tests side by side, and saves the report as `target/reports/REPORT.xml`.
@@ -89,7 +99,10 @@ impl Build {
             _ => &[],
         };
         let mut command = Command::new("env");
-        command.args(prefix).arg(setup::nextest()?).current_dir(root());
+        command
+            .args(prefix)
+            .arg(setup::nextest()?)
+            .current_dir(root());
         command.args([
             "nextest",
             "run",
@@ -126,7 +139,8 @@ impl Build {
 
         let saved = target().join(format!("reports/{report}.xml"));
         fs::create_dir_all(saved.parent().context("the report has no directory")?)?;
-        fs::rename(self.directory.join("default/junit.xml"), &saved).context("nextest has left no report")?;
+        fs::rename(self.directory.join("default/junit.xml"), &saved)
+            .context("nextest has left no report")?;
         // nextest copies these from the output of a test, though XML forbids them.
         let xml = fs::read_to_string(&saved)?.replace(['\u{fffe}', '\u{ffff}'], "");
         // The file may belong to root.
@@ -161,8 +175,8 @@ fn read_report(xml: &str, tests: &[Test]) -> Result<Vec<Finished>> {
         // nextest takes `exit(0)` in the middle of a test for success.
         let mut output = case.descendants().filter_map(|node| node.text());
         let own_line = format!("test {} ", test.function);
-        let has_finished =
-            output.any(|text| text.contains(&own_line) && text.contains("test result: ok. 1 passed"));
+        let has_finished = output
+            .any(|text| text.contains(&own_line) && text.contains("test result: ok. 1 passed"));
         if !has_failed && !has_finished {
             println!("{} exited before its end", test.name());
         }

@@ -77,7 +77,9 @@ impl Requirement {
         let parsed: Option<_> = names.split(", ").map(find).collect();
         parsed.with_context(|| {
             let known = Self::ALL.map(Self::name).join(", ");
-            format!("{reason:?} is no reason to ignore a test: write \"needs\" and some of: {known}")
+            format!(
+                "{reason:?} is no reason to ignore a test: write \"needs\" and some of: {known}"
+            )
         })
     }
 
@@ -116,8 +118,11 @@ impl Requirement {
     /// Returns whether even a strict run may skip tests for lack of this: it depends on the kernel, or on a long build
     /// that has its own stage. The setup should have provided anything else.
     pub fn may_be_missing(self) -> bool {
-        let depends_on_kernel =
-            self.is_datapath() || matches!(self, Self::Ipvs | Self::ReferenceKernel | Self::LegacyIptables);
+        let depends_on_kernel = self.is_datapath()
+            || matches!(
+                self,
+                Self::Ipvs | Self::ReferenceKernel | Self::LegacyIptables
+            );
         depends_on_kernel || self.build().is_some()
     }
 
@@ -164,11 +169,17 @@ impl Requirement {
             Self::PreviousRelease => &built(previous::PACKAGE),
             Self::Dpkg => "test -e /var/lib/dpkg/status",
             Self::LegacyIptables => "iptables-legacy -t nat -S && ip6tables-legacy -t nat -S",
-            Self::MeshLibrary => "go version && test -d /usr/share/gocode/src/github.com/weaveworks/mesh",
+            Self::MeshLibrary => {
+                "go version && test -d /usr/share/gocode/src/github.com/weaveworks/mesh"
+            }
             Self::Podman4 => r"podman --version | grep 'version 4\.'",
             Self::Promtool => "promtool --version",
         };
-        let isolation = if self.needs_root() { "unshare --net " } else { "" };
+        let isolation = if self.needs_root() {
+            "unshare --net "
+        } else {
+            ""
+        };
         format!("{isolation}sh -c {} >/dev/null 2>&1", quote(script))
     }
 
@@ -176,7 +187,9 @@ impl Requirement {
         match self {
             Self::Root => "run as root, or as a user who may use sudo",
             Self::Bpf => "run outside a container, on a kernel with CONFIG_BPF_SYSCALL",
-            Self::Esp | Self::Netkit | Self::OpenVswitch => "cargo xtask test --kernel 6.12 datapaths",
+            Self::Esp | Self::Netkit | Self::OpenVswitch => {
+                "cargo xtask test --kernel 6.12 datapaths"
+            }
             Self::ReferenceKernel => "cargo xtask test --kernel 6.12 esp-and-verifier",
             Self::Ipvs => "cargo xtask test --kernel 6.12 ipvs",
             Self::Kubernetes => "cargo xtask test kubernetes",
@@ -211,7 +224,10 @@ mod tests {
     #[test]
     fn only_requirements_are_reasons_to_ignore_a_test() {
         let parsed = Requirement::parse_list("needs root, Open vSwitch").ok();
-        assert_eq!(parsed, Some([Requirement::Root, Requirement::OpenVswitch].into()));
+        assert_eq!(
+            parsed,
+            Some([Requirement::Root, Requirement::OpenVswitch].into())
+        );
         for reason in ["", "flaky", "root", "needs ", "needs root, luck"] {
             assert!(Requirement::parse_list(reason).is_err(), "{reason}");
         }

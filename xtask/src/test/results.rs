@@ -78,7 +78,11 @@ impl Results {
     }
 
     /// Runs a stage and records its time. Returns `None` if it fails.
-    pub fn stage<T>(&mut self, name: &str, stage: impl FnOnce(&mut Self) -> Result<T>) -> Option<T> {
+    pub fn stage<T>(
+        &mut self,
+        name: &str,
+        stage: impl FnOnce(&mut Self) -> Result<T>,
+    ) -> Option<T> {
         heading(name);
         let start = Instant::now();
         let result = stage(self);
@@ -109,7 +113,11 @@ impl Results {
     }
 
     /// Returns the tests whose requirements are met, and records the others as skipped.
-    pub fn runnable(&mut self, tests: Vec<Test>, mut is_met: impl FnMut(Requirement) -> bool) -> Vec<Test> {
+    pub fn runnable(
+        &mut self,
+        tests: Vec<Test>,
+        mut is_met: impl FnMut(Requirement) -> bool,
+    ) -> Vec<Test> {
         let mut probed = BTreeMap::new();
         let mut runnable = Vec::new();
         for test in tests {
@@ -167,7 +175,8 @@ impl Results {
         heading(&format!("Summary, after {} s", total.as_secs()));
 
         self.tests.sort_by_key(|test| Reverse(test.time));
-        let print_time = |one: &Finished| println!("{:>7.1} s  {}", one.time.as_secs_f64(), one.name);
+        let print_time =
+            |one: &Finished| println!("{:>7.1} s  {}", one.time.as_secs_f64(), one.name);
         self.stages.iter().for_each(print_time);
         if self.tests.len() > SLOWEST {
             println!("Slowest tests:");
@@ -184,7 +193,10 @@ impl Results {
             }
         }
         for (tier, count) in &self.later {
-            println!("Left out: {count} tests of the {tier} tier. {}.", tier.advice());
+            println!(
+                "Left out: {count} tests of the {tier} tier. {}.",
+                tier.advice()
+            );
         }
 
         for test in self.with_outcome(Outcome::Flaky) {
@@ -244,7 +256,11 @@ mod tests {
 
     #[test]
     fn a_test_of_the_manual_gets_one_attempt() {
-        let finished = ["e2e::dns::lookup", "e2e::documents::guides::getting_started"].map(|name| Finished {
+        let finished = [
+            "e2e::dns::lookup",
+            "e2e::documents::guides::getting_started",
+        ]
+        .map(|name| Finished {
             name: name.to_owned(),
             outcome: Outcome::Failed,
             time: Duration::ZERO,

@@ -37,7 +37,8 @@ struct Target {
 /// # Errors
 /// If there are no such tests.
 pub fn cargo_options(name: &str) -> Result<Vec<String>> {
-    let metadata = stdout_of(cargo().args(["metadata", "--no-deps", "--format-version=1", "--locked"]))?;
+    let metadata =
+        stdout_of(cargo().args(["metadata", "--no-deps", "--format-version=1", "--locked"]))?;
     let packages = serde_json::from_str::<Metadata>(&metadata)?.packages;
     let name = if Group::named(name).is_some() {
         END_TO_END
@@ -53,10 +54,14 @@ pub fn cargo_options(name: &str) -> Result<Vec<String>> {
     let all = all.filter(|(_, target)| target.test);
     let mut found: Vec<_> = all
         .clone()
-        .filter(|(package, target)| package.name.replace('-', "_") == name || target.is_called(first))
+        .filter(|(package, target)| {
+            package.name.replace('-', "_") == name || target.is_called(first)
+        })
         .collect();
     if found.is_empty() {
-        found = all.filter(|(_, target)| target.contains(&function)).collect();
+        found = all
+            .filter(|(_, target)| target.contains(&function))
+            .collect();
     }
     ensure!(!found.is_empty(), "no crate, file or test is called {name}");
     if found.iter().all(|(_, target)| target.is("test")) {

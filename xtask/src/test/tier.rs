@@ -100,7 +100,9 @@ impl Tier {
         match self {
             Self::First => "`cargo xtask test` runs them",
             Self::Gate => "`.ci/run` runs them, with the lints and a virtual machine",
-            Self::Nightly => "`cargo xtask qualify nightly` runs them, with an old engine and two kernels",
+            Self::Nightly => {
+                "`cargo xtask qualify nightly` runs them, with an old engine and two kernels"
+            }
             Self::Release => "`cargo xtask qualify release` runs them, with fuzzing and soak tests",
         }
     }

@@ -38,7 +38,8 @@ pub fn run(guest: &Guest, programs: &Path) -> Result<()> {
                     3 - own,
                     include_str!("two_machines.sh")
                 );
-                let code = machine.stream(&script, TIMEOUT, |line| println!("      vm{own}: {line}"));
+                let code =
+                    machine.stream(&script, TIMEOUT, |line| println!("      vm{own}: {line}"));
                 let code = code.with_context(|| format!("vm{own}"))?;
                 ensure!(code == 0, "the step {step} has failed on vm{own}");
             }

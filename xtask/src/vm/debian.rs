@@ -101,7 +101,12 @@ impl Archive {
         if for_host {
             fs::copy("/var/lib/dpkg/status", self.directory.join("status"))?;
         }
-        let options = ["install", "-qq", "--download-only", "--no-install-recommends"];
+        let options = [
+            "install",
+            "-qq",
+            "--download-only",
+            "--no-install-recommends",
+        ];
         run(self.apt("apt-get").args(options).args(packages))
     }
 
@@ -118,11 +123,18 @@ impl Archive {
                 continue;
             }
             let mut command = Command::new("dpkg-deb");
-            command.arg("--fsys-tarfile").arg(&file).stdout(Stdio::piped());
+            command
+                .arg("--fsys-tarfile")
+                .arg(&file)
+                .stdout(Stdio::piped());
             let mut dpkg = command.spawn()?;
             let mut tar = Command::new("tar");
             tar.args(["-x", "--keep-directory-symlink", "-C"]).arg(into);
-            tar.args(excluded.iter().map(|pattern| format!("--exclude={pattern}")));
+            tar.args(
+                excluded
+                    .iter()
+                    .map(|pattern| format!("--exclude={pattern}")),
+            );
             run(tar.stdin(dpkg.stdout.take().context("dpkg-deb has no output")?))?;
             ensure!(dpkg.wait()?.success(), "`{}` failed", display(&command));
         }
@@ -169,12 +181,17 @@ pub fn mirror(suite: &str) -> Result<String> {
         lines.find_map(|line| line.strip_prefix(&start).map(str::to_owned))
     };
     // Repositories of other vendors use the release's name as well, but have no suite for updates.
-    let main = || configured("-updates").or_else(|| configured("")).map(beside);
+    let main = || {
+        configured("-updates")
+            .or_else(|| configured(""))
+            .map(beside)
+    };
     let own = if security.is_empty() {
         None
     } else {
         configured(security)
     };
-    own.or_else(main)
-        .with_context(|| format!("apt knows no Debian mirror on this machine; name one in {MIRROR_VARIABLE}"))
+    own.or_else(main).with_context(|| {
+        format!("apt knows no Debian mirror on this machine; name one in {MIRROR_VARIABLE}")
+    })
 }

@@ -23,7 +23,13 @@ const TOOLS: [Program; 4] = [
     Program::new(KEYRING, "debian-archive-keyring"),
 ];
 /// Modules that are loaded before the root file system is mounted.
-const BOOT_MODULES: [&str; 5] = ["virtio_pci", "virtio_console", "9pnet_virtio", "9p", "overlay"];
+const BOOT_MODULES: [&str; 5] = [
+    "virtio_pci",
+    "virtio_console",
+    "9pnet_virtio",
+    "9p",
+    "overlay",
+];
 /// Large groups of modules for hardware that the machines do not have.
 #[rustfmt::skip]
 const UNUSED_MODULES: [&str; 9] = [
@@ -31,7 +37,15 @@ const UNUSED_MODULES: [&str; 9] = [
     "net/wireless", "net/ethernet",
 ];
 /// Packages of a machine with another architecture, in addition to those of the lab.
-const BASE_SYSTEM: [&str; 7] = ["dash", "coreutils", "grep", "sed", "kmod", "mount", "netbase"];
+const BASE_SYSTEM: [&str; 7] = [
+    "dash",
+    "coreutils",
+    "grep",
+    "sed",
+    "kmod",
+    "mount",
+    "netbase",
+];
 
 /// Kernel of a Debian release.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -107,7 +121,8 @@ impl Guest {
         if in_boot.exists() {
             in_boot
         } else {
-            self.kernel.join(format!("lib/modules/{}/vmlinuz", self.release))
+            self.kernel
+                .join(format!("lib/modules/{}/vmlinuz", self.release))
         }
     }
 
@@ -125,8 +140,8 @@ impl Guest {
             find("modprobe").context("no modprobe")?,
             &[&options[..], &BOOT_MODULES].concat(),
         );
-        let listed =
-            listed.with_context(|| format!("Linux {} lacks one of {BOOT_MODULES:?}", self.release))?;
+        let listed = listed
+            .with_context(|| format!("Linux {} lacks one of {BOOT_MODULES:?}", self.release))?;
         let mut modules = Vec::new();
         for module in listed
             .lines()
@@ -218,11 +233,18 @@ fn release(kernel: &Path) -> Result<String> {
 
 fn unpack_kernel(to: &Path, kernel: Kernel, arch: Arch) -> Result<()> {
     let archive = Archive::open(to, arch, kernel.suites())?;
-    let backports = kernel.suites().iter().find(|suite| suite.ends_with("-backports"));
-    let suite = backports.map(|suite| format!("/{suite}")).unwrap_or_default();
+    let backports = kernel
+        .suites()
+        .iter()
+        .find(|suite| suite.ends_with("-backports"));
+    let suite = backports
+        .map(|suite| format!("/{suite}"))
+        .unwrap_or_default();
     let mut packages = archive.dependencies(&format!("linux-image-{arch}{suite}"))?;
     // Image and modules are in one or several packages, which have the version in their names.
-    packages.retain(|name| name.starts_with("linux-") && name.contains('.') && !name.contains("unsigned"));
+    packages.retain(|name| {
+        name.starts_with("linux-") && name.contains('.') && !name.contains("unsigned")
+    });
     packages.push("busybox-static".to_owned());
     archive.download(&packages)?;
     archive.unpack(to, &UNUSED_MODULES)?;
@@ -240,7 +262,12 @@ fn unpack_root(to: &Path, arch: Arch) -> Result<()> {
     archive.download_with_dependencies(&[&BASE_SYSTEM[..], &lab].concat(), false)?;
     archive.unpack(to, &["usr/share/doc", "usr/share/locale"])?;
     // The installation scripts of the packages would create these.
-    for name in ["iptables", "iptables-restore", "ip6tables", "ip6tables-restore"] {
+    for name in [
+        "iptables",
+        "iptables-restore",
+        "ip6tables",
+        "ip6tables-restore",
+    ] {
         symlink("xtables-nft-multi", to.join("usr/sbin").join(name))?;
     }
     let users = "root:x:0:0::/:/bin/sh\ntcpdump:x:100:100::/:/bin/false\n";

@@ -102,7 +102,12 @@ impl Machine {
         Self::start(guest, &processor, cable, LIMIT)
     }
 
-    fn start(guest: &Guest, processor: &[&str], cable: Option<&UnixStream>, limit: Duration) -> Result<Self> {
+    fn start(
+        guest: &Guest,
+        processor: &[&str],
+        cable: Option<&UnixStream>,
+        limit: Duration,
+    ) -> Result<Self> {
         static COUNT: AtomicU32 = AtomicU32::new(0);
         let number = COUNT.fetch_add(1, Ordering::Relaxed);
         let directory = target().join(format!("machines/{}-{number}", std::process::id()));
@@ -170,7 +175,12 @@ impl Machine {
     ///
     /// # Errors
     /// If the machine crashes, or the script runs longer than `limit`. The machine is then useless.
-    pub fn stream(&mut self, script: &str, limit: Duration, mut print: impl FnMut(&str)) -> Result<i32> {
+    pub fn stream(
+        &mut self,
+        script: &str,
+        limit: Duration,
+        mut print: impl FnMut(&str),
+    ) -> Result<i32> {
         let input = self.qemu.stdin.as_mut().context("qemu has no input")?;
         let (directory, script) = (quote(&root().to_string_lossy()), quote(script));
         // If qemu has ended, its output ends as well, which is reported below.
@@ -180,9 +190,14 @@ impl Machine {
         );
         let start = Instant::now();
         let problem = loop {
-            let line = match self.lines.recv_timeout(limit.saturating_sub(start.elapsed())) {
+            let line = match self
+                .lines
+                .recv_timeout(limit.saturating_sub(start.elapsed()))
+            {
                 Ok(line) => line,
-                Err(RecvTimeoutError::Timeout) => break format!("is still busy after {} s", limit.as_secs()),
+                Err(RecvTimeoutError::Timeout) => {
+                    break format!("is still busy after {} s", limit.as_secs());
+                }
                 Err(RecvTimeoutError::Disconnected) => break "has stopped".to_owned(),
             };
             match line.split_once(END) {
@@ -240,7 +255,8 @@ fn connect(qemu: &mut Command, cable: Option<&UnixStream>) {
 /// Returns whether guests can use KVM. On some virtual hosts `/dev/kvm` opens without support by the processor, and guests then hang.
 pub(super) fn has_kvm() -> bool {
     let processor = fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
-    let supported = Arch::HOST == Arch::Arm64 || processor.contains(" vmx") || processor.contains(" svm");
+    let supported =
+        Arch::HOST == Arch::Arm64 || processor.contains(" vmx") || processor.contains(" svm");
     supported && File::options().write(true).open("/dev/kvm").is_ok()
 }
 

@@ -38,7 +38,10 @@ pub fn run(kernel: Kernel, arch: Arch, commands: &[String]) -> Result<()> {
                 (code.with_context(|| format!("vm{number}")), machine)
             })
         };
-        let threads: Vec<_> = (1..).zip(machines.into_iter().zip(commands)).map(start).collect();
+        let threads: Vec<_> = (1..)
+            .zip(machines.into_iter().zip(commands))
+            .map(start)
+            .collect();
         let ended: Vec<_> = threads.into_iter().map(|thread| thread.join()).collect();
         for result in ended {
             let code = result.map_err(|_| anyhow!("a thread has panicked"))?.0?;

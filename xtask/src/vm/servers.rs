@@ -66,7 +66,11 @@ fn qemu_script() -> Result<String> {
     let word = |text: &OsStr| quote(&text.to_string_lossy());
     let mut script = String::new();
     for (name, value) in command.get_envs() {
-        script += &format!("export {}={}\n", name.display(), word(value.unwrap_or_default()));
+        script += &format!(
+            "export {}={}\n",
+            name.display(),
+            word(value.unwrap_or_default())
+        );
     }
     let arguments = Vec::from_iter(command.get_args().map(word)).join(" ");
     Ok(format!(

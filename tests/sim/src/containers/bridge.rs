@@ -51,7 +51,9 @@ impl Host {
             container.is_locked()
                 && container.run.as_ref().is_some_and(|run| {
                     let is_adopted = run.port.as_ref().is_some_and(Port::is_on_weave);
-                    run.attachment == Attachment::Bridge && run.has_namespace == has_namespace && !is_adopted
+                    run.attachment == Attachment::Bridge
+                        && run.has_namespace == has_namespace
+                        && !is_adopted
                 })
         };
 
@@ -97,7 +99,11 @@ impl Host {
             }
             StartStep::ServeStarting => {
                 for index in self.starting_on_bridge(true) {
-                    self.containers[index].run.as_mut().unwrap().has_dns_redirect = true;
+                    self.containers[index]
+                        .run
+                        .as_mut()
+                        .unwrap()
+                        .has_dns_redirect = true;
                 }
             }
             StartStep::ClaimVeth if self.containers[index].port()?.place == PortPlace::Promised => {

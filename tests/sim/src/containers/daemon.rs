@@ -132,7 +132,10 @@ impl Host {
 
     pub(super) fn connect(&mut self) {
         if self.is_api_silent() {
-            self.schedule(Duration::from_secs(1), Happening::Connect(self.daemon_number));
+            self.schedule(
+                Duration::from_secs(1),
+                Happening::Connect(self.daemon_number),
+            );
             return;
         }
 
@@ -142,16 +145,26 @@ impl Host {
     }
 
     pub(super) fn disconnect(&mut self) {
-        if self.daemon.as_ref().is_some_and(|daemon| daemon.is_connected) {
+        if self
+            .daemon
+            .as_ref()
+            .is_some_and(|daemon| daemon.is_connected)
+        {
             self.deliver(Event::EngineDisconnected);
             self.daemon().is_connected = false;
-            self.schedule(Duration::from_secs(1), Happening::Connect(self.daemon_number));
+            self.schedule(
+                Duration::from_secs(1),
+                Happening::Connect(self.daemon_number),
+            );
         }
     }
 
     /// Sends an event of the engine, unless it is lost.
     pub(super) fn emit(&mut self, index: usize, change: ContainerChange) {
-        let is_connected = self.daemon.as_ref().is_some_and(|daemon| daemon.is_connected);
+        let is_connected = self
+            .daemon
+            .as_ref()
+            .is_some_and(|daemon| daemon.is_connected);
 
         if is_connected && !self.rng.random_bool(self.faults.lost_event) {
             let id = self.containers[index].id.clone();
@@ -259,11 +272,14 @@ impl Host {
             Action::Start { endpoint, step } => self.begin(Work::Start(endpoint, step)),
             Action::Update { container, step } => self.begin(Work::Update(container, step)),
             Action::ListContainers => self.begin(Work::List),
-            Action::ScanFiles(directories) => self.begin(Work::Scan(directories.into_keys().collect())),
+            Action::ScanFiles(directories) => {
+                self.begin(Work::Scan(directories.into_keys().collect()))
+            }
             Action::EndStart(ended) => {
                 self.daemon().leases.remove(&ended);
-                self.steps
-                    .retain(|_, step| !matches!(&step.work, Work::Start(endpoint, _) if *endpoint == ended));
+                self.steps.retain(
+                    |_, step| !matches!(&step.work, Work::Start(endpoint, _) if *endpoint == ended),
+                );
             }
             Action::EndUpdate(ended) => {
                 self.daemon().inspected.remove(&ended);
@@ -280,10 +296,18 @@ impl Host {
             } => drop(self.disk.remove(&container)),
             Action::ReleaseQueries => self.daemon().zone.awaits_docker = false,
             Action::ShowRuleProblem { container, problem } => {
-                include(&mut self.daemon().shown_problems, container, problem.is_some());
+                include(
+                    &mut self.daemon().shown_problems,
+                    container,
+                    problem.is_some(),
+                );
             }
             Action::ShowFailure { container, failure } => {
-                include(&mut self.daemon().shown_failures, container, failure.is_some());
+                include(
+                    &mut self.daemon().shown_failures,
+                    container,
+                    failure.is_some(),
+                );
             }
             Action::Answer { call, answer } => self.on_answer(call, &answer),
             Action::BeginStart(_)
@@ -294,13 +318,20 @@ impl Host {
     }
 
     fn on_answer(&mut self, call: CallId, answer: &Answer) {
-        assert!(self.daemon().calls.remove(&call), "{call:?} was answered twice");
+        assert!(
+            self.daemon().calls.remove(&call),
+            "{call:?} was answered twice"
+        );
 
         for index in 0..self.containers.len() {
             let container = &mut self.containers[index];
             container.proxy_call.take_if(|own| *own == call);
 
-            if container.run.as_ref().is_some_and(|run| run.call == Some(call)) {
+            if container
+                .run
+                .as_ref()
+                .is_some_and(|run| run.call == Some(call))
+            {
                 match answer {
                     Answer::Join(Err(_)) => self.end_run(index),
                     _ => self.next_phase(index),
@@ -349,7 +380,11 @@ impl Host {
                 self.tell(event);
             }
             None => {
-                let pause = if self.is_api_silent() { POLL * 10 } else { POLL };
+                let pause = if self.is_api_silent() {
+                    POLL * 10
+                } else {
+                    POLL
+                };
                 self.steps.insert(number, step);
                 self.schedule(pause, Happening::Execute(number));
             }
@@ -406,10 +441,13 @@ impl Host {
             .expect("a start has outlived its endpoint");
 
         // Releasing the lease cannot fail.
-        let fails = *step != StartStep::ResumeEngine && self.rng.random_bool(self.faults.failed_step);
+        let fails =
+            *step != StartStep::ResumeEngine && self.rng.random_bool(self.faults.failed_step);
         let needs_api = matches!(
             step,
-            StartStep::ListStopped | StartStep::Label { saved: None } | StartStep::Adopt { saved: None }
+            StartStep::ListStopped
+                | StartStep::Label { saved: None }
+                | StartStep::Adopt { saved: None }
         );
 
         if fails || (needs_api && self.is_api_silent()) {
@@ -443,7 +481,8 @@ impl Host {
             StartStep::ListStopped => return Some(StartOutcome::StoppedSandboxes(has_sandbox)),
             StartStep::Label { .. } => {
                 port.is_labelled = true;
-                run.needs_protection = container.is_sandbox || (container.is_selected && self.has_policy);
+                run.needs_protection =
+                    container.is_sandbox || (container.is_selected && self.has_policy);
 
                 let restriction = if run.needs_protection {
                     Restriction::Restricted
@@ -458,7 +497,9 @@ impl Host {
             StartStep::ResumeEngine => drop(daemon.leases.remove(endpoint)),
             StartStep::HideInterface => port.is_hidden = true,
             StartStep::RevealInterface => port.is_hidden = false,
-            StartStep::WaitForEngine if run.phase != Phase::OpenNamespaceFile && !port.has_arrived => {
+            StartStep::WaitForEngine
+                if run.phase != Phase::OpenNamespaceFile && !port.has_arrived =>
+            {
                 return None;
             }
             StartStep::WaitForInterfaces if !port.has_arrived => return None,
@@ -481,7 +522,8 @@ impl Host {
         match step {
             StartStep::Label { .. } => run.needs_protection = run.joined_with_rules,
             StartStep::Identify { .. } => {
-                run.needs_protection = run.joined_with_rules && self.generation == Generation::Docker28;
+                run.needs_protection =
+                    run.joined_with_rules && self.generation == Generation::Docker28;
             }
             _ => {}
         }
@@ -491,7 +533,10 @@ impl Host {
         // The other steps only change the daemon's memory.
         let can_fail = !matches!(
             step,
-            UpdateStep::Report(_) | UpdateStep::EndRun | UpdateStep::Forget | UpdateStep::DescribeDnsClient
+            UpdateStep::Report(_)
+                | UpdateStep::EndRun
+                | UpdateStep::Forget
+                | UpdateStep::DescribeDnsClient
         );
 
         if can_fail && self.rng.random_bool(self.faults.failed_step) {

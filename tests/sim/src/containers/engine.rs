@@ -7,7 +7,8 @@ use std::time::Duration;
 use rand::RngExt as _;
 use rand::rngs::StdRng;
 use weave_containers::{
-    CallId, ContainerChange, ContainerId, ContainerList, EndpointId, Event, JoinRequest, SandboxObstacle,
+    CallId, ContainerChange, ContainerId, ContainerList, EndpointId, Event, JoinRequest,
+    SandboxObstacle,
 };
 
 use super::{Happening, Host};
@@ -228,7 +229,8 @@ impl Container {
     }
 
     pub(super) fn obstacle(&self) -> Option<SandboxObstacle> {
-        (self.is_sandbox && self.has_raw_sockets).then(|| SandboxObstacle::Capabilities(vec!["NET_RAW"]))
+        (self.is_sandbox && self.has_raw_sockets)
+            .then(|| SandboxObstacle::Capabilities(vec!["NET_RAW"]))
     }
 
     pub(super) fn port(&self) -> Option<&Port> {
@@ -261,7 +263,9 @@ impl Container {
 
 impl Host {
     pub(super) fn index_of(&self, id: &ContainerId) -> Option<usize> {
-        self.containers.iter().position(|container| container.id == *id)
+        self.containers
+            .iter()
+            .position(|container| container.id == *id)
     }
 
     pub(super) fn is_api_silent(&self) -> bool {
@@ -439,7 +443,9 @@ impl Host {
             Phase::Join => return self.call_join(index),
             Phase::CreateOtherInterface => run.has_other_interface = true,
             Phase::AskForInfo if is_daemon_up => return self.call_info(index),
-            Phase::OpenNamespaceFile if is_delayed => return self.schedule(POLL, Happening::Progress(index)),
+            Phase::OpenNamespaceFile if is_delayed => {
+                return self.schedule(POLL, Happening::Progress(index));
+            }
             Phase::MoveInterfaces => match &mut run.port {
                 Some(port) if !port.is_hidden => port.has_arrived = true,
                 _ => return self.end_run(index),
@@ -459,7 +465,10 @@ impl Host {
         };
 
         let sequence = self.generation.sequence(run.attachment);
-        let position = sequence.iter().position(|phase| *phase == run.phase).unwrap();
+        let position = sequence
+            .iter()
+            .position(|phase| *phase == run.phase)
+            .unwrap();
         run.phase = sequence[position + 1];
         run.call = None;
 
@@ -527,7 +536,9 @@ impl Host {
 
         if is_doomed {
             self.remove(index);
-        } else if self.containers[index].attachment != Attachment::Proxy && self.rng.random_bool(0.3) {
+        } else if self.containers[index].attachment != Attachment::Proxy
+            && self.rng.random_bool(0.3)
+        {
             // Its restart policy starts it again.
             self.start(index);
         }

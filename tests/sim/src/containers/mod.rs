@@ -98,7 +98,8 @@ pub fn run(seed: u64, is_verbose: bool) -> Result<()> {
     host.faults = Faults::default();
     host.steps_until_crash = None;
     host.run_for(CALM)?;
-    host.check_settled().context("after the faults have ended")?;
+    host.check_settled()
+        .context("after the faults have ended")?;
 
     // Lost events must not keep anything from being released.
     host.faults.lost_event = 0.3;
@@ -107,7 +108,8 @@ pub fn run(seed: u64, is_verbose: bool) -> Result<()> {
     }
     host.run_for(CALM)?;
 
-    host.check_empty().context("after the removal of all containers")
+    host.check_empty()
+        .context("after the removal of all containers")
 }
 
 impl Host {
@@ -177,7 +179,10 @@ impl Host {
         let end = self.now + duration;
 
         loop {
-            let happening_at = self.agenda.first_key_value().map_or(end, |((time, _), _)| *time);
+            let happening_at = self
+                .agenda
+                .first_key_value()
+                .map_or(end, |((time, _), _)| *time);
             let deadline = self
                 .daemon
                 .as_ref()
@@ -228,7 +233,8 @@ impl Host {
 
     /// Returns whether network policy has any rule, so that each port without labels is closed.
     fn has_rules(&self) -> bool {
-        let is_labelled_sandbox = |container: &Container| container.is_sandbox && container.is_labelled();
+        let is_labelled_sandbox =
+            |container: &Container| container.is_sandbox && container.is_labelled();
 
         self.has_policy || self.containers.iter().any(is_labelled_sandbox)
     }

@@ -134,7 +134,10 @@ impl World<Daemon> {
     pub fn allow_source(&mut self, node: usize, id: &str, subnet: Cidr) {
         let mut info = port(self.nodes[node].containers.ports[id]);
         info.sender.as_mut().unwrap().sources = Sources::Networks(vec![subnet.into()]);
-        self.tell(node, Input::Policy(PolicyInput::Ports(PortChange::Seen(info))));
+        self.tell(
+            node,
+            Input::Policy(PolicyInput::Ports(PortChange::Seen(info))),
+        );
     }
 
     /// Returns whether a host's kernel lets a container with `--allow-source` send from an address.
@@ -154,7 +157,12 @@ impl World<Daemon> {
 
     /// Returns whether the egress rules in the kernel of its host let `client` connect to a TCP port of `server`.
     #[must_use]
-    pub fn enforced_egress(&self, node: usize, [client, server]: [Address; 2], number: u16) -> bool {
+    pub fn enforced_egress(
+        &self,
+        node: usize,
+        [client, server]: [Address; 2],
+        number: u16,
+    ) -> bool {
         let ends = [client, server].map(|addr| Ipv4Addr::from(addr).into());
         let port = Port {
             protocol: TCP,
@@ -176,7 +184,8 @@ impl World<Daemon> {
 
     pub(super) fn command_policy(&mut self, node: usize, command: PolicyOutput) {
         if let PolicyOutput::Sources(free) = &command {
-            self.nodes[node].containers.further_sources = free.values().flatten().cloned().collect();
+            self.nodes[node].containers.further_sources =
+                free.values().flatten().cloned().collect();
         }
         let PolicyOutput::Enforce(snapshot) = command else {
             return;
@@ -196,7 +205,8 @@ impl World<Daemon> {
         let containers = &mut self.nodes[node].containers;
         containers.is_enforcing = false;
         if !fails {
-            containers.enforced = Some(snapshot.world).filter(|world| world.policies().next().is_some());
+            containers.enforced =
+                Some(snapshot.world).filter(|world| world.policies().next().is_some());
         }
         let result = Enforcement {
             is_enabled: containers.enforced.is_some(),
@@ -209,7 +219,10 @@ impl World<Daemon> {
     /// Checks that the kernel has rules for a container that has just been admitted, if it needs any.
     pub(super) fn check_admitted(&self, node: usize, id: &str, ifindex: u32) -> Result<(), String> {
         let containers = &self.nodes[node].containers;
-        let is_detached = containers.ports.get(id).is_none_or(|port| port.0 != ifindex);
+        let is_detached = containers
+            .ports
+            .get(id)
+            .is_none_or(|port| port.0 != ifindex);
         let has_rules = match &containers.enforced {
             Some(world) => world
                 .ports

@@ -87,8 +87,10 @@ impl World<Daemon> {
             SleeveHop::Sleeve(_) => Overlay::Sleeve,
             SleeveHop::Vxlan { .. } => Overlay::Fastdp,
         };
-        let agrees = |hop: NextHop| (hop.flags & NextHop::SLEEVE != 0) == (overlay == Overlay::Sleeve);
-        (!host.launch.has_fast_path || self.next_hop(from, to).is_some_and(agrees)).then_some(overlay)
+        let agrees =
+            |hop: NextHop| (hop.flags & NextHop::SLEEVE != 0) == (overlay == Overlay::Sleeve);
+        (!host.launch.has_fast_path || self.next_hop(from, to).is_some_and(agrees))
+            .then_some(overlay)
     }
 
     /// Returns whether the next frame from one host to another has to open a path.
@@ -137,12 +139,20 @@ impl World<Daemon> {
 
     /// Reports the result of a command that the daemon carries out at once.
     fn report(&mut self, node: usize, input: PathInput) {
-        self.post(node, Duration::ZERO, super::Event::Input(Input::Path(input)));
+        self.post(
+            node,
+            Duration::ZERO,
+            super::Event::Input(Input::Path(input)),
+        );
     }
 
     pub(super) fn command_data_path(&mut self, node: usize, command: PathCommand) {
         match command {
-            PathCommand::Heartbeat { session, hop, packet } => {
+            PathCommand::Heartbeat {
+                session,
+                hop,
+                packet,
+            } => {
                 let result = self.send_heartbeat(node, session, &hop, &packet);
                 self.report(node, PathInput::HeartbeatSent(session, result));
             }

@@ -41,7 +41,9 @@ struct Content {
 impl Content {
     fn apply(&mut self, save: Save) {
         match save {
-            Save::Addresses(changes) | Save::LearntAddresses(changes) => changes.apply(&mut self.addresses),
+            Save::Addresses(changes) | Save::LearntAddresses(changes) => {
+                changes.apply(&mut self.addresses)
+            }
             Save::Updates(updates) => {
                 for (key, value) in updates {
                     match value {
@@ -151,7 +153,9 @@ impl World<Daemon> {
         let host = &mut self.nodes[node].process;
         host.disk = Disk::default();
         host.containers.ports = ports;
-        host.disk.content.apply(Save::Updates([identity.update()].into()));
+        host.disk
+            .content
+            .apply(Save::Updates([identity.update()].into()));
         self.record_addresses(node);
         self.ledger.forget_ring();
     }
@@ -167,7 +171,8 @@ impl World<Daemon> {
         let saved = disk.content.values.get(PeerIdentity::KEY);
         let saved = saved.map(|value| serde_json::from_value(value.clone()).unwrap());
         let identity = PeerIdentity::for_name(saved, name(node), now, &mut self.rng);
-        disk.content.apply(Save::Updates([identity.update()].into()));
+        disk.content
+            .apply(Save::Updates([identity.update()].into()));
         // The state is converted to bytes and back, as by the daemon's database.
         let bytes = serde_json::to_vec(&disk.content.addresses).unwrap();
         let addresses = serde_json::from_slice(&bytes).unwrap();
@@ -234,7 +239,9 @@ impl World<Daemon> {
     /// Ends the run if a peer saves news from another one that has not been able to save them itself.
     fn check_ring_entry(&mut self, node: usize, entry: Entry) {
         let owner = node_of(entry.peer);
-        if self.ledger.record_ring_entry(entry) && self.nodes[owner].disk.health != DiskHealth::Works {
+        if self.ledger.record_ring_entry(entry)
+            && self.nodes[owner].disk.health != DiskHealth::Works
+        {
             self.fail(&format!(
                 "peer {node} has been told of {entry:?}, which peer {owner} has not saved"
             ));
@@ -278,7 +285,9 @@ impl World<Daemon> {
             .addresses
             .iter()
             .flat_map(|state| state.owned.values());
-        let addresses = records.flat_map(|record| &record.cidrs).map(|cidr| cidr.addr);
+        let addresses = records
+            .flat_map(|record| &record.cidrs)
+            .map(|cidr| cidr.addr);
         if let Err(why) = self.ledger.record_saved(node, addresses.collect()) {
             self.fail(&why);
         }

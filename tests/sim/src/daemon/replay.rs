@@ -44,7 +44,11 @@ impl World<Daemon> {
         let mut outputs = Vec::new();
         for body in bodies {
             let message = Message::decode(body).unwrap().expect("the tag is known");
-            assert_eq!(message.encode(), *body, "{message:?} has another encoding now");
+            assert_eq!(
+                message.encode(),
+                *body,
+                "{message:?} has another encoding now"
+            );
             node.handle(time, Input::Mesh(mesh::Input::Received { conn, message }));
             node.flush(time);
             for output in node.take_outputs() {
@@ -54,7 +58,12 @@ impl World<Daemon> {
                 outputs.push(output);
             }
         }
-        node.handle(time, Input::Stop { will_restart: false });
+        node.handle(
+            time,
+            Input::Stop {
+                will_restart: false,
+            },
+        );
         node.flush(time);
         outputs.extend(node.take_outputs());
         (node, outputs)

@@ -59,7 +59,10 @@ impl World<Daemon> {
             ClientRequest::Claim(owner, addr) => Request::Claim {
                 owner,
                 // Users may claim an address with a prefix other than that of the default subnet.
-                cidr: Cidr { addr, prefix_len: 12 },
+                cidr: Cidr {
+                    addr,
+                    prefix_len: 12,
+                },
                 options: ClaimOptions::default(),
             },
             ClientRequest::Release(owner) => Request::Release { owner, addr: None },
@@ -88,7 +91,10 @@ impl World<Daemon> {
                 name,
                 unless_removed: false,
             },
-            ClientRequest::Name { name, exists: false } => Request::RemoveNames(Filter {
+            ClientRequest::Name {
+                name,
+                exists: false,
+            } => Request::RemoveNames(Filter {
                 name: Some(name),
                 ..Filter::default()
             }),
@@ -99,9 +105,9 @@ impl World<Daemon> {
             ClientRequest::SaveDocument(..) => Request::Flush,
             ClientRequest::Trust(json) => Request::Trust(serde_json::from_str(&json).unwrap()),
             ClientRequest::Confirmations(key) => Request::Confirmations(key),
-            ClientRequest::Expose(addr) => {
-                Request::Policy(PolicyRequest::TakeForHost(vec![Ipv4Addr::from(addr).into()]))
-            }
+            ClientRequest::Expose(addr) => Request::Policy(PolicyRequest::TakeForHost(vec![
+                Ipv4Addr::from(addr).into(),
+            ])),
             ClientRequest::Nodes(list) => Request::SetNodes(list),
             ClientRequest::Report => Request::Report(Detail::All),
             ClientRequest::Admit(name, ifindex) => {
@@ -120,7 +126,12 @@ impl World<Daemon> {
         Input::Request(id, request)
     }
 
-    pub(super) fn on_answer(&mut self, node: usize, id: RequestId, result: Result<Reply, RequestError>) {
+    pub(super) fn on_answer(
+        &mut self,
+        node: usize,
+        id: RequestId,
+        result: Result<Reply, RequestError>,
+    ) {
         if let Err(why) = self.check_answer(node, id, result) {
             self.fail(&format!("peer {node}: {why}"));
         }
@@ -158,9 +169,10 @@ impl World<Daemon> {
             (ClientRequest::AllocateEarly(owner), Ok(Reply::Address(cidr))) => {
                 next = Some(ClientRequest::Confirm(owner, cidr.addr));
             }
-            (ClientRequest::Claim(..) | ClientRequest::Expose(_), Err(RequestError::BadRequest(_))) => {
-                self.ledger.refused += 1
-            }
+            (
+                ClientRequest::Claim(..) | ClientRequest::Expose(_),
+                Err(RequestError::BadRequest(_)),
+            ) => self.ledger.refused += 1,
             // The owner may have had no addresses.
             (ClientRequest::Release(_), Ok(_) | Err(RequestError::BadRequest(_))) => {}
             (
@@ -192,7 +204,8 @@ impl World<Daemon> {
                     address(node).ip(),
                     &format!("{name}.{DOMAIN}"),
                 );
-                if (self.nodes[node].saved_values().get(&key) == Some(&Value::Bool(true))) != exists {
+                if (self.nodes[node].saved_values().get(&key) == Some(&Value::Bool(true))) != exists
+                {
                     return Err(format!(
                         "a change of the name {name} is acknowledged before it is saved"
                     ));
@@ -207,7 +220,10 @@ impl World<Daemon> {
                     format!("\"{name}\""),
                     edition.map_or_else(String::new, |n| format!("\"port\":{n}}}")),
                 ];
-                let mut lines = self.nodes[node].saved_values().values().filter_map(Value::as_str);
+                let mut lines = self.nodes[node]
+                    .saved_values()
+                    .values()
+                    .filter_map(Value::as_str);
                 if !lines.any(|line| texts.iter().all(|text| line.contains(text))) {
                     return Err(format!(
                         "a change of the document {name} is acknowledged before it is saved"

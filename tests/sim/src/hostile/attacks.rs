@@ -40,9 +40,9 @@ fn records(channel: &str, payload: &[u8]) -> Message {
 /// Returns the channel and the payload of a message with records or gossip.
 fn content(message: &Message) -> Option<(&str, &[u8])> {
     match message {
-        Message::Gossip(envelope) | Message::Broadcast(envelope) | Message::Unicast { envelope, .. } => {
-            Some((&envelope.channel, &envelope.payload))
-        }
+        Message::Gossip(envelope)
+        | Message::Broadcast(envelope)
+        | Message::Unicast { envelope, .. } => Some((&envelope.channel, &envelope.payload)),
         Message::Reconcile(bytes) => {
             let (length, rest) = bytes.strip_prefix(&RECORDS)?.split_first()?;
             let (channel, rest) = rest.split_at_checked((*length).into())?;
@@ -86,7 +86,11 @@ impl Run {
     /// Returns host, ID and address of an honest container.
     fn victim(&mut self) -> (PeerName, String, Address) {
         let container = self.containers.choose(&mut self.world.rng).unwrap();
-        (name(container.host), container.id.clone(), container.address)
+        (
+            name(container.host),
+            container.id.clone(),
+            container.address,
+        )
     }
 
     fn own_address(&self) -> Address {
@@ -95,11 +99,13 @@ impl Run {
 
     /// Returns a version that is later than any honest one, and still plausible.
     fn late_version(&mut self) -> u64 {
-        self.world.unix_time(self.hostile).unsigned_abs() * 1000 + self.world.rng.random_range(0..10_000_000)
+        self.world.unix_time(self.hostile).unsigned_abs() * 1000
+            + self.world.rng.random_range(0..10_000_000)
     }
 
     fn sign(&self, subject: Subject, bytes: &[u8]) -> Signature {
-        Members::new(self.world.nodes[self.hostile].saved_credentials().unwrap()).sign(subject, bytes)
+        Members::new(self.world.nodes[self.hostile].saved_credentials().unwrap())
+            .sign(subject, bytes)
     }
 
     /// Wraps a payload in one of the ways in which a channel can get it.
@@ -224,13 +230,21 @@ impl Run {
             0 => (host, id.as_str(), address, "", 1),
             1 => (host, id.as_str(), own_address, "", 0),
             2 => (own, id.as_str(), Ipv4Addr::LOCALHOST.into(), "", 0),
-            3 => (own, id.as_str(), Ipv4Addr::new(169, 254, 169, 254).into(), "", 0),
+            3 => (
+                own,
+                id.as_str(),
+                Ipv4Addr::new(169, 254, 169, 254).into(),
+                "",
+                0,
+            ),
             4 => (own, id.as_str(), other, "", 0),
             5 => (own, id.as_str(), own_address, "", 0),
             6 => (own, "example.com", own_address, "", 0),
             _ => (
                 own,
-                *["example", "example.com"].choose(&mut self.world.rng).unwrap(),
+                *["example", "example.com"]
+                    .choose(&mut self.world.rng)
+                    .unwrap(),
                 own_address,
                 "com",
                 0,
@@ -266,7 +280,10 @@ impl Run {
         head.0.extend(uid.to_be_bytes());
         head.uint(self.late_version());
         let no_connections = [0];
-        let signature = self.sign(Subject::Topology, &[&[0][..], &head.0, &no_connections].concat());
+        let signature = self.sign(
+            Subject::Topology,
+            &[&[0][..], &head.0, &no_connections].concat(),
+        );
         records(
             weave_mesh::gossip::TOPOLOGY,
             &[&[SIGNED][..], &head.0, &signature.0, &no_connections].concat(),
@@ -311,7 +328,10 @@ impl Run {
         let own = key(self.hostile);
         let other = key(self.world.rng.random_range(0..HOSTS)).public();
         let statement = match self.world.rng.random_range(0..3) {
-            0 => json!(Statement::admit_admin(own.public(), applicant(self.hostile))),
+            0 => json!(Statement::admit_admin(
+                own.public(),
+                applicant(self.hostile)
+            )),
             1 => {
                 json!({"kind": "grant", "key": own.public(), "serial": 100, "change": {"add": {"addresses": ["10.32.0.0/12"]}}})
             }

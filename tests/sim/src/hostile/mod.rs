@@ -142,7 +142,11 @@ impl Run {
             run.world
                 .send_request(*host, ClientRequest::NameAddress(id.clone(), *address));
         }
-        let spec = NetworkSpec::from(NETWORK.parse::<weave_types::network::NetworkName>().unwrap());
+        let spec = NetworkSpec::from(
+            NETWORK
+                .parse::<weave_types::network::NetworkName>()
+                .unwrap(),
+        );
         let creator = hostile % (HOSTS - 1) + 1;
         run.world.send_request(
             creator,
@@ -209,7 +213,8 @@ impl Run {
             let pause = self.world.rng.random_range(1..300);
             self.world.run_for(Duration::from_millis(pause));
             if let Err(why) = self.check_honest() {
-                self.world.fail(&format!("host{} does harm: {why}", self.hostile));
+                self.world
+                    .fail(&format!("host{} does harm: {why}", self.hostile));
             }
         }
     }
@@ -217,7 +222,9 @@ impl Run {
     fn check_honest(&self) -> Result<(), String> {
         self.world.check_addresses_kept()?;
         for host in self.honest() {
-            let checked = self.check_containers(host).and_then(|()| self.check_rest(host));
+            let checked = self
+                .check_containers(host)
+                .and_then(|()| self.check_rest(host));
             checked.map_err(|why| format!("on host{host}, {why}"))?;
         }
         Ok(())
@@ -226,13 +233,20 @@ impl Run {
     fn check_containers(&self, host: usize) -> Result<(), String> {
         let daemon = &self.world.nodes[host];
         let allowed = daemon.allowed.as_ref().ok_or("addresses are not checked")?;
-        for container in self.containers.iter().filter(|one| self.world.nodes[one.host].up) {
+        for container in self
+            .containers
+            .iter()
+            .filter(|one| self.world.nodes[one.host].up)
+        {
             let Container { id, address, .. } = container;
             let ip = Ipv4Addr::from(*address);
             if !allowed.allows(name(container.host), ip.into())
                 || allowed.allows(name(self.hostile), ip.into())
             {
-                return Err(format!("{ip} of {id} belongs to {:?}", allowed.owner(ip.into())));
+                return Err(format!(
+                    "{ip} of {id} belongs to {:?}",
+                    allowed.owner(ip.into())
+                ));
             }
             let holder = self.world.enforced_holder(host, *address);
             if holder != Some(id) {
@@ -300,7 +314,10 @@ impl Run {
 
     fn revoke(&mut self) {
         let host = key(self.hostile).public().to_string();
-        self.command(&serde_json::json!(TrustRequest::Revoke { host, recovery: None }));
+        self.command(&serde_json::json!(TrustRequest::Revoke {
+            host,
+            recovery: None
+        }));
         self.attack(ATTACKS / 20);
         self.wait("end of the revoked member", Self::check_gone);
         let last = self.start_containers("last");
@@ -316,7 +333,8 @@ impl Run {
             let mut users = networks.all().iter().flat_map(|entry| &entry.users);
             let allowed = daemon.allowed.as_ref().unwrap();
             let ids = self.containers.iter().map(|one| one.id.as_str());
-            let mut answers = ids.flat_map(|id| daemon.zone().lookup(id, DOMAIN).unwrap_or_default());
+            let mut answers =
+                ids.flat_map(|id| daemon.zone().lookup(id, DOMAIN).unwrap_or_default());
             let mut labelled = self.world.nodes[self.hostile].containers.ports.values();
             let remains = [
                 ("its topology", daemon.node().mesh().peer(revoked).is_some()),
@@ -332,8 +350,9 @@ impl Run {
                 ("its names", answers.any(|answer| answer.origin == revoked)),
                 (
                     "its labels",
-                    labelled
-                        .any(|(_, address)| self.world.enforced_holder(host, *address) == Some("lasting")),
+                    labelled.any(|(_, address)| {
+                        self.world.enforced_holder(host, *address) == Some("lasting")
+                    }),
                 ),
                 (
                     "other owners than the admin",

@@ -8,7 +8,12 @@ use super::net::{A, B, ESP, HUB, NAT_T, Net, RELAY, SLEEVE, Security};
 
 #[test]
 fn each_pair_of_routers_gets_its_best_path_without_loss() {
-    let all = [Nat::Filtering, Nat::Masquerade, Nat::PortChanging, Nat::OneToOne];
+    let all = [
+        Nat::Filtering,
+        Nat::Masquerade,
+        Nat::PortChanging,
+        Nat::OneToOne,
+    ];
     let pairs = all.into_iter().flat_map(|a| all.map(|b| [a, b]));
     for (seed, nats) in (0..).zip(pairs) {
         let is_relayed = nats.contains(&Nat::PortChanging) && !nats.contains(&Nat::OneToOne);
@@ -68,7 +73,9 @@ fn traffic_returns_within_two_seconds_of_a_restart_behind_nat() {
             net.world.kill(node);
             net.launch(node);
             net.send(2);
-            net.always("no loss from 2 s after the restart", 45, |echo| echo.is_some());
+            net.always("no loss from 2 s after the restart", 45, |echo| {
+                echo.is_some()
+            });
             net.hold(path, 1);
         }
     }

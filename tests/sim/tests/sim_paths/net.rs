@@ -3,7 +3,9 @@
 use std::time::Duration;
 
 use weave_ipam::mode::InitMode;
-use weave_sim::{Daemon, Echo, Interface, Launch, Link, Nat, Path, Protocol, Settings, World, name};
+use weave_sim::{
+    Daemon, Echo, Interface, Launch, Link, Nat, Path, Protocol, Settings, World, name,
+};
 use weave_types::Now;
 
 pub const A: usize = 0;
@@ -219,7 +221,8 @@ impl Net {
 
     /// Requires that neither host of the pair sends more than `limit` bytes a second in probes and replies for the other.
     pub fn limit_probes(&mut self, limit: u64, during: impl FnOnce(&mut Self)) {
-        let bytes = |net: &Self| [A, B].map(|from| net.world.probes(from, A + B - from, |_, _| true).bytes);
+        let bytes =
+            |net: &Self| [A, B].map(|from| net.world.probes(from, A + B - from, |_, _| true).bytes);
         let start = self.world.now;
         let before = bytes(self);
         during(self);
@@ -242,12 +245,15 @@ impl Net {
         for node in [A, B] {
             let mesh = self.world.nodes[node].node().mesh();
             let neighbours = Vec::from_iter(
-                (0..self.world.nodes.len()).filter(|other| mesh.connection_to(name(*other)).is_some()),
+                (0..self.world.nodes.len())
+                    .filter(|other| mesh.connection_to(name(*other)).is_some()),
             );
             let sessions = self.world.sessions(node, A + B - node);
             text += &format!("host {node}: connected to {neighbours:?}, sessions {sessions:?}\n");
         }
-        self.world
-            .fail(&format!("{text}closed connections: {:?}", self.world.closed))
+        self.world.fail(&format!(
+            "{text}closed connections: {:?}",
+            self.world.closed
+        ))
     }
 }

@@ -32,7 +32,9 @@ impl Cluster {
         }
         world.run(45);
         let hosts = Vec::from_iter((1..HOSTS).filter(|node| eligible(*node)));
-        let mut pairs = hosts.iter().flat_map(|a| hosts.iter().map(move |b| [*a, *b]));
+        let mut pairs = hosts
+            .iter()
+            .flat_map(|a| hosts.iter().map(move |b| [*a, *b]));
         let pair = pairs.find(|&[a, b]| world.is_on_demand(a, b) && world.is_on_demand(b, a));
         let pair = pair.unwrap_or_else(|| world.fail("all pairs have a path"));
         Self { world, pair }
@@ -51,7 +53,9 @@ impl Cluster {
         for (at, number) in sent {
             last = self.world.echo(a, number);
             if last.is_none() {
-                let log = self.world.packet_log(self.pair, at + Duration::from_secs(2));
+                let log = self
+                    .world
+                    .packet_log(self.pair, at + Duration::from_secs(2));
                 self.world
                     .fail(&format!("ping {number} at {at:?} was lost\n{log}"));
             }
@@ -146,7 +150,10 @@ fn a_pair_that_cannot_connect_is_relayed_without_loss() {
         }
         let mut cluster = Cluster::start(world, is_behind_nat);
         let echo = cluster.ping(RELEASED.as_secs() as u32, Duration::from_secs(1));
-        assert!(matches!(echo.paths, [Path::Relay(_), Path::Relay(_)]), "{echo:?}");
+        assert!(
+            matches!(echo.paths, [Path::Relay(_), Path::Relay(_)]),
+            "{echo:?}"
+        );
     }
 }
 

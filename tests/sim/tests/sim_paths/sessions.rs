@@ -26,7 +26,9 @@ fn line(seed: u64) -> Net {
 fn wait_session(net: &mut Net, expected: Option<bool>) {
     net.world.run_until("the session of the pair", 60, |world| {
         let found = [world.shares_session(A, B), world.shares_session(B, A)];
-        (found == [expected; 2]).then_some(()).ok_or(format!("{found:?}"))
+        (found == [expected; 2])
+            .then_some(())
+            .ok_or(format!("{found:?}"))
     });
     net.reach(RELAY, 5);
 }
@@ -39,7 +41,11 @@ fn forge(net: &mut Net, message: &weave_paths::message::Message) {
         source: name(B),
         payload: text.into(),
     };
-    let conn = net.world.nodes[A].node().mesh().connection_to(name(HUB)).unwrap();
+    let conn = net.world.nodes[A]
+        .node()
+        .mesh()
+        .connection_to(name(HUB))
+        .unwrap();
     let message = Message::Unicast {
         to: name(A),
         envelope,
@@ -159,8 +165,10 @@ fn with_host_keys_a_relay_cannot_swap_keys() {
             .into_iter()
             .chain(lock)
         {
-            net.world
-                .send_request(A, ClientRequest::Trust(serde_json::to_string(&request).unwrap()));
+            net.world.send_request(
+                A,
+                ClientRequest::Trust(serde_json::to_string(&request).unwrap()),
+            );
             net.world.run(40);
         }
         wait_session(&mut net, Some(true));
@@ -198,7 +206,9 @@ fn a_member_cannot_aim_many_probes_at_an_address() {
     let sent = net.world.probes(A, B, |ip, _| ip == victim);
     let local = net.world.probes(A, B, |ip, _| ip.is_loopback());
     if !(1..20).contains(&sent.messages) || sent.bytes > 3000 || local.messages > 0 {
-        net.fail(&format!("{sent:?} to the victim, {local:?} to the host itself"));
+        net.fail(&format!(
+            "{sent:?} to the victim, {local:?} to the host itself"
+        ));
     }
     net.hold(RELAY, 5);
 }

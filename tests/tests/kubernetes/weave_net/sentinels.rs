@@ -12,7 +12,9 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, bail, ensure};
 use serde_json::{Value, json};
 use socket2::{Domain, Protocol, Socket, Type};
-use weave_tests::kubernetes::{Cluster, PORT, Pod, eventually, network_policy, pod_spec, request_udp};
+use weave_tests::kubernetes::{
+    Cluster, PORT, Pod, eventually, network_policy, pod_spec, request_udp,
+};
 use weave_tests::lab::netns;
 
 use crate::kubernetes::policy::pods;
@@ -134,7 +136,11 @@ fn policies() -> [Value; 2] {
     jailed["policyTypes"] = json!(["Egress"]);
     jailed["egress"] = json!([{"to": [pods("name", "vault")]}]);
 
-    [network_policy("vault", vault), network_policy("jailed", jailed)].map(in_namespace)
+    [
+        network_policy("vault", vault),
+        network_policy("jailed", jailed),
+    ]
+    .map(in_namespace)
 }
 
 /// Starts a pod's server, and returns the address of a new Service before it.
@@ -142,10 +148,12 @@ fn serve(cluster: &Cluster, pod: &Pod) -> Result<SocketAddr> {
     pod.serve()?;
 
     let name = &pod.name;
-    let ports = ["TCP", "UDP"]
-        .map(|protocol| json!({"name": protocol.to_lowercase(), "protocol": protocol, "port": PORT}));
+    let ports = ["TCP", "UDP"].map(
+        |protocol| json!({"name": protocol.to_lowercase(), "protocol": protocol, "port": PORT}),
+    );
     let spec = json!({"selector": {"name": name}, "ports": ports});
-    let service = json!({"apiVersion": "v1", "kind": "Service", "metadata": {"name": name}, "spec": spec});
+    let service =
+        json!({"apiVersion": "v1", "kind": "Service", "metadata": {"name": name}, "spec": spec});
     cluster.apply(&[in_namespace(service)])?;
 
     let created = cluster.get(&format!("--namespace={NAMESPACE} service/{name}"))?;

@@ -64,7 +64,9 @@ impl Container {
             .as_str()
             .context("no service")?;
         let prefix = format!("{project}/{service}#");
-        let replicas = earlier.iter().filter(|other| other.name.starts_with(&prefix));
+        let replicas = earlier
+            .iter()
+            .filter(|other| other.name.starts_with(&prefix));
         let netns = engine.netns_of_process(&details["State"]["Pid"]);
         let mut networks = BTreeMap::new();
         let endpoints = details["NetworkSettings"]["Networks"].as_object();
@@ -72,14 +74,18 @@ impl Container {
             let address = endpoint["IPAddress"].as_str().context("no address")?;
             networks.insert(address.parse()?, network.clone());
         }
-        let listed = netns::ip(&["-n", &netns, "-4", "-brief", "address", "show", "scope", "global"])?;
+        let listed = netns::ip(&[
+            "-n", &netns, "-4", "-brief", "address", "show", "scope", "global",
+        ])?;
         // An address that no interface shows still has a local route.
         let routes = netns::ip(&[
             "-n", &netns, "-4", "route", "show", "table", "local", "type", "local",
         ])?;
         let addresses =
             BTreeSet::<Ipv4Addr>::from_iter(routes.split(' ').filter_map(|word| word.parse().ok()));
-        let addresses = addresses.into_iter().filter(|address| !address.is_loopback());
+        let addresses = addresses
+            .into_iter()
+            .filter(|address| !address.is_loopback());
         Ok(Self {
             name: format!("{prefix}{}", replicas.count() + 1),
             project: project.to_owned(),
@@ -170,10 +176,14 @@ impl Deployment {
         let names = Vec::from_iter(scenario.names());
         // The kernel completes the handshakes, so nothing needs to accept them.
         let _listeners = in_parallel(&members, |member| {
-            netns::inside(&member.netns, || Ok(TcpListener::bind(("0.0.0.0", member.port))?))
+            netns::inside(&member.netns, || {
+                Ok(TcpListener::bind(("0.0.0.0", member.port))?)
+            })
         })?;
         let rows = in_parallel(&members, |member| {
-            netns::inside(&member.netns, || self.probe(member, &members, &names, window))
+            netns::inside(&member.netns, || {
+                self.probe(member, &members, &names, window)
+            })
         })?;
         Ok(rows.into_iter().flatten().collect())
     }

@@ -23,9 +23,12 @@ impl OwnAddress {
     /// `details` is from `docker inspect`, and `interfaces` from `ip -brief address` in the container.
     pub fn read(engine: &Engine<'_>, details: &Value, interfaces: &str) -> Result<Self> {
         let hosts = fs::read_to_string(details["HostsPath"].as_str().context("no hosts file")?)?;
-        let name = details["Config"]["Hostname"].as_str().context("no host name")?;
+        let name = details["Config"]["Hostname"]
+            .as_str()
+            .context("no host name")?;
         let port =
-            details["NetworkSettings"]["Ports"][format!("{PUBLISHED_PORT}/tcp")][0]["HostPort"].as_str();
+            details["NetworkSettings"]["Ports"][format!("{PUBLISHED_PORT}/tcp")][0]["HostPort"]
+                .as_str();
         let port = port.map(str::parse::<u16>).transpose()?;
         let host = engine.host().ipv4()?;
         Ok(Self {
@@ -57,14 +60,21 @@ impl OwnAddress {
         };
         let listener = TcpListener::bind((self.of_host_name, PUBLISHED_PORT))?;
         SockRef::from(&listener).set_read_timeout(Some(limit))?;
-        let _client = netns::inside(client_netns, || Ok(TcpStream::connect_timeout(&published, limit)))?;
+        let _client = netns::inside(client_netns, || {
+            Ok(TcpStream::connect_timeout(&published, limit))
+        })?;
         Ok(listener.accept().ok().map(|(_, client)| client.ip()))
     }
 }
 
 /// Returns the IPv4 address in the first line that contains `key`.
 fn first_address(text: &str, key: &str) -> Result<Ipv4Addr> {
-    let line = text.lines().find(|line| line.contains(key)).unwrap_or_default();
-    let address = line.split([' ', '\t', '/']).find_map(|word| word.parse().ok());
+    let line = text
+        .lines()
+        .find(|line| line.contains(key))
+        .unwrap_or_default();
+    let address = line
+        .split([' ', '\t', '/'])
+        .find_map(|word| word.parse().ok());
     address.with_context(|| format!("{key} has no IPv4 address:\n{text}"))
 }

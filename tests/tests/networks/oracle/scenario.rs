@@ -138,14 +138,15 @@ impl Project {
         let mut services = Vec::new();
         for name in names {
             let mut service = Service::generate(random, name, &services);
-            if service.hosts.len() == 1 && service.networks.contains_key(FIXED) && random.chance(70) {
+            if service.hosts.len() == 1 && service.networks.contains_key(FIXED) && random.chance(70)
+            {
                 service.address = subnet
                     .as_ref()
                     .map(|subnet| format!("{subnet}.{}", 10 + services.len()));
             }
             // With several networks, Docker itself may publish at another address than that of the host name.
-            service.publishes =
-                service.networks.len() == 1 && service.networks.keys().all(|key| !internal.contains(key));
+            service.publishes = service.networks.len() == 1
+                && service.networks.keys().all(|key| !internal.contains(key));
             services.push(service);
         }
         Self {
@@ -175,7 +176,8 @@ impl Project {
     /// Returns the command that starts a host's part of the project; `None` if it has none.
     pub fn command_on(&self, host: usize) -> Option<String> {
         let names = Vec::from_iter(self.services_on(host).map(|service| service.name)).join(" ");
-        (!names.is_empty()).then(|| format!("weave-ctl compose setup {names}; docker compose up -d"))
+        (!names.is_empty())
+            .then(|| format!("weave-ctl compose setup {names}; docker compose up -d"))
     }
 
     /// Returns everyday commands, after which the same containers must run on a host.
@@ -191,7 +193,8 @@ impl Project {
 
     /// Returns the command that starts the replicas of all hosts on one engine.
     pub fn command_on_bridges(&self) -> String {
-        let scale = |service: &Service| format!(" --scale {}={}", service.name, service.hosts.len());
+        let scale =
+            |service: &Service| format!(" --scale {}={}", service.name, service.hosts.len());
         format!(
             "docker compose up -d{}",
             String::from_iter(self.services.iter().map(scale))
@@ -217,7 +220,10 @@ impl Project {
             networks += &format!("  {key}: {{{fields}}}\n");
         }
         if self.has_override {
-            vec![("compose.yaml", services), ("compose.override.yaml", networks)]
+            vec![
+                ("compose.yaml", services),
+                ("compose.override.yaml", networks),
+            ]
         } else {
             vec![("compose.yaml", services + &networks)]
         }
@@ -282,7 +288,11 @@ impl fmt::Display for Service {
         writeln!(f, "    command: sleep 100000")?;
         writeln!(f, "    stop_signal: SIGKILL")?;
         writeln!(f, "    restart: always")?;
-        writeln!(f, "    deploy: {{replicas: {}}}", self.replicas_on(self.hosts[0]))?;
+        writeln!(
+            f,
+            "    deploy: {{replicas: {}}}",
+            self.replicas_on(self.hosts[0])
+        )?;
         if let Some(other) = self.depends_on {
             writeln!(f, "    depends_on: [{other}]")?;
         }

@@ -29,7 +29,12 @@ fn connect(container: &str) -> Result<TcpStream> {
 }
 
 /// Sends queries for listed names that take a while, and one for `hidden` after every nine of them.
-fn queue(stream: &mut TcpStream, domain: &str, count: usize, hidden: impl Fn(usize) -> String) -> Result<()> {
+fn queue(
+    stream: &mut TcpStream,
+    domain: &str,
+    count: usize,
+    hidden: impl Fn(usize) -> String,
+) -> Result<()> {
     let name = |number| match number % 10 {
         9 => hidden(number),
         _ => format!("{number}.{domain}.slow.example.com"),
@@ -78,11 +83,16 @@ fn queries_that_a_sandbox_leaves_behind_stay_on_the_host() {
         queue(&mut stream, "a", 1000, |_| unlisted("tcp"))?;
         site.engine.docker(&["kill", "busy"])?.ok()?;
         wait_for("the daemon to forget the sandbox", LIMIT, || {
-            Ok((!host.weave(&["policy", "show", &address.to_string()])?.success()).then_some(()))
+            Ok((!host
+                .weave(&["policy", "show", &address.to_string()])?
+                .success())
+            .then_some(()))
         })?;
         // These take their turns with the queries of the sandbox.
         let mut later = connect(&witness.netns)?;
-        queue(&mut later, "b", 50, |number| format!("sentinel-{number}.example"))?;
+        queue(&mut later, "b", 50, |number| {
+            format!("sentinel-{number}.example")
+        })?;
         wait_for("the end of a later queue", LIMIT, || {
             Ok(site.dns.has_seen("sentinel-49").then_some(()))
         })?;
@@ -92,7 +102,11 @@ fn queries_that_a_sandbox_leaves_behind_stay_on_the_host() {
         // The daemon reads the queries only after another container has got the address.
         let sandbox = start("stalled")?;
         let mut stream = connect(&sandbox.netns)?;
-        let signal_daemon = |number| host.daemon_pids().into_iter().for_each(|pid| signal(pid, number));
+        let signal_daemon = |number| {
+            host.daemon_pids()
+                .into_iter()
+                .for_each(|pid| signal(pid, number))
+        };
         signal_daemon(libc::SIGSTOP);
         stream.write_all(&tcp_query(&unlisted("tcp.stalled")))?;
         let source = send_datagrams(&sandbox.netns, "udp.stalled")?;
@@ -146,13 +160,16 @@ fn a_sandbox_stays_closed_without_its_weave_network_the_daemon_and_the_pins() {
         };
 
         engine.sh("docker network connect side early; docker network connect side ordinary")?;
-        engine.sh("for name in early late ordinary; do docker network disconnect weave $name; done")?;
+        engine.sh(
+            "for name in early late ordinary; do docker network disconnect weave $name; done",
+        )?;
         engine.sh("docker network connect side late")?;
         reach(&ordinary.netns, &other)?;
         site.wait_connects("ordinary", "other.example:443")?;
         check(&intruders).context("after the disconnection")?;
         site.wait_printed("doctor", &["early is cut off", "late is cut off"])?;
-        let policies = "docker inspect --format '{{.HostConfig.RestartPolicy.Name}}' early late kept";
+        let policies =
+            "docker inspect --format '{{.HostConfig.RestartPolicy.Name}}' early late kept";
         wait_for("the end of restarts without weave", LIMIT, || {
             Ok(engine
                 .sh(policies)?
@@ -192,7 +209,10 @@ fn a_policy_outlasts_the_last_weave_network_until_the_container_is_back() {
         let subject = site.run("subject", "--net=weave --label=app=subject")?;
         let witness = site.run("witness", "--net=weave")?;
         let deny_all = json!({"policyTypes": ["Egress"]});
-        apply(lab.admin()?, &[network_policy("closed", "subject", deny_all)])?;
+        apply(
+            lab.admin()?,
+            &[network_policy("closed", "subject", deny_all)],
+        )?;
         engine.sh("docker network create side; docker network disconnect weave subject")?;
         site.wait_printed("doctor", &["subject is cut off"])?;
         engine.sh("docker network connect side subject")?;

@@ -43,7 +43,10 @@ pub(crate) enum BoltError {
 }
 
 /// Returns the keys and values of the top-level bucket `name`, without nested buckets.
-pub(crate) fn bucket<'a>(file: &'a [u8], name: &[u8]) -> Result<BTreeMap<&'a [u8], &'a [u8]>, BoltError> {
+pub(crate) fn bucket<'a>(
+    file: &'a [u8],
+    name: &[u8],
+) -> Result<BTreeMap<&'a [u8], &'a [u8]>, BoltError> {
     let (page_size, root) = newest_meta(file).ok_or(BoltError::NotBolt)?;
     let mut reader = Reader {
         file,
@@ -53,7 +56,9 @@ pub(crate) fn bucket<'a>(file: &'a [u8], name: &[u8]) -> Result<BTreeMap<&'a [u8
     };
     reader.walk(root)?;
     let items = std::mem::take(&mut reader.items);
-    let found = items.into_iter().find(|item| item.key == name && item.is_bucket);
+    let found = items
+        .into_iter()
+        .find(|item| item.key == name && item.is_bucket);
     let value = found.ok_or(BoltError::NoBucket)?.value;
     match u64_at(value, 0) {
         // The bucket is small enough to be stored inline.
@@ -107,7 +112,13 @@ fn write_page(id: u64, kind: u16, count: u16, content: &[u8]) -> Vec<u8> {
     let pages = (PAGE_HEADER + content.len()).div_ceil(PAGE_SIZES[0]);
     let middle = [kind, count].map(u16::to_le_bytes).concat();
     let overflow = pages as u32 - 1;
-    let mut page = [&id.to_le_bytes()[..], &middle, &overflow.to_le_bytes(), content].concat();
+    let mut page = [
+        &id.to_le_bytes()[..],
+        &middle,
+        &overflow.to_le_bytes(),
+        content,
+    ]
+    .concat();
     page.resize(pages * PAGE_SIZES[0], 0);
     page
 }
@@ -158,7 +169,9 @@ impl<'a> Reader<'a> {
             let element = page.get(PAGE_HEADER + index * ELEMENT..).ok_or(damaged)?;
             match flags {
                 BRANCH => children.push(u64_at(element, 8).ok_or(damaged)?),
-                LEAF if self.items.len() < MAX_ITEMS => self.items.push(item(element).ok_or(damaged)?),
+                LEAF if self.items.len() < MAX_ITEMS => {
+                    self.items.push(item(element).ok_or(damaged)?)
+                }
                 LEAF => return Err(BoltError::TooMany),
                 _ => return Err(damaged),
             }
@@ -182,7 +195,9 @@ fn item(element: &[u8]) -> Option<Item<'_>> {
 
 /// Returns page size and root page of the valid meta page with the highest transaction number.
 fn newest_meta(file: &[u8]) -> Option<(usize, u64)> {
-    let metas = PAGE_SIZES.iter().flat_map(|size| [(*size, 0), (*size, *size)]);
+    let metas = PAGE_SIZES
+        .iter()
+        .flat_map(|size| [(*size, 0), (*size, *size)]);
     let valid = metas.filter_map(|(size, start)| meta(file.get(start..)?, size));
     valid
         .max_by_key(|meta| meta.2)
@@ -294,7 +309,10 @@ mod tests {
     #[test]
     fn reads_a_file_of_weave_net() {
         let items = bucket(FILE, b"top").unwrap();
-        let keys: Vec<_> = items.keys().map(|key| String::from_utf8_lossy(key)).collect();
+        let keys: Vec<_> = items
+            .keys()
+            .map(|key| String::from_utf8_lossy(key))
+            .collect();
         assert_eq!(
             keys,
             [
@@ -325,7 +343,11 @@ mod tests {
             // Newer, but invalid: a bit of it is flipped below, which breaks its checksum.
             [meta_page(1, 8192, 99, 9), vec![]].concat(),
             page(2, LEAF, &[(IS_BUCKET, b"top", bucket_at(3))]),
-            page(3, LEAF, &[(0, b"top", vec![]), (IS_BUCKET, b"top", bucket_at(4))]),
+            page(
+                3,
+                LEAF,
+                &[(0, b"top", vec![]), (IS_BUCKET, b"top", bucket_at(4))],
+            ),
             page(
                 4,
                 BRANCH,
@@ -363,7 +385,12 @@ mod tests {
             let top = page(2, LEAF, &[(IS_BUCKET, b"top", bucket_at(3))]);
             file(
                 4096,
-                vec![meta_page(0, 4096, 2, 1), meta_page(1, 4096, 2, 2), top, page_3],
+                vec![
+                    meta_page(0, 4096, 2, 1),
+                    meta_page(1, 4096, 2, 2),
+                    top,
+                    page_3,
+                ],
             )
         };
         let to = |id: u64| page(3, BRANCH, &[(0, b"a", id.to_le_bytes().to_vec())]);

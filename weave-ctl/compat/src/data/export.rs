@@ -60,7 +60,11 @@ impl Export {
                             Launch weave-ctl, wait until 'weave-ctl status ipam' lists the hosts, and try again";
         let file = data_dir.join(weave_store::FILE_NAME);
         let store = file.exists().then(|| Store::open(file)).transpose()?;
-        let stored = store.as_ref().map(Store::load).transpose()?.unwrap_or_default();
+        let stored = store
+            .as_ref()
+            .map(Store::load)
+            .transpose()?
+            .unwrap_or_default();
         let (Some(store), Some(identity)) = (store, &stored.identity) else {
             ensure!(history == History::Fresh, LOST);
             return Ok(None);
@@ -186,7 +190,10 @@ pub async fn forget_outdated(
     };
     if let (Some(new), Some(old)) = (&mut imported, &stored.ipam) {
         let kept = old.owned.values().filter(|record| is_unchanged(&record.id));
-        let changed = new.owned.values().filter(|record| !is_unchanged(&record.id));
+        let changed = new
+            .owned
+            .values()
+            .filter(|record| !is_unchanged(&record.id));
         new.owned = (0..).zip(kept.chain(changed).cloned()).collect();
     }
     let links = nl.links().await?;
@@ -215,6 +222,8 @@ pub async fn forget_outdated(
     outdated.extend(objects.keys().map(|name| format!("{OBJECT_PREFIX}{name}")));
     store.save_updates(&outdated.into_iter().map(|key| (key, None)).collect());
     let present = migration::bridge_addresses(nl, bridge).await?;
-    stored.exposed.retain(|exposed| present.contains(&exposed.cidr));
+    stored
+        .exposed
+        .retain(|exposed| present.contains(&exposed.cidr));
     Ok(store.save_exposed(&stored.exposed)?)
 }

@@ -98,13 +98,18 @@ fn parse(file: &[u8]) -> Result<Legacy, Reason> {
     }
     let mut legacy = Legacy::default();
     if let (Some(name), Some(ring)) = (item("peername"), item("ring")) {
-        let name = Decoder::new(name).require("peername")?.as_uint("peername")?;
+        let name = Decoder::new(name)
+            .require("peername")?
+            .as_uint("peername")?;
         let ring = decode_ring(&Decoder::new(ring).require("ring")?)?;
         ring.check()?;
         legacy.ipam = Some(Persisted {
             peer: PeerName::from_u64(name).ok_or(Reason::OutOfRange("peername"))?,
             ring,
-            owned: item("ownedAddresses").map(owned).transpose()?.unwrap_or_default(),
+            owned: item("ownedAddresses")
+                .map(owned)
+                .transpose()?
+                .unwrap_or_default(),
             voter: None,
             delegations: Default::default(),
         });
@@ -112,7 +117,9 @@ fn parse(file: &[u8]) -> Result<Legacy, Reason> {
     if let Some(peers) = item("directPeers") {
         let peers = Decoder::new(peers).require("directPeers")?;
         for peer in peers.as_slice("directPeers")? {
-            legacy.direct_peers.push(peer.as_str("directPeers")?.to_owned());
+            legacy
+                .direct_peers
+                .push(peer.as_str("directPeers")?.to_owned());
         }
     }
     for (key, value) in &items {
@@ -130,7 +137,11 @@ fn owned(value: &[u8]) -> Result<BTreeMap<u64, OwnedRecord>, Reason> {
     let value = Decoder::new(value).require("ownedAddresses")?;
     let mut records = BTreeMap::new();
     for (number, (id, data)) in (0..).zip(value.as_map("ownedAddresses")?) {
-        let cidrs = data.slice("Cidrs")?.iter().map(cidr).collect::<Result<_, _>>()?;
+        let cidrs = data
+            .slice("Cidrs")?
+            .iter()
+            .map(cidr)
+            .collect::<Result<_, _>>()?;
         let record = OwnedRecord {
             id: id.as_str("ownedAddresses")?.to_owned(),
             is_container: data.bool("IsContainer")?,
@@ -227,7 +238,9 @@ fn read(path: &Path) -> Result<Legacy, Reason> {
 
 fn bytes(path: &Path) -> Result<Vec<u8>, Reason> {
     let mut bytes = Vec::new();
-    File::open(path)?.take(MAX_FILE + 1).read_to_end(&mut bytes)?;
+    File::open(path)?
+        .take(MAX_FILE + 1)
+        .read_to_end(&mut bytes)?;
     if bytes.len() as u64 > MAX_FILE {
         return Err(Reason::TooLarge);
     }

@@ -79,10 +79,19 @@ fn a_damaged_state_file_is_an_error() {
     std::fs::write(&path, FILE).unwrap();
     let (found, legacy) = find(dir.path()).unwrap().unwrap();
     assert_eq!((found, legacy), (path.clone(), parse(FILE).unwrap()));
-    assert_eq!(std::fs::read(&path).unwrap(), FILE, "the file stays as it is");
+    assert_eq!(
+        std::fs::read(&path).unwrap(),
+        FILE,
+        "the file stays as it is"
+    );
 
-    let error = super::find(dir.path(), name("::2")).unwrap_err().to_string();
-    assert!(error.contains("launch with --name 7a:00:00:00:00:01"), "{error}");
+    let error = super::find(dir.path(), name("::2"))
+        .unwrap_err()
+        .to_string();
+    assert!(
+        error.contains("launch with --name 7a:00:00:00:00:01"),
+        "{error}"
+    );
 
     std::fs::write(dir.path().join("weavedata.db"), b"half a fi").unwrap();
     let error = find(dir.path()).unwrap_err().to_string();
@@ -157,5 +166,9 @@ fn the_placeholder_is_no_state_for_weave_or_weave_net() {
     placeholder::install(dir.path()).unwrap();
     assert!(placeholder::is_installed(dir.path()));
     assert!(matches!(read(&path), Err(Reason::Version(3, 0))));
-    assert!(find(dir.path(), name("7a:00:00:00:00:01")).unwrap().is_none());
+    assert!(
+        find(dir.path(), name("7a:00:00:00:00:01"))
+            .unwrap()
+            .is_none()
+    );
 }

@@ -29,13 +29,20 @@ pub(super) fn routes() -> Router<Control> {
         .route("/ip", get(owned))
         .route("/ip/{id}", get(lookup).post(allocate).delete(free_all))
         .route("/ip/{id}/{ip}", delete(free))
-        .route("/ip/{id}/{ip}/{len}", get(lookup_in).post(allocate_in).put(claim))
+        .route(
+            "/ip/{id}/{ip}/{len}",
+            get(lookup_in).post(allocate_in).put(claim),
+        )
         .route("/ring", get(prime))
         .route("/ipinfo/defaultsubnet", get(default_subnet))
         .route("/ipinfo/tracker", get(|| async { reply::text("\n") }))
 }
 
-async fn allocate(State(control): State<Control>, Path(id): Path<String>, params: Params) -> RouteResult {
+async fn allocate(
+    State(control): State<Control>,
+    Path(id): Path<String>,
+    params: Params,
+) -> RouteResult {
     allocate_from(&control, &id, None, &params).await
 }
 
@@ -47,7 +54,12 @@ async fn allocate_in(
     allocate_from(&control, &id, Some(subnet(&ip, &len)?), &params).await
 }
 
-async fn allocate_from(control: &Control, id: &str, subnet: Option<Cidr>, params: &Params) -> RouteResult {
+async fn allocate_from(
+    control: &Control,
+    id: &str,
+    subnet: Option<Cidr>,
+    params: &Params,
+) -> RouteResult {
     subnet.map_or(Ok(()), usable::pool).map_err(bad_request)?;
     let allocation = Allocation {
         subnet,
@@ -59,7 +71,11 @@ async fn allocate_from(control: &Control, id: &str, subnet: Option<Cidr>, params
     Ok(reply::text(cidr.to_string()))
 }
 
-async fn claim(State(control): State<Control>, Path((id, ip, len)): WithCidr, params: Params) -> RouteResult {
+async fn claim(
+    State(control): State<Control>,
+    Path((id, ip, len)): WithCidr,
+    params: Params,
+) -> RouteResult {
     let cidr: Cidr = format!("{ip}/{len}").parse().map_err(bad_request)?;
     usable::interface_address(cidr.into()).map_err(bad_request)?;
     let options = ClaimOptions {
@@ -94,7 +110,8 @@ async fn owners_called(control: &Control, id: &str) -> Result<Owners, RequestErr
     } else {
         Vec::new()
     };
-    owners.retain(|(owner, _)| InterfaceId::from_owner(owner).is_some_and(|one| one.container == id));
+    owners
+        .retain(|(owner, _)| InterfaceId::from_owner(owner).is_some_and(|one| one.container == id));
     if owners.is_empty() {
         owners.push((id.to_owned(), own));
     }
@@ -122,7 +139,10 @@ async fn owned(State(control): State<Control>) -> RouteResult {
     Ok(reply::json(json + "\n"))
 }
 
-async fn free(State(control): State<Control>, Path((id, ip)): Path<(String, String)>) -> RouteResult {
+async fn free(
+    State(control): State<Control>,
+    Path((id, ip)): Path<(String, String)>,
+) -> RouteResult {
     let addr = parse_ip::<Ipv4Addr>(&ip)?.into();
     let owners = owners_called(&control, &id).await?;
     let has_it = |cidrs: &[Cidr]| cidrs.iter().any(|cidr| cidr.addr == addr);
@@ -154,7 +174,12 @@ fn subnet(ip: &str, len: &str) -> Result<Cidr, RequestError> {
 }
 
 fn cidrs(list: &[Cidr]) -> Response {
-    reply::text(list.iter().map(Cidr::to_string).collect::<Vec<_>>().join(" "))
+    reply::text(
+        list.iter()
+            .map(Cidr::to_string)
+            .collect::<Vec<_>>()
+            .join(" "),
+    )
 }
 
 fn prefixed(prefix: &str, error: RequestError) -> RequestError {

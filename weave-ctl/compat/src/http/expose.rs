@@ -35,7 +35,11 @@ async fn expose(
             ))
         })?,
     };
-    let masquerade = if skip_nat { Masquerade::Off } else { Masquerade::On };
+    let masquerade = if skip_nat {
+        Masquerade::Off
+    } else {
+        Masquerade::On
+    };
     let exposed = host.expose(&[cidr], Use::Expose, masquerade).await;
     exposed.map_err(expose_error)?;
     Ok(reply::no_content())

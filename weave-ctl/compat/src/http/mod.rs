@@ -93,7 +93,11 @@ pub fn control_routes(control: Control, source: Status) -> Router {
         routes = routes.merge(names::routes());
     }
     let proxy_addresses = get(status::proxy_addresses).with_state(source);
-    finish(routes.with_state(control).route("/proxyaddrs", proxy_addresses))
+    finish(
+        routes
+            .with_state(control)
+            .route("/proxyaddrs", proxy_addresses),
+    )
 }
 
 /// Returns `/report` and the status pages.

@@ -24,7 +24,10 @@ impl Params {
 
     /// Returns the first value of a parameter.
     pub(crate) fn first(&self, name: &str) -> Option<&str> {
-        self.0.iter().find(|(n, _)| n == name).map(|(_, v)| v.as_str())
+        self.0
+            .iter()
+            .find(|(n, _)| n == name)
+            .map(|(_, v)| v.as_str())
     }
 
     /// True if the first value is `true`.
@@ -41,8 +44,10 @@ impl<S: Send + Sync> FromRequest<S> for Params {
             Query::try_from_uri(request.uri()).map_err(reply::bad_request)?;
         let with_body = [Method::POST, Method::PUT, Method::PATCH].contains(request.method());
         let kind = request.headers().get(CONTENT_TYPE);
-        let is_form =
-            kind.is_some_and(|kind| kind.as_bytes().starts_with(b"application/x-www-form-urlencoded"));
+        let is_form = kind.is_some_and(|kind| {
+            kind.as_bytes()
+                .starts_with(b"application/x-www-form-urlencoded")
+        });
         if !(with_body && is_form) {
             return Ok(Self(query));
         }

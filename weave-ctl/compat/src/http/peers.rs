@@ -45,8 +45,13 @@ async fn depart(State(control): State<Control>) -> RouteResult {
     let departed = control.node.depart().await;
     // The daemon is stopped next, and may take unsent messages with it. So the others confirm that the labels have ended.
     let confirmed = control.node.withdraw_labels();
-    if tokio::time::timeout(LEAVE_TIMEOUT, confirmed).await.is_err() {
-        tracing::warn!("some hosts have not confirmed that this one leaves: run 'weave rmpeer' for it");
+    if tokio::time::timeout(LEAVE_TIMEOUT, confirmed)
+        .await
+        .is_err()
+    {
+        tracing::warn!(
+            "some hosts have not confirmed that this one leaves: run 'weave rmpeer' for it"
+        );
     }
     departed?;
     Ok(reply::no_content())

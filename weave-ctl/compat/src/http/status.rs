@@ -19,7 +19,8 @@ use crate::status::{Layout, Page};
 use crate::template::{self, RenderError};
 
 /// Returns the daemon's report.
-pub type ReportSource = Arc<dyn Fn(Detail) -> BoxFuture<'static, Result<Report, RequestError>> + Send + Sync>;
+pub type ReportSource =
+    Arc<dyn Fn(Detail) -> BoxFuture<'static, Result<Report, RequestError>> + Send + Sync>;
 
 /// Source of the routes that only read. Cheap to clone.
 #[derive(Clone)]
@@ -76,7 +77,11 @@ async fn report(State(source): State<Status>, headers: HeaderMap, params: Params
     let format = format.clone();
     let report = (source.report)(Detail::All).await?;
     // A template may take long to render, and must not block the threads that run the mesh.
-    let render = move || report.to_json().map(|json| template::render(&format, &json));
+    let render = move || {
+        report
+            .to_json()
+            .map(|json| template::render(&format, &json))
+    };
     let Ok(Ok(rendered)) = tokio::task::spawn_blocking(render).await else {
         return Ok(template_failed());
     };
@@ -98,7 +103,8 @@ pub(super) async fn metrics(source: Status, render: fn(&Report) -> String) -> Ro
 
 pub(super) async fn proxy_addresses(State(source): State<Status>) -> RouteResult {
     let proxy = (source.report)(Detail::Metrics).await?.proxy;
-    let lines = proxy.map(|proxy| String::from_iter(proxy.addresses.iter().map(|a| format!("{a}\n"))));
+    let lines =
+        proxy.map(|proxy| String::from_iter(proxy.addresses.iter().map(|a| format!("{a}\n"))));
     Ok(reply::optional(lines))
 }
 

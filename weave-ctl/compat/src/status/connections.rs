@@ -78,7 +78,9 @@ fn connections_aligned(report: &Report) -> String {
     for c in connections {
         let mut last: Vec<String> = attributes(c, None).collect();
         if let Some(remote) = &c.remote {
-            let micros = remote.round_trip_micros.map(std::time::Duration::from_micros);
+            let micros = remote
+                .round_trip_micros
+                .map(std::time::Duration::from_micros);
             last.extend(micros.map(|time| format!("rtt={}", units::latency(time))));
             if let Some(traffic) = remote.traffic.get(remote.overlay.as_str()) {
                 last.push(format!("in={}", units::bytes(traffic.bytes_in)));
@@ -101,7 +103,11 @@ fn connections_aligned(report: &Report) -> String {
 }
 
 /// Returns the line of a peer without a TCP connection. `width` is that of the address.
-pub(super) fn indirect(peer: &weave_api_types::IndirectPeer, width: usize, layout: Layout) -> String {
+pub(super) fn indirect(
+    peer: &weave_api_types::IndirectPeer,
+    width: usize,
+    layout: Layout,
+) -> String {
     let (place, state) = match (peer.address, &peer.relay) {
         (Some(address), _) => (address.to_string(), "established"),
         (None, Some(relay)) => (format!("via {}", relay.nick_name), "relayed"),
@@ -134,7 +140,10 @@ pub(super) fn connections(report: &Report) -> String {
         let reason: String = reasons(c).map(|reason| format!(" {reason}")).collect();
         let address = &c.address;
         let info = &c.info;
-        let _ = writeln!(out, "{arrow} {address:<21} {state:<11} {info} {attrs}{reason}");
+        let _ = writeln!(
+            out,
+            "{arrow} {address:<21} {state:<11} {info} {attrs}{reason}"
+        );
     }
     // Clusters that Weave Net could be part of keep its output.
     let peers = report

@@ -25,7 +25,12 @@ pub(crate) fn summary(out: &mut String, services: &[ServiceStatus]) {
     for service in services {
         let mut names = Vec::from_iter(service.targets.iter().map(|target| target.name.as_str()));
         names.dedup();
-        let text = format!("{} {} -> {}", service.kind, service.listen, names.join(", "));
+        let text = format!(
+            "{} {} -> {}",
+            service.kind,
+            service.listen,
+            names.join(", ")
+        );
         line(out, "Port", &text);
     }
 }

@@ -1,6 +1,8 @@
 //! Tests of the text of the status pages.
 
-use weave_api_types::{NextHop, Overlay, Paxos, Program, Remote, RingEntry, Traffic, Underlay, Xdp};
+use weave_api_types::{
+    NextHop, Overlay, Paxos, Program, Remote, RingEntry, Traffic, Underlay, Xdp,
+};
 use weave_testkit::golden;
 
 use super::connections::indirect;
@@ -74,7 +76,10 @@ fn version_check_texts() {
         "up to date; next check at 2026/11/21 19:40:42"
     );
     check.new_version = "9.9".to_owned();
-    assert_eq!(version_check(&check), "version 9.9 available - please upgrade!");
+    assert_eq!(
+        version_check(&check),
+        "version 9.9 available - please upgrade!"
+    );
 }
 
 #[test]

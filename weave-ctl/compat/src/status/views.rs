@@ -18,7 +18,10 @@ impl Page {
             Page::Peers => json!(report.router.peers),
             Page::Dns => {
                 let entries = report.dns.as_ref()?.entries.iter();
-                entries.filter(|e| e.tombstone == 0).map(|e| json!(e)).collect()
+                entries
+                    .filter(|e| e.tombstone == 0)
+                    .map(|e| json!(e))
+                    .collect()
             }
             Page::Ipam => ipam(report.ipam.as_ref()?, &report.router.name),
         })
@@ -41,7 +44,11 @@ fn summary(report: &Report) -> Value {
     add(&mut view, "FastDatapath", fast.map(fast_datapath));
     let slow = report.sleeve.as_ref();
     add(&mut view, "Sleeve", slow.map(|s| sleeve(s, connections)));
-    add(&mut view, "HostAddresses", unless_empty(&report.host_addresses));
+    add(
+        &mut view,
+        "HostAddresses",
+        unless_empty(&report.host_addresses),
+    );
     add(&mut view, "Services", unless_empty(&report.services));
     view
 }
@@ -60,7 +67,11 @@ fn unless_empty<T>(list: &[T]) -> Option<&[T]> {
 fn router(router: &Router) -> Value {
     let mut connections = Map::from_iter([("Total".to_owned(), json!(router.connections.len()))]);
     for state in State::ALL {
-        let count = router.connections.iter().filter(|c| c.state == state).count();
+        let count = router
+            .connections
+            .iter()
+            .filter(|c| c.state == state)
+            .count();
         connections.insert(state.as_str().to_owned(), json!(count));
     }
     let links = router.peers.iter().flat_map(|p| &p.connections);
@@ -83,8 +94,16 @@ fn router(router: &Router) -> Value {
         "TrustedSubnets": router.trusted_subnets,
     });
     add(&mut value, "Renamed", router.renamed.as_ref());
-    add(&mut value, "PeersBehind", unless_empty(&router.peers_behind));
-    add(&mut value, "PasswordChange", router.password_change.as_ref());
+    add(
+        &mut value,
+        "PeersBehind",
+        unless_empty(&router.peers_behind),
+    );
+    add(
+        &mut value,
+        "PasswordChange",
+        router.password_change.as_ref(),
+    );
     value
 }
 
@@ -161,8 +180,14 @@ mod tests {
             .render(&report, crate::status::Layout::Fixed)
             .unwrap();
         let router = &summary["Router"];
-        assert!(text.contains(&format!("Connections: {} (", router["Connections"]["Total"])));
-        assert!(text.contains(&format!("{} established", router["Connections"]["established"])));
+        assert!(text.contains(&format!(
+            "Connections: {} (",
+            router["Connections"]["Total"]
+        )));
+        assert!(text.contains(&format!(
+            "{} established",
+            router["Connections"]["established"]
+        )));
         assert!(text.contains(&format!(
             "Status: {}\n",
             summary["IPAM"]["Status"].as_str().unwrap()
@@ -185,7 +210,10 @@ mod tests {
         let ipam = Page::Ipam.json(&report).unwrap();
         let owners = ipam["Owners"].as_array().unwrap();
         assert_eq!(owners[0]["Peer"], "7a:00:00:00:00:01");
-        let sum: u64 = owners.iter().map(|o| o["Addresses"].as_u64().unwrap()).sum();
+        let sum: u64 = owners
+            .iter()
+            .map(|o| o["Addresses"].as_u64().unwrap())
+            .sum();
         assert_eq!(sum, report.ipam.unwrap().range_num_ips);
         for page in [Page::Dns, Page::Ipam] {
             assert_eq!(page.json(&Report::default()), None);

@@ -26,9 +26,8 @@ pub enum RenderError {
 impl From<TemplateError> for RenderError {
     fn from(error: TemplateError) -> Self {
         match error {
-            TemplateError::Parse { line, message, .. } | TemplateError::Lex { line, message, .. } => {
-                Self::Syntax { line, message }
-            }
+            TemplateError::Parse { line, message, .. }
+            | TemplateError::Lex { line, message, .. } => Self::Syntax { line, message },
             other => Self::Execution(other),
         }
     }
@@ -52,9 +51,11 @@ pub fn render(format: &str, report: &str) -> Result<String, RenderError> {
     let template = template.missing_key(MissingKey::Error).parse(format)?;
     match template.execute_to_string(&data) {
         // Fields begin with a capital and must exist. The keys of maps, such as `.Attrs.encrypted`, may be missing.
-        Err(TemplateError::MissingKey { key }) if key.starts_with(char::is_lowercase) => Ok(template
-            .missing_key(MissingKey::Invalid)
-            .execute_to_string(&data)?),
+        Err(TemplateError::MissingKey { key }) if key.starts_with(char::is_lowercase) => {
+            Ok(template
+                .missing_key(MissingKey::Invalid)
+                .execute_to_string(&data)?)
+        }
         rendered => Ok(rendered?),
     }
 }
@@ -106,9 +107,15 @@ impl Sources {
     }
 
     fn compact(&self, value: &Value) -> String {
-        match (value, address(value).and_then(|address| self.0.get(&address))) {
+        match (
+            value,
+            address(value).and_then(|address| self.0.get(&address)),
+        ) {
             // The report has one key or item in each line.
-            (_, Some(source)) => source.lines().map(|line| without_space(line.trim())).collect(),
+            (_, Some(source)) => source
+                .lines()
+                .map(|line| without_space(line.trim()))
+                .collect(),
             (Value::List(slice), None) => {
                 let items: Vec<String> = slice.iter().map(|item| self.compact(item)).collect();
                 format!("[{}]", items.join(","))

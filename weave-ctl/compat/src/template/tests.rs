@@ -5,7 +5,8 @@
 use weave_testkit::golden;
 
 fn render(format: &str, scenario: &str) -> Result<String, String> {
-    super::render(format, &golden::text(&format!("{scenario}.report.json"))).map_err(|e| e.to_string())
+    super::render(format, &golden::text(&format!("{scenario}.report.json")))
+        .map_err(|e| e.to_string())
 }
 
 /// Weave Net's documents show `weave report -f '{{json .DNS}}'`. Its keys have the order of the report.
@@ -13,7 +14,10 @@ fn render(format: &str, scenario: &str) -> Result<String, String> {
 fn json_keeps_the_order_of_keys_and_the_spaces_in_texts() {
     let report = "{\n  \"B\": [\n    \"x\\\": y\"\n  ],\n  \"A b\": \"c: d\",\n  \"C\": null\n}";
     let rendered = super::render("{{json .}} {{json (slice .B 0 1)}}", report).unwrap();
-    assert_eq!(rendered, r#"{"B":["x\": y"],"A b":"c: d","C":null} ["x\": y"]"#);
+    assert_eq!(
+        rendered,
+        r#"{"B":["x\": y"],"A b":"c: d","C":null} ["x\": y"]"#
+    );
     let dns = render("{{json .DNS}}", "04-three-dns.h1").unwrap();
     assert!(
         dns.starts_with(r#"{"Domain":"weave.local.","Upstream":"#),
@@ -85,7 +89,10 @@ fn supported_constructs_are_rendered() {
             "{{if .IPAM.Paxos}}a{{else if .IPAM.Entries}}b{{else}}c{{end}}",
             "b",
         ),
-        ("{{if and .Ready (gt .IPAM.ActiveIPs 0)}}busy{{end}}", "busy"),
+        (
+            "{{if and .Ready (gt .IPAM.ActiveIPs 0)}}busy{{end}}",
+            "busy",
+        ),
         ("{{or \"\" \"x\"}}{{and 1 0}}{{not true}}", "x0false"),
         (
             "{{eq 3 1 2 3}}{{ne 1 2}}{{lt \"a\" \"b\"}}{{le 2 2}}{{gt 1.5 2.5}}{{ge 1 2}}",
@@ -107,7 +114,10 @@ fn supported_constructs_are_rendered() {
             "1|   2|3   |0004|v|true|  1.00|s|%",
         ),
         ("{{printf \"%d %s\" \"x\"}}", "%!d(string=x) %!s(MISSING)"),
-        ("{{print 1 2 \"a\" \"b\" 3}}{{println 1 \"a\"}}", "1 2ab31 a\n"),
+        (
+            "{{print 1 2 \"a\" \"b\" 3}}{{println 1 \"a\"}}",
+            "1 2ab31 a\n",
+        ),
         (
             "{{json .VersionCheck}}",
             "{\"Enabled\":false,\"Success\":false,\"NewVersion\":\"\",\"NextCheckAt\":\"0001-01-01T00:00:00Z\"}",
@@ -132,7 +142,10 @@ fn supported_constructs_are_rendered() {
 
 #[test]
 fn syntax_errors_are_reported() {
-    let deep = ["{{if 1}}".repeat(100_000), format!("{{{{{}", "(".repeat(100_000))];
+    let deep = [
+        "{{if 1}}".repeat(100_000),
+        format!("{{{{{}", "(".repeat(100_000)),
+    ];
     for format in ["{{", "{{}}", "{{\"a}}", &deep[0], &deep[1]] {
         let error = render(format, "01-single-idle.h1").unwrap_err();
         assert!(error.starts_with("template: format:"), "{error}");

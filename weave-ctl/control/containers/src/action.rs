@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use crate::{
-    AddressRequest, CallId, ContainerId, EndpointId, Failure, JoinRequest, SandboxObstacle, SavedContainer,
-    StartStep, UpdateStep,
+    AddressRequest, CallId, ContainerId, EndpointId, Failure, JoinRequest, SandboxObstacle,
+    SavedContainer, StartStep, UpdateStep,
 };
 
 /// Something that the tracker's owner has to do.
@@ -19,7 +19,10 @@ pub enum Action {
     /// Announces the steps for this call `RequestAddress`.
     BeginAdoption(AddressRequest),
     /// Runs one step of an endpoint's start.
-    Start { endpoint: EndpointId, step: StartStep },
+    Start {
+        endpoint: EndpointId,
+        step: StartStep,
+    },
     /// Releases what a start has held. A step that is still running is cancelled, and has no event.
     EndStart(EndpointId),
     /// Runs one step of a container's update.
@@ -43,7 +46,10 @@ pub enum Action {
         saved: Option<SavedContainer>,
     },
     /// Tells WeaveDNS whether a container is ready for clients.
-    SetReady { container: ContainerId, is_ready: bool },
+    SetReady {
+        container: ContainerId,
+        is_ready: bool,
+    },
     /// Lets WeaveDNS answer the queries that it has held since the daemon's start.
     ReleaseQueries,
 
@@ -90,7 +96,9 @@ pub enum Refusal {
     Unprotected(String),
     #[error("weave cannot apply the label weave.rate before the container starts: {0}")]
     Unlimited(String),
-    #[error("Docker has not told weave whether this container has the label weave.egress; try again")]
+    #[error(
+        "Docker has not told weave whether this container has the label weave.egress; try again"
+    )]
     UnknownLabels,
     #[error("weave cannot connect Docker's bridge to its network: {0}")]
     NoGateway(String),

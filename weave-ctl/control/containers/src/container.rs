@@ -10,8 +10,8 @@ use weave_types::Now;
 use crate::engine::EngineState;
 use crate::update::Assessment;
 use crate::{
-    Action, Answer, CallId, ContainerChange, ContainerId, ContainerStatus, EndpointId, Failure, FailureKind,
-    RuleProblem, RunningContainer, SavedContainer, UpdateOutcome, UpdateStep,
+    Action, Answer, CallId, ContainerChange, ContainerId, ContainerStatus, EndpointId, Failure,
+    FailureKind, RuleProblem, RunningContainer, SavedContainer, UpdateOutcome, UpdateStep,
 };
 
 /// Time for which an update may go on after a further event. It may be waiting for an address for a run that has ended.
@@ -24,7 +24,10 @@ const RECHECK_INTERVAL: Duration = Duration::from_secs(2);
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(60);
 
 /// Steps for a container that has stopped.
-const END_OF_RUN: [UpdateStep; 2] = [UpdateStep::Report(ContainerStatus::Stopped), UpdateStep::EndRun];
+const END_OF_RUN: [UpdateStep; 2] = [
+    UpdateStep::Report(ContainerStatus::Stopped),
+    UpdateStep::EndRun,
+];
 /// Steps for a container that Docker has removed.
 const REMOVAL: [UpdateStep; 3] = [
     UpdateStep::Report(ContainerStatus::Removed),
@@ -215,7 +218,9 @@ impl ContainerState {
             ContainerChange::Reconfigured => self.inspect(),
             ContainerChange::StatusChanged if self.is_running() => self.inspect(),
             // The event for a signal may come after that for the container's end.
-            ContainerChange::Signalled(signal) if self.is_running() => self.on_signal(signal, context),
+            ContainerChange::Signalled(signal) if self.is_running() => {
+                self.on_signal(signal, context)
+            }
             ContainerChange::StatusChanged | ContainerChange::Signalled(_) => {}
         }
     }
@@ -251,7 +256,11 @@ impl ContainerState {
     fn on_died(&mut self) {
         // Docker takes a container's endpoints before it reports its end. If they are still there, the event may be about
         // an earlier run, and this one must keep its names.
-        if self.run.as_ref().is_some_and(|run| !run.endpoints.is_empty()) {
+        if self
+            .run
+            .as_ref()
+            .is_some_and(|run| !run.endpoints.is_empty())
+        {
             self.inspect();
             return;
         }
@@ -352,11 +361,15 @@ impl ContainerState {
     }
 
     fn answer_waiters(&mut self, actions: &mut Vec<Action>) {
-        let is_updating_start = self.update.as_ref().is_some_and(|update| update.work.is_start);
+        let is_updating_start = self
+            .update
+            .as_ref()
+            .is_some_and(|update| update.work.is_start);
         let is_starting = self.pending.is_start || is_updating_start;
 
-        let is_served =
-            |client: &mut ProxyClient| !is_starting && client.has_seen_start && client.confirmed_at.is_some();
+        let is_served = |client: &mut ProxyClient| {
+            !is_starting && client.has_seen_start && client.confirmed_at.is_some()
+        };
         for client in self.clients.extract_if(.., is_served) {
             actions.push(Action::Answer {
                 call: client.call,
@@ -473,7 +486,11 @@ impl ContainerState {
     }
 
     /// Saves what an inspection has found, and returns the steps that follow from it.
-    fn on_inspected(&mut self, container: &RunningContainer, context: &mut Context<'_>) -> Vec<UpdateStep> {
+    fn on_inspected(
+        &mut self,
+        container: &RunningContainer,
+        context: &mut Context<'_>,
+    ) -> Vec<UpdateStep> {
         let mut saved = self.saved_for(container, context.unix_seconds);
         context.engine.note_directory(saved.directory.as_deref());
         self.set_readiness(container.is_unready, &saved, context);
@@ -531,7 +548,12 @@ impl ContainerState {
     }
 
     /// Tells WeaveDNS whether the container is ready. One that has got its stop signal is not, unless it survives that.
-    fn set_readiness(&mut self, is_unready: bool, saved: &SavedContainer, context: &mut Context<'_>) {
+    fn set_readiness(
+        &mut self,
+        is_unready: bool,
+        saved: &SavedContainer,
+        context: &mut Context<'_>,
+    ) {
         let remaining = saved.remaining_stop_time(context.unix_seconds);
         if let Some(remaining) = remaining {
             self.recheck_by(context.now + remaining.min(MAX_RETRY_DELAY));

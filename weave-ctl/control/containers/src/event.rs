@@ -26,7 +26,10 @@ pub enum Event {
     /// Docker's call `Join`, which is answered by [`Answer::Join`](crate::Answer::Join).
     Join { call: CallId, request: JoinRequest },
     /// Docker's call `RequestAddress` for an endpoint on a named network. It is answered like `Join`.
-    RequestAddress { call: CallId, request: AddressRequest },
+    RequestAddress {
+        call: CallId,
+        request: AddressRequest,
+    },
     /// Docker's call `EndpointOperInfo`. It cannot be refused, but since Docker 28 the first process waits for it.
     EndpointInfo { call: CallId, endpoint: EndpointId },
     /// Docker has taken an endpoint out of its container, or has deleted it.
@@ -36,13 +39,25 @@ pub enum Event {
     ///
     /// The call is answered by [`Answer::Attachment`](crate::Answer::Attachment), but only after
     /// [`Self::ProxyStartConfirmed`].
-    ProxyStart { call: CallId, container: ContainerId },
+    ProxyStart {
+        call: CallId,
+        container: ContainerId,
+    },
     /// Docker has told that client that the container runs.
-    ProxyStartConfirmed { call: CallId, container: ContainerId },
+    ProxyStartConfirmed {
+        call: CallId,
+        container: ContainerId,
+    },
     /// Asks for an answer as soon as a container has neither a pending start nor an update.
-    AwaitIdle { call: CallId, container: ContainerId },
+    AwaitIdle {
+        call: CallId,
+        container: ContainerId,
+    },
     /// The caller of one of the three events above no longer waits.
-    CallWithdrawn { call: CallId, container: ContainerId },
+    CallWithdrawn {
+        call: CallId,
+        container: ContainerId,
+    },
 
     /// Result of [`Action::Start`](crate::Action::Start).
     StartStepFinished {

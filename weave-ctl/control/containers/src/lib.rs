@@ -43,5 +43,6 @@ pub use saved::{ImageConfig, SavedContainer, StopSettings};
 pub use start::{JoiningContainer, Restriction, StartOutcome, StartStep};
 pub use tracker::{ContainerTracker, TrackerConfig};
 pub use update::{
-    ContainerNetwork, ContainerStatus, Failure, FailureKind, RunningContainer, UpdateOutcome, UpdateStep,
+    ContainerNetwork, ContainerStatus, Failure, FailureKind, RunningContainer, UpdateOutcome,
+    UpdateStep,
 };

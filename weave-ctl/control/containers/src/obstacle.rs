@@ -3,7 +3,9 @@
 /// Reason why a container with the label `weave.egress` must not run. The text tells the user what to change.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SandboxObstacle {
-    #[error("a container with the label weave.egress cannot be privileged: create it without --privileged")]
+    #[error(
+        "a container with the label weave.egress cannot be privileged: create it without --privileged"
+    )]
     Privileged,
     /// Names of the capabilities, without `CAP_`.
     #[error(

@@ -76,7 +76,8 @@ impl SavedContainer {
 
     /// Returns whether an earlier run was restricted until its end, and the run of `pid` has not been inspected yet.
     pub(crate) fn passes_restriction_to(&self, pid: u32) -> bool {
-        self.restricted_pid.is_some_and(|restricted| restricted != pid)
+        self.restricted_pid
+            .is_some_and(|restricted| restricted != pid)
     }
 }
 
@@ -112,7 +113,10 @@ mod tests {
             ..SavedContainer::default()
         };
 
-        assert_eq!(saved.remaining_stop_time(1020), Some(Duration::from_secs(100)));
+        assert_eq!(
+            saved.remaining_stop_time(1020),
+            Some(Duration::from_secs(100))
+        );
         assert_eq!(saved.remaining_stop_time(1120), None);
     }
 }

@@ -12,8 +12,8 @@ use weave_types::Now;
 
 use crate::engine::EngineState;
 use crate::{
-    Action, AddressRequest, Admission, Answer, CallId, ContainerId, EndpointId, JoinRequest, Refusal,
-    SandboxObstacle, SavedContainer, StartingContainer, adoption,
+    Action, AddressRequest, Admission, Answer, CallId, ContainerId, EndpointId, JoinRequest,
+    Refusal, SandboxObstacle, SavedContainer, StartingContainer, adoption,
 };
 
 /// Time after which Docker is taken to have abandoned a start.
@@ -243,7 +243,12 @@ impl Start {
     /// Begins with the call `EndpointOperInfo` for an endpoint that has started before.
     ///
     /// Docker repeats that call whenever the container joins another network, which may be one of its own.
-    pub(crate) fn revisit(now: Now, call: CallId, endpoint: EndpointId, actions: &mut Vec<Action>) -> Self {
+    pub(crate) fn revisit(
+        now: Now,
+        call: CallId,
+        endpoint: EndpointId,
+        actions: &mut Vec<Action>,
+    ) -> Self {
         let mut start = Self::new(now, endpoint);
         start.info_calls.push(call);
         start
@@ -279,7 +284,8 @@ impl Start {
 
     /// Returns whether the engine's files have failed to name the container.
     pub(crate) fn is_unidentified(&self) -> bool {
-        self.container.is_none() && (self.order == StartOrder::Bridge || !self.identify_error.is_empty())
+        self.container.is_none()
+            && (self.order == StartOrder::Bridge || !self.identify_error.is_empty())
     }
 
     pub(crate) fn deadline(&self) -> Now {
@@ -362,14 +368,20 @@ impl Start {
                 self.plan.push_back(Stage::AnswerJoin);
             }
             (_, StartOutcome::StoppedSandboxes(false)) => self.plan_without_labels(),
-            (_, StartOutcome::Starting(containers)) => self.on_found_starting(&containers, engine)?,
+            (_, StartOutcome::Starting(containers)) => {
+                self.on_found_starting(&containers, engine)?
+            }
             (_, StartOutcome::Hidden(containers)) => adoption::check_hidden(&containers)?,
             (Stage::Required(StartStep::OpenGateway), StartOutcome::Failed(error)) => {
                 return Err(Refusal::NoGateway(error));
             }
             (_, StartOutcome::Labelled(restriction)) => self.plan_for(restriction),
-            (Stage::Required(_), StartOutcome::Failed(error)) => return Err(self.refusal_for(error)),
-            (Stage::Optional(step), StartOutcome::Failed(error)) => self.on_failure(&step, error)?,
+            (Stage::Required(_), StartOutcome::Failed(error)) => {
+                return Err(self.refusal_for(error));
+            }
+            (Stage::Optional(step), StartOutcome::Failed(error)) => {
+                self.on_failure(&step, error)?
+            }
             _ => {}
         }
 
@@ -384,7 +396,9 @@ impl Start {
         adoption::check_visible(containers)?;
 
         // A namespace shows nothing on an older engine: it may be that of an earlier request.
-        let is_asker_visible = containers.iter().any(|container| container.gets_namespace_first);
+        let is_asker_visible = containers
+            .iter()
+            .any(|container| container.gets_namespace_first);
         if !is_asker_visible {
             let is_api_serving = engine.is_connected;
             self.plan
@@ -406,8 +420,10 @@ impl Start {
         }
 
         if self.order == StartOrder::Bridge {
-            self.plan
-                .extend(adoption::plan_for_owner(container.has_namespace, saved.cloned()));
+            self.plan.extend(adoption::plan_for_owner(
+                container.has_namespace,
+                saved.cloned(),
+            ));
             self.container = Some(container);
             return Ok(());
         }
@@ -420,7 +436,8 @@ impl Start {
         // Even a host without rules labels the port. It may get its first policy or sandbox at any moment, which closes
         // each port without labels.
         let saved = saved.cloned();
-        self.plan.push_back(Stage::Optional(StartStep::Label { saved }));
+        self.plan
+            .push_back(Stage::Optional(StartStep::Label { saved }));
 
         Ok(())
     }
@@ -428,7 +445,9 @@ impl Start {
     fn on_failure(&mut self, step: &StartStep, error: String) -> Result<(), Refusal> {
         match step {
             // Without its namespace, nothing could close the other interfaces of a restricted container.
-            StartStep::FindStarting { .. } if self.host_has_rules => return Err(Refusal::Unprotected(error)),
+            StartStep::FindStarting { .. } if self.host_has_rules => {
+                return Err(Refusal::Unprotected(error));
+            }
             StartStep::Identify { .. } | StartStep::FindStarting { .. } => {
                 self.identify_error = error;
                 self.plan.push_back(Stage::Optional(StartStep::ListStopped));
@@ -491,7 +510,9 @@ impl Start {
         let stages = match (self.order, &self.container) {
             (StartOrder::NamespaceFirst | StartOrder::Bridge, container) => {
                 // The interfaces of a running container are in use, and must not lose allowed packets.
-                let is_running = container.as_ref().is_some_and(|container| container.is_running);
+                let is_running = container
+                    .as_ref()
+                    .is_some_and(|container| container.is_running);
                 plan_with_namespace(self.is_sandbox() || (is_restricted && !is_running))
             }
             (StartOrder::InterfacesFirst, Some(_)) => plan_with_delay(is_restricted),

@@ -10,8 +10,8 @@ use crate::container::{ContainerState, Context};
 use crate::engine::EngineState;
 use crate::start::Start;
 use crate::{
-    Action, AddressRequest, Answer, CallId, ContainerChange, ContainerId, ContainerList, EndpointId, Event,
-    JoinRequest, Refusal, SavedContainer, StartOutcome,
+    Action, AddressRequest, Answer, CallId, ContainerChange, ContainerId, ContainerList,
+    EndpointId, Event, JoinRequest, Refusal, SavedContainer, StartOutcome,
 };
 
 /// Time for which DNS queries wait after the daemon's start until the running containers are described.
@@ -67,7 +67,11 @@ pub struct ContainerTracker {
 impl ContainerTracker {
     /// Starts with what an earlier daemon has saved by [`Action::Save`].
     #[must_use]
-    pub fn new(now: Now, config: TrackerConfig, saved: BTreeMap<ContainerId, SavedContainer>) -> Self {
+    pub fn new(
+        now: Now,
+        config: TrackerConfig,
+        saved: BTreeMap<ContainerId, SavedContainer>,
+    ) -> Self {
         let mut engine = EngineState::new(now);
         let mut containers = BTreeMap::new();
 
@@ -118,16 +122,22 @@ impl ContainerTracker {
                 self.change(now, &container, |container, _| container.add_client(call));
             }
             Event::ProxyStartConfirmed { call, container } => {
-                self.change(now, &container, |container, _| container.confirm_start(now, call));
+                self.change(now, &container, |container, _| {
+                    container.confirm_start(now, call)
+                });
             }
             Event::AwaitIdle { call, container } => {
-                self.change(now, &container, |container, _| container.add_idle_waiter(call));
+                self.change(now, &container, |container, _| {
+                    container.add_idle_waiter(call)
+                });
             }
             Event::CallWithdrawn { call, container } => {
                 self.change(now, &container, |container, _| container.withdraw(call));
             }
 
-            Event::StartStepFinished { endpoint, outcome } => self.on_start_outcome(now, &endpoint, outcome),
+            Event::StartStepFinished { endpoint, outcome } => {
+                self.on_start_outcome(now, &endpoint, outcome)
+            }
             Event::UpdateStepFinished { container, outcome } => {
                 self.change(now, &container, |container, context| {
                     container.on_outcome(outcome, context)
@@ -160,10 +170,16 @@ impl ContainerTracker {
         let poll = if self.engine.is_connected {
             self.engine.list.deadline()
         } else {
-            self.engine.scan.deadline().filter(|_| self.knows_directories())
+            self.engine
+                .scan
+                .deadline()
+                .filter(|_| self.knows_directories())
         };
         let query_hold = self.query_hold.as_ref().map(|hold| hold.until);
-        let containers = self.containers.values().filter_map(ContainerState::next_deadline);
+        let containers = self
+            .containers
+            .values()
+            .filter_map(ContainerState::next_deadline);
 
         containers.chain(starts).chain(poll).chain(query_hold).min()
     }
@@ -208,7 +224,10 @@ impl ContainerTracker {
         }
     }
 
-    fn ids_where(&self, is_wanted: impl Fn(&ContainerId, &ContainerState) -> bool) -> Vec<ContainerId> {
+    fn ids_where(
+        &self,
+        is_wanted: impl Fn(&ContainerId, &ContainerState) -> bool,
+    ) -> Vec<ContainerId> {
         self.containers
             .iter()
             .filter(|(id, container)| is_wanted(id, container))
@@ -252,7 +271,10 @@ impl ContainerTracker {
 
         let inspects_all = std::mem::take(&mut self.engine.has_unidentified_start);
         for id in list.running {
-            let is_known = self.containers.get(&id).is_some_and(ContainerState::is_running);
+            let is_known = self
+                .containers
+                .get(&id)
+                .is_some_and(ContainerState::is_running);
             if inspects_all || !is_known {
                 outdated.push(id);
             }
@@ -295,7 +317,10 @@ impl ContainerTracker {
                 .insert(request.endpoint.clone(), request.namespace_path.clone());
         }
 
-        let data_roots = self.config.follows_engine.then_some(&self.engine.data_roots);
+        let data_roots = self
+            .config
+            .follows_engine
+            .then_some(&self.engine.data_roots);
         let start = Start::join(now, call, &request, data_roots, &mut self.actions);
         self.starts.insert(request.endpoint, start);
     }
@@ -326,7 +351,9 @@ impl ContainerTracker {
         }
 
         for id in self.ids_where(|_, container| container.has_endpoint(endpoint)) {
-            self.change(now, &id, |container, _| container.on_endpoint_left(now, endpoint));
+            self.change(now, &id, |container, _| {
+                container.on_endpoint_left(now, endpoint)
+            });
         }
     }
 
@@ -334,7 +361,9 @@ impl ContainerTracker {
         // Each of these gets a DNS server, which its next update removes if it never runs.
         if let StartOutcome::Starting(containers) = &outcome {
             for starting in containers {
-                self.change(now, &starting.id, |container, _| container.expect_event(now));
+                self.change(now, &starting.id, |container, _| {
+                    container.expect_event(now)
+                });
             }
         }
 
@@ -374,7 +403,11 @@ impl ContainerTracker {
     }
 
     fn on_timeout(&mut self, now: Now) {
-        for start in self.starts.values_mut().filter(|start| start.deadline() <= now) {
+        for start in self
+            .starts
+            .values_mut()
+            .filter(|start| start.deadline() <= now)
+        {
             start.abort(Refusal::Abandoned, &mut self.actions);
         }
 
@@ -383,7 +416,9 @@ impl ContainerTracker {
         }
 
         let is_due = |_: &ContainerId, container: &ContainerState| {
-            container.next_deadline().is_some_and(|deadline| deadline <= now)
+            container
+                .next_deadline()
+                .is_some_and(|deadline| deadline <= now)
         };
         for id in self.ids_where(is_due) {
             self.change(now, &id, |_, _| {});
@@ -430,8 +465,11 @@ impl ContainerTracker {
             return;
         };
 
-        let is_described =
-            hold.is_listed && !self.containers.values().any(|container| container.blocks_queries);
+        let is_described = hold.is_listed
+            && !self
+                .containers
+                .values()
+                .any(|container| container.blocks_queries);
         if is_described || hold.until <= now {
             self.release_queries();
         }

@@ -52,7 +52,9 @@ impl Allocator {
     }
 
     fn choose_conflict(&self, peer: Option<&str>) -> Result<Conflict, IpamError> {
-        if self.lifecycle.stopping || self.lifecycle.departed || self.pending.adoptions.len() >= MAX_ADOPTIONS
+        if self.lifecycle.stopping
+            || self.lifecycle.departed
+            || self.pending.adoptions.len() >= MAX_ADOPTIONS
         {
             return Err(IpamError::CannotAdoptNow);
         }
@@ -71,12 +73,20 @@ impl Allocator {
             _ => return Err(IpamError::SeveralConflicts),
         };
         if conflict.kind == Kind::Range {
-            return Err(IpamError::NotAdopted(conflict.text.clone(), conflict.remedy()));
+            return Err(IpamError::NotAdopted(
+                conflict.text.clone(),
+                conflict.remedy(),
+            ));
         }
         Ok(conflict.clone())
     }
 
-    fn adopt_ring(&mut self, out: &mut dyn ChannelContext, request: RequestId, conflict: &Conflict) {
+    fn adopt_ring(
+        &mut self,
+        out: &mut dyn ChannelContext,
+        request: RequestId,
+        conflict: &Conflict,
+    ) {
         let us = self.config.name;
         info!(peer = %conflict.peer, "replacing the address ring by that of another peer");
         self.conflicts.rings.retain(|c| c.peer != conflict.peer);

@@ -144,7 +144,11 @@ impl Allocator {
         self.finish();
     }
 
-    pub(super) fn with_lifecycle(config: Config, persisted: Option<Persisted>, lifecycle: Lifecycle) -> Self {
+    pub(super) fn with_lifecycle(
+        config: Config,
+        persisted: Option<Persisted>,
+        lifecycle: Lifecycle,
+    ) -> Self {
         let name = config.name;
         let mut allocator = Self {
             ring: Ring::new(config.allocation_range.range(), name),
@@ -270,7 +274,8 @@ impl Allocator {
             return;
         }
         if !self.has_host_keys() {
-            self.ring.report_free(|range| self.space.recount_free(range));
+            self.ring
+                .report_free(|range| self.space.recount_free(range));
             return;
         }
         // The versions are those of the delegations.
@@ -278,7 +283,8 @@ impl Allocator {
             let Entry { token, peer, .. } = self.ring.entries[index];
             if peer == self.config.name {
                 let parts = self.ring.parts(token, self.ring.next_token(index));
-                self.ring.entries[index].free = parts.map(|range| self.space.recount_free(range)).sum();
+                self.ring.entries[index].free =
+                    parts.map(|range| self.space.recount_free(range)).sum();
             }
         }
     }

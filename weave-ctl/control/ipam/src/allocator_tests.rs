@@ -81,7 +81,10 @@ impl Net {
         while let Some((from, sent)) = queue.pop_front() {
             let (to, payload) = match sent {
                 Sent::Unicast(to, payload) => (vec![to.as_u64() as usize - 1], Some(payload)),
-                Sent::Broadcast => ((0..self.allocators.len()).filter(|t| *t != from).collect(), None),
+                Sent::Broadcast => (
+                    (0..self.allocators.len()).filter(|t| *t != from).collect(),
+                    None,
+                ),
             };
             for to in to {
                 if self.cut_off.contains(&to) || self.cut_off.contains(&from) {
@@ -151,7 +154,8 @@ impl Net {
     }
 
     pub(crate) fn tokens(&self, n: usize) -> Vec<String> {
-        let text = |e: &super::ring::Entry| format!("{} {}", Ipv4Addr::from(e.token), e.peer.as_u64());
+        let text =
+            |e: &super::ring::Entry| format!("{} {}", Ipv4Addr::from(e.token), e.peer.as_u64());
         self.allocators[n].ring().entries.iter().map(text).collect()
     }
 
@@ -178,15 +182,23 @@ pub(super) fn some(text: &str) -> Option<String> {
 /// Example of control.md A.7.
 #[test]
 fn example_of_the_specification() {
-    let mut net = Net::new("10.2.0.0/16", 1, &[InitMode::default(), InitMode::default()]);
+    let mut net = Net::new(
+        "10.2.0.0/16",
+        1,
+        &[InitMode::default(), InitMode::default()],
+    );
     assert_eq!(net.allocate(0, "foo", "10.2.0.0/16"), some("10.2.0.1/16"));
     assert_eq!(net.tokens(0), ["10.2.0.0 1", "10.2.128.0 2"]);
     assert_eq!(net.allocate(0, "bar", "10.2.5.0/24"), some("10.2.5.1/24"));
-    assert_eq!(net.allocate(0, ANONYMOUS, "10.2.0.0/16"), some("10.2.0.2/16"));
+    assert_eq!(
+        net.allocate(0, ANONYMOUS, "10.2.0.0/16"),
+        some("10.2.0.2/16")
+    );
     let owned = net.allocators[0].owned();
     assert_eq!(owned[2], ("10.2.0.2".to_owned(), vec![cidr("10.2.0.2/16")]));
-    let holders =
-        |address| ["foo", ANONYMOUS].map(|id| net.allocators[0].has_address(id, cidr(address).addr));
+    let holders = |address| {
+        ["foo", ANONYMOUS].map(|id| net.allocators[0].has_address(id, cidr(address).addr))
+    };
     assert_eq!(holders("10.2.0.1/16"), [true, false]);
     assert_eq!(holders("10.2.0.2/16"), [false, true]);
     assert_eq!(net.claim(0, "remote", "10.2.200.1/16"), some("done"));
@@ -198,11 +210,17 @@ fn example_of_the_specification() {
     assert_eq!(net.remove(0, "host2"), "0");
     assert_eq!(net.remove(0, "host1"), "0");
     assert_eq!(net.remove(0, "nobody"), "0");
-    assert_eq!(net.allocators[0].our_ranges(), [cidr("10.2.0.0/16").range()]);
+    assert_eq!(
+        net.allocators[0].our_ranges(),
+        [cidr("10.2.0.0/16").range()]
+    );
 
     let mut net = Net::new("10.2.0.0/16", 0, &[InitMode::default(), InitMode::Observer]);
     net.out.is_weave_net = true;
-    assert_eq!(net.allocate(1, "first", "10.2.0.0/16"), some("10.2.128.0/16"));
+    assert_eq!(
+        net.allocate(1, "first", "10.2.0.0/16"),
+        some("10.2.128.0/16")
+    );
 }
 
 /// The addresses and the ring match those of three Weave Net peers, of which the first one started alone.
@@ -225,7 +243,8 @@ fn allocation_matches_three_weave_net_peers() {
     net.cut_off.clear();
     net.out.known.insert(peer(0));
     let state = net.encode_state(1);
-    net.at(0, |a, out| a.on_gossip(out, &state).map(|_| ())).unwrap();
+    net.at(0, |a, out| a.on_gossip(out, &state).map(|_| ()))
+        .unwrap();
     let report = net.status(0);
     let entries = report
         .entries
@@ -300,7 +319,10 @@ fn replies_match_weave_net() {
     assert_eq!(free("10.33.7.8", "10.33.7.8"), Ok(()));
     let mut free_all = |id: &str| net.allocators[0].free_all(id).map_err(|e| e.to_string());
     assert_eq!(free_all("x1"), Ok(()));
-    assert_eq!(free_all("x1"), Err("Delete: no addresses for x1".to_owned()));
+    assert_eq!(
+        free_all("x1"),
+        Err("Delete: no addresses for x1".to_owned())
+    );
     assert_eq!(net.claim(0, "x6", "10.33.7.7/12"), some("done"));
     assert_eq!(net.allocate(0, "x7", subnet), some("10.32.0.2/12"));
 }
@@ -328,7 +350,9 @@ fn claim_fails_if_the_owner_stays_unreachable() {
         is_container: true,
         no_error_on_unknown: true,
     };
-    net.at(0, |a, out| a.claim(out, 3, "b", cidr("10.2.200.2/16"), options));
+    net.at(0, |a, out| {
+        a.claim(out, 3, "b", cidr("10.2.200.2/16"), options)
+    });
     assert_eq!(net.answer(0), some("done"));
     assert_eq!(net.allocators[0].lookup("b", None), []);
     net.allocators[0].cancel(3);
@@ -363,7 +387,10 @@ fn requests_wait_for_consensus() {
         .into_iter()
         .map(|(request, r)| (request, format_reply(r)))
         .collect();
-    assert_eq!(replies, [(9, "done".to_owned()), (1, "10.32.0.1/12".to_owned())]);
+    assert_eq!(
+        replies,
+        [(9, "done".to_owned()), (1, "10.32.0.1/12".to_owned())]
+    );
     assert_eq!(net.tokens(1), ["10.32.0.0 1", "10.40.0.0 2"]);
 }
 
@@ -528,7 +555,11 @@ fn containers_that_died_without_contact_to_docker_are_released() {
     net.allocators[0].container_started("c");
     net.out.now = Duration::from_secs(31);
     net.at(0, |a, out| a.tick(out));
-    let owners: Vec<String> = net.allocators[0].owned().into_iter().map(|(id, _)| id).collect();
+    let owners: Vec<String> = net.allocators[0]
+        .owned()
+        .into_iter()
+        .map(|(id, _)| id)
+        .collect();
     assert_eq!(owners, ["b", "c"]);
 }
 
@@ -537,7 +568,14 @@ fn bad_unicasts_are_ignored() {
     let mut net = Net::new("10.2.0.0/16", 0, &[InitMode::default()]);
     net.allocate(0, "a", "10.2.0.0/16");
     let before = net.allocators[0].ring().clone();
-    for payload in [&[] as &[u8], &[4], &[255, 1, 2], &[0], &[1, 0xff], &[2, 9, 9]] {
+    for payload in [
+        &[] as &[u8],
+        &[4],
+        &[255, 1, 2],
+        &[0],
+        &[1, 0xff],
+        &[2, 9, 9],
+    ] {
         assert_eq!(
             net.allocators[0].on_unicast(&mut net.out, peer(1), payload),
             Ok(())
@@ -564,7 +602,10 @@ fn bad_gossip_is_skipped() {
     };
     let allocator = &mut net.allocators[0];
     for payload in [vec![], vec![9, 9, 9], state.encode(UNIX)] {
-        assert!(matches!(allocator.on_gossip(&mut net.out, &payload), Ok(None)));
+        assert!(matches!(
+            allocator.on_gossip(&mut net.out, &payload),
+            Ok(None)
+        ));
         let forwarded = allocator.on_broadcast(&mut net.out, peer(1), &payload);
         assert!(matches!(forwarded, Ok(None)));
     }
@@ -621,8 +662,17 @@ fn state_survives_a_restart() {
     assert_eq!(same.lookup("a", None), [cidr("10.2.0.1/16")]);
     assert_eq!(same.ring().seeds, [peer(0)]);
     assert_eq!(same.take_changes(), None);
-    same.allocate(&mut net.out, 1, "b", cidr("10.2.0.0/16"), OwnerKind::Container);
-    assert_eq!(same.take_replies()[0].1, Reply::Allocated(cidr("10.2.0.2/16")));
+    same.allocate(
+        &mut net.out,
+        1,
+        "b",
+        cidr("10.2.0.0/16"),
+        OwnerKind::Container,
+    );
+    assert_eq!(
+        same.take_replies()[0].1,
+        Reply::Allocated(cidr("10.2.0.2/16"))
+    );
 
     // With another peer name or allocation range, the saved state is replaced.
     for other in [
@@ -691,7 +741,10 @@ fn a_departing_peer_hands_over_its_space() {
     net.gossip();
     net.allocate(0, "a", "10.2.0.0/16");
     net.at(0, |a, out| a.depart(out));
-    assert_eq!(net.allocators[1].our_ranges(), [cidr("10.2.0.0/16").range()]);
+    assert_eq!(
+        net.allocators[1].our_ranges(),
+        [cidr("10.2.0.0/16").range()]
+    );
     assert_eq!(net.allocators[0].our_ranges(), []);
     assert_eq!(net.allocators[0].lifecycle.heir, None, "confirmed");
     assert!(persist(&mut net.allocators[0]).owned.is_empty());
@@ -699,7 +752,10 @@ fn a_departing_peer_hands_over_its_space() {
     // The last owner hands over to a peer that owns nothing yet.
     net.cut_off(0);
     net.at(1, |a, out| a.depart(out));
-    assert_eq!(net.allocators[2].our_ranges(), [cidr("10.2.0.0/16").range()]);
+    assert_eq!(
+        net.allocators[2].our_ranges(),
+        [cidr("10.2.0.0/16").range()]
+    );
     assert!(net.allocate(2, "c", "10.2.0.0/16").is_some());
 }
 
@@ -724,8 +780,12 @@ fn grants_to_a_departed_peer_are_returned() {
     net.gossip();
     net.at(0, |a, out| a.depart(out));
     let late = Unicast::SpaceRequest(cidr("10.2.0.0/24").range()).encode(UNIX);
-    net.at(1, |a, out| a.on_unicast(out, peer(0), &late)).unwrap();
-    assert_eq!(net.allocators[1].our_ranges(), [cidr("10.2.0.0/24").range()]);
+    net.at(1, |a, out| a.on_unicast(out, peer(0), &late))
+        .unwrap();
+    assert_eq!(
+        net.allocators[1].our_ranges(),
+        [cidr("10.2.0.0/24").range()]
+    );
 }
 
 /// Ranges that the ring assigns to another peer are not allocated from.
@@ -749,7 +809,10 @@ fn lost_ranges_are_not_allocated() {
         .unwrap();
     net.out.known.remove(&peer(1));
     net.out.sent.clear();
-    assert_eq!(net.allocators[0].our_ranges(), [cidr("10.2.0.128/25").range()]);
+    assert_eq!(
+        net.allocators[0].our_ranges(),
+        [cidr("10.2.0.128/25").range()]
+    );
     assert_eq!(net.allocate(0, "b", "10.2.0.0/24"), some("10.2.0.128/24"));
     assert_eq!(net.allocate(0, "c", "10.2.0.0/25"), None);
     // Once this peer has taken the range back, container `c` gets an address at once.
@@ -767,8 +830,10 @@ fn nicknames_follow_the_topology() {
         nicknames: unknown_peers.chain(renamed).collect(),
         ..State::default()
     };
-    net.at(0, |a, out| a.on_gossip(out, &state.encode(UNIX)).map(|_| ()))
-        .unwrap();
+    net.at(0, |a, out| {
+        a.on_gossip(out, &state.encode(UNIX)).map(|_| ())
+    })
+    .unwrap();
     assert_eq!(net.allocators[0].peers.nicknames.len(), 8);
     net.allocators[0].on_peer_removed(&mut net.out, peer(2), "");
     assert_eq!(net.allocators[0].peers.nicknames.len(), 7);
@@ -816,7 +881,9 @@ fn recorded_weave_net_messages_are_understood() {
             if kind == 2 {
                 let message = Unicast::decode(payload).unwrap();
                 assert_eq!(Unicast::decode(&message.encode(UNIX)), Ok(message));
-                allocator.on_unicast(&mut out, envelope.source, payload).unwrap();
+                allocator
+                    .on_unicast(&mut out, envelope.source, payload)
+                    .unwrap();
             } else {
                 let state = State::decode(payload).unwrap();
                 assert_eq!(State::decode(&state.encode(UNIX)), Ok(state));
@@ -829,7 +896,12 @@ fn recorded_weave_net_messages_are_understood() {
     let seeds: Vec<String> = ring.seeds.iter().map(PeerName::to_string).collect();
     assert_eq!(seeds, ["7a:00:00:00:00:01", "7a:00:00:00:00:03"]);
     assert_eq!(ring.check(), Ok(()));
-    let nicknames: Vec<&str> = allocator.peers.nicknames.values().map(String::as_str).collect();
+    let nicknames: Vec<&str> = allocator
+        .peers
+        .nicknames
+        .values()
+        .map(String::as_str)
+        .collect();
     assert_eq!(nicknames, ["host9", "host1", "host2", "host3"]);
 }
 

@@ -62,7 +62,9 @@ impl Allocator {
     pub(super) fn block_size(&self, subnet: Cidr) -> u32 {
         let size = subnet.range().size();
         let waiting = self.pending.allocates.iter();
-        let waiting = waiting.filter(|one| self.source_of(one.subnet) == subnet).count();
+        let waiting = waiting
+            .filter(|one| self.source_of(one.subnet) == subnet)
+            .count();
         let needed = self
             .space
             .count_used(subnet.range())
@@ -78,7 +80,9 @@ impl Allocator {
     /// Returns the size of the reserves with which the permanent members together have about a quarter of a subnet of `size`
     /// addresses. The admins have the rest, and may be down.
     fn fair_share(&self, size: u32) -> u32 {
-        let Some(members) = self.members() else { return 0 };
+        let Some(members) = self.members() else {
+            return 0;
+        };
         if self.is_ephemeral() {
             return 0;
         }
@@ -88,7 +92,13 @@ impl Allocator {
     }
 
     /// Asks a peer for `count` addresses of a subnet. Returns whether a route leads there.
-    fn request_block(&self, out: &mut dyn ChannelContext, donor: PeerName, subnet: Cidr, count: u32) -> bool {
+    fn request_block(
+        &self,
+        out: &mut dyn ChannelContext,
+        donor: PeerName,
+        subnet: Cidr,
+        count: u32,
+    ) -> bool {
         let request = if out.is_weave_net(donor) {
             Unicast::SpaceRequest(subnet.range())
         } else {
@@ -105,7 +115,9 @@ impl Allocator {
             return;
         }
         let count = self.block_size(subnet);
-        let mut donors = self.ring.peers_with_space(subnet.host_range(), &mut self.rng);
+        let mut donors = self
+            .ring
+            .peers_with_space(subnet.host_range(), &mut self.rng);
         // A member could give one block to two hosts. After a tick it is asked all the same, as the admin may hang.
         let is_new = self.pending.allocates_since.is_none();
         donors.sort_by_key(|donor| !(is_new && self.is_admin(*donor)));
@@ -121,7 +133,12 @@ impl Allocator {
     }
 
     /// Asks the next donor if this one has refused space for allocations that wait.
-    pub(super) fn on_block_refused(&mut self, out: &mut dyn ChannelContext, donor: PeerName, range: Range) {
+    pub(super) fn on_block_refused(
+        &mut self,
+        out: &mut dyn ChannelContext,
+        donor: PeerName,
+        range: Range,
+    ) {
         let awaited = self
             .blocks
             .awaited
@@ -147,8 +164,9 @@ impl Allocator {
         let parts = self.ring.within(range);
         let free = parts.map(|(part, entry)| (entry.free.min(part.size()), entry));
         let enough = free.filter(|(free, entry)| *free >= least && self.is_partner(out, entry));
-        let best =
-            enough.max_by_key(|(free, entry)| (Some(entry.peer) == lessor, self.is_admin(entry.peer), *free));
+        let best = enough.max_by_key(|(free, entry)| {
+            (Some(entry.peer) == lessor, self.is_admin(entry.peer), *free)
+        });
         best.map(|(_, entry)| entry.peer)
     }
 
@@ -165,7 +183,10 @@ impl Allocator {
     fn may_rearrange(&self) -> bool {
         let lifecycle = &self.lifecycle;
         let is_frozen = lifecycle.stopping || lifecycle.read_only || self.is_paused();
-        self.current_ring().is_some() && !is_frozen && !self.awaits_claims() && self.pending.count() == 0
+        self.current_ring().is_some()
+            && !is_frozen
+            && !self.awaits_claims()
+            && self.pending.count() == 0
     }
 
     /// Fills this host's reserves, and returns the blocks that it does not need. Must be called after changes of the ring
@@ -233,7 +254,8 @@ impl Allocator {
             .entries
             .partition_point(|entry| entry.token <= block.start);
         let mut pairs = self.ring.entries[..below].windows(2).rev();
-        let source = pairs.find(|pair| pair[1].token - pair[0].token > SOURCE_FACTOR * block.size());
+        let source =
+            pairs.find(|pair| pair[1].token - pair[0].token > SOURCE_FACTOR * block.size());
         source.map(|pair| &pair[0])
     }
 
@@ -253,11 +275,20 @@ impl Allocator {
             && subnets.iter().all(leaves_reserve)
     }
 
-    fn return_unused(&mut self, out: &mut dyn ChannelContext, subnets: &BTreeSet<Cidr>, kept: Option<Range>) {
+    fn return_unused(
+        &mut self,
+        out: &mut dyn ChannelContext,
+        subnets: &BTreeSet<Cidr>,
+        kept: Option<Range>,
+    ) {
         let us = self.config.name;
         let ours = self.ring.spans().filter(|(_, entry)| entry.peer == us);
         let ours = Vec::from_iter(ours.map(|(block, _)| block));
-        let mut allowance = if self.is_ephemeral() { 0 } else { MAX_KEPT_BLOCKS };
+        let mut allowance = if self.is_ephemeral() {
+            0
+        } else {
+            MAX_KEPT_BLOCKS
+        };
         for block in ours {
             if kept.is_some_and(|kept| kept.overlaps(block)) || !self.is_surplus(block, subnets) {
                 continue;
@@ -301,7 +332,11 @@ impl Allocator {
     pub(super) fn reachable_admin(&self, out: &dyn ChannelContext) -> Option<PeerName> {
         let admins = self.members()?.roster().admins().map(|admin| admin.name);
         let free = |admin: &PeerName| {
-            let entries = self.ring.entries.iter().filter(|entry| entry.peer == *admin);
+            let entries = self
+                .ring
+                .entries
+                .iter()
+                .filter(|entry| entry.peer == *admin);
             entries.map(|entry| entry.free).sum::<u32>()
         };
         admins

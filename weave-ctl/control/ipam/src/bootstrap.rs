@@ -173,7 +173,12 @@ impl Allocator {
     }
 
     /// Handles the state of the vote received from another peer.
-    pub(super) fn on_paxos(&mut self, out: &mut dyn ChannelContext, sender: Option<PeerName>, nodes: Nodes) {
+    pub(super) fn on_paxos(
+        &mut self,
+        out: &mut dyn ChannelContext,
+        sender: Option<PeerName>,
+        nodes: Nodes,
+    ) {
         self.bootstrap.voters.extend(sender);
         let last = last_round(out);
         let paxos = self.bootstrap.paxos.as_mut();

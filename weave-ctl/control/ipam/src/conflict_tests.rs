@@ -85,7 +85,8 @@ fn a_conflict_is_reported_until_the_other_side_is_reset() {
     net.allocators[1] = Allocator::new(config(1, SUBNET, InitMode::default()), None);
     let state = net.encode_state(1);
     net.out.neighbour = Some(neighbour(1, true));
-    net.at(0, |a, out| a.on_gossip(out, &state).map(drop)).unwrap();
+    net.at(0, |a, out| a.on_gossip(out, &state).map(drop))
+        .unwrap();
     net.out.neighbour = None;
     assert_eq!(texts(&net.allocators[0]), [] as [&str; 0]);
     net.gossip();
@@ -119,16 +120,28 @@ fn a_duplicate_address_is_reported_with_both_containers() {
     for (host, ours, theirs) in [(0, "a1", "b1"), (1, "b1", "a1")] {
         let reported = net.status(host).lost;
         let first = &reported[0];
-        assert_eq!((first.ident.as_str(), first.their_ident.as_str()), (ours, theirs));
+        assert_eq!(
+            (first.ident.as_str(), first.their_ident.as_str()),
+            (ours, theirs)
+        );
         assert_eq!(first.address, "10.2.0.1");
     }
     // One of the two containers is removed.
     net.allocators[0].free_all("a1").unwrap();
-    assert!(net.status(0).lost.iter().all(|address| address.ident != "a1"));
+    assert!(
+        net.status(0)
+            .lost
+            .iter()
+            .all(|address| address.ident != "a1")
+    );
     net.out.now += Duration::from_secs(60);
     net.at(1, |a, out| a.tick(out));
     net.at(1, |a, out| a.tick(out));
-    assert_eq!(net.status(1).lost, [], "no peer announces the address any more");
+    assert_eq!(
+        net.status(1).lost,
+        [],
+        "no peer announces the address any more"
+    );
 }
 
 #[test]
@@ -141,7 +154,8 @@ fn conflicts_are_limited_and_expire() {
             .push(Allocator::new(config(n, SUBNET, seed(n)), None));
         let state = other.encode_state(0);
         net.out.known.insert(peer(n));
-        net.at(0, |a, out| a.on_gossip(out, &state).map(drop)).unwrap();
+        net.at(0, |a, out| a.on_gossip(out, &state).map(drop))
+            .unwrap();
     }
     assert_eq!(net.allocators[0].conflicts().count(), MAX_CONFLICTS);
     net.out.known = [peer(0), peer(MAX_CONFLICTS)].into();
@@ -165,10 +179,18 @@ fn adopting_a_ring_keeps_addresses_that_are_free_there() {
     let mut net = two_clusters();
     let adopted = adopted(&mut net, 1, None);
     let own = |list: &[(&str, &str)]| -> Vec<(String, weave_types::address::Cidr)> {
-        list.iter().map(|(id, c)| ((*id).to_owned(), cidr(c))).collect()
+        list.iter()
+            .map(|(id, c)| ((*id).to_owned(), cidr(c)))
+            .collect()
     };
-    assert_eq!(adopted.kept, own(&[("b3", "10.2.0.3/24"), ("b4", "10.2.0.4/24")]));
-    assert_eq!(adopted.lost, own(&[("b1", "10.2.0.1/24"), ("b2", "10.2.0.2/24")]));
+    assert_eq!(
+        adopted.kept,
+        own(&[("b3", "10.2.0.3/24"), ("b4", "10.2.0.4/24")])
+    );
+    assert_eq!(
+        adopted.lost,
+        own(&[("b1", "10.2.0.1/24"), ("b2", "10.2.0.2/24")])
+    );
     assert_eq!(adopted.waiting, []);
     net.gossip();
     let rings: Vec<_> = net
@@ -278,7 +300,10 @@ fn a_returning_peer_recovers_free_addresses() {
     net.gossip();
     let rings: Vec<_> = net.allocators.iter().map(|a| &a.ring().entries).collect();
     assert_eq!(rings[0], rings[1]);
-    assert_eq!(net.allocators[1].lookup("b1", None), [cidr("10.2.0.128/24")]);
+    assert_eq!(
+        net.allocators[1].lookup("b1", None),
+        [cidr("10.2.0.128/24")]
+    );
     assert_eq!(net.allocators[1].lookup("b2", None), []);
     let lost = net.status(1).lost;
     assert_eq!(
@@ -302,7 +327,8 @@ fn a_returning_weave_net_peer_causes_a_conflict() {
     net.out.neighbour = Some(neighbour(1, true));
     for _ in 0..2 {
         assert_eq!(net.allocators[0].conflicts().count(), 0);
-        net.at(0, |a, out| a.on_gossip(out, &theirs).map(drop)).unwrap();
+        net.at(0, |a, out| a.on_gossip(out, &theirs).map(drop))
+            .unwrap();
         assert!(
             net.allocators[0].reconcile().is_some(),
             "reconciliation with other peers continues"
@@ -317,7 +343,10 @@ fn a_returning_weave_net_peer_causes_a_conflict() {
     // The ring of the Weave Net peer can be adopted as well.
     net.out.neighbour = None;
     net.at(0, |a, out| a.adopt(out, 9, None));
-    assert_eq!(net.allocators[0].our_ranges(), [cidr("10.2.0.0/25").range()]);
+    assert_eq!(
+        net.allocators[0].our_ranges(),
+        [cidr("10.2.0.0/25").range()]
+    );
     assert!(net.allocators[0].wants_gossip(neighbour(1, true)));
 }
 
@@ -325,7 +354,9 @@ fn a_returning_weave_net_peer_causes_a_conflict() {
 fn clock_offsets_of_neighbours_are_reported() {
     let mut net = two_clusters();
     let state = net.encode_state(1);
-    let payload = super::message::State::decode(&state).unwrap().encode(UNIX + 3600);
+    let payload = super::message::State::decode(&state)
+        .unwrap()
+        .encode(UNIX + 3600);
     net.out.neighbour = Some(neighbour(1, false));
     net.allocators[0].on_gossip(&mut net.out, &payload).unwrap();
     assert_eq!(

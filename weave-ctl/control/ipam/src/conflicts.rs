@@ -60,7 +60,11 @@ pub struct Conflict {
 
 impl Conflicts {
     fn end(&mut self, is_over: impl FnMut(&mut Conflict) -> bool) {
-        for conflict in self.rings.extract_if(.., is_over).filter(Conflict::is_confirmed) {
+        for conflict in self
+            .rings
+            .extract_if(.., is_over)
+            .filter(Conflict::is_confirmed)
+        {
             info!(peer = %conflict.peer, "the ring conflict is over");
         }
     }
@@ -113,7 +117,11 @@ impl Allocator {
         if peer == us {
             return;
         }
-        let previous = self.conflicts.rings.extract_if(.., |c| c.peer == peer).next();
+        let previous = self
+            .conflicts
+            .rings
+            .extract_if(.., |c| c.peer == peer)
+            .next();
         let old = previous.as_ref().filter(|c| c.kind == kind);
         let conflict = Conflict {
             peer,

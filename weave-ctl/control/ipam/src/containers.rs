@@ -54,17 +54,30 @@ impl Allocator {
 
     /// Allocates an address in `range` that is neither spared nor `unwanted`. With host keys it prefers space that an admin has
     /// confirmed: a member could have given the rest to another host too.
-    pub(super) fn take_unspared(&mut self, range: Range, unwanted: &BTreeSet<Address>) -> Option<Address> {
+    pub(super) fn take_unspared(
+        &mut self,
+        range: Range,
+        unwanted: &BTreeSet<Address>,
+    ) -> Option<Address> {
         let within = range.start..range.end.max(range.start);
-        let spared = self.containers.spared.range(within.clone()).map(|(addr, _)| addr);
-        let mut avoided = BTreeSet::from_iter(spared.chain(unwanted.range(within)).copied().map(single));
+        let spared = self
+            .containers
+            .spared
+            .range(within.clone())
+            .map(|(addr, _)| addr);
+        let mut avoided =
+            BTreeSet::from_iter(spared.chain(unwanted.range(within)).copied().map(single));
         if !self.has_host_keys() {
             return self.take_outside(range, &avoided);
         }
         // A member has got a single address for a container that asks for it, and may do so again.
         let owned = self.ring.owned_ranges(self.config.name).into_iter();
         avoided.extend(owned.filter(|owned| owned.size() == 1));
-        let unconfirmed = self.delegations.table().parts().filter(|part| !part.is_confirmed);
+        let unconfirmed = self
+            .delegations
+            .table()
+            .parts()
+            .filter(|part| !part.is_confirmed);
         let doubtful = &avoided | &unconfirmed.map(|part| part.assignment.range).collect();
         self.take_outside(range, &doubtful)
             .or_else(|| self.take_outside(range, &avoided))

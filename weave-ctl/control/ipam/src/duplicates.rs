@@ -98,7 +98,12 @@ impl Allocator {
 
     /// Compares the addresses in use on `peer` with those on this host, records the duplicates, and tells `peer` about
     /// new ones.
-    pub(super) fn on_addresses(&mut self, now: Now, peer: PeerName, addresses: Vec<(Ipv4Addr, String)>) {
+    pub(super) fn on_addresses(
+        &mut self,
+        now: Now,
+        peer: PeerName,
+        addresses: Vec<(Ipv4Addr, String)>,
+    ) {
         let mut reply = Vec::new();
         for (address, id) in addresses {
             let addr = Address::from(address);
@@ -141,7 +146,10 @@ impl Allocator {
         }
     }
 
-    pub(super) fn report_duplicates(&self, now: Now) -> impl Iterator<Item = weave_api_types::LostAddress> {
+    pub(super) fn report_duplicates(
+        &self,
+        now: Now,
+    ) -> impl Iterator<Item = weave_api_types::LostAddress> {
         let found = self.conflicts.duplicates.found.iter();
         found.filter_map(move |(addr, duplicate)| {
             Some(weave_api_types::LostAddress {

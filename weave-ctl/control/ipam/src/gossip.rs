@@ -4,7 +4,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tracing::{debug, warn};
-use weave_mesh::channel::{Channel, ChannelContext, GossipData, Neighbour, Rejected, Relayed, UnicastError};
+use weave_mesh::channel::{
+    Channel, ChannelContext, GossipData, Neighbour, Rejected, Relayed, UnicastError,
+};
 use weave_mesh::reconcile::Reconcile;
 use weave_mesh::records::Limits;
 use weave_types::Now;
@@ -85,7 +87,12 @@ impl Allocator {
 
     /// Handles a received state. `sender` is known for broadcasts and unicasts only. Returns whether the
     /// whole state was usable.
-    fn on_state(&mut self, out: &mut dyn ChannelContext, sender: Option<PeerName>, state: State) -> bool {
+    fn on_state(
+        &mut self,
+        out: &mut dyn ChannelContext,
+        sender: Option<PeerName>,
+        state: State,
+    ) -> bool {
         if self.has_host_keys() {
             return false;
         }
@@ -98,7 +105,10 @@ impl Allocator {
             return self.on_ring(out, &theirs);
         }
         // Peers forward only rings. A state without a ring therefore comes from the neighbour itself.
-        if let Some(neighbour) = out.neighbour().filter(|n| sender.is_none_or(|s| s == n.name)) {
+        if let Some(neighbour) = out
+            .neighbour()
+            .filter(|n| sender.is_none_or(|s| s == n.name))
+        {
             self.end_conflict(neighbour.name);
         }
         if !self.ring.is_empty() {
@@ -184,7 +194,9 @@ impl Allocator {
     /// Decodes gossip; returns `None` if the payload is invalid.
     fn decode_state(&mut self, out: &dyn ChannelContext, payload: &[u8]) -> Option<State> {
         let decoded = State::decode_with_clock(payload);
-        let (state, clock) = decoded.map_err(|error| self.skip(out, &error.to_string())).ok()?;
+        let (state, clock) = decoded
+            .map_err(|error| self.skip(out, &error.to_string()))
+            .ok()?;
         if let Some(neighbour) = out.neighbour() {
             self.record_clock(neighbour.name, clock, out.unix_now());
         }
@@ -250,7 +262,12 @@ impl Allocator {
 
     /// Assigns a range that this peer has taken out of its space to another one, and tells all peers. Returns false if that
     /// is not possible; the range then returns to the space with the end of the operation.
-    pub(super) fn grant(&mut self, out: &mut dyn ChannelContext, range: Range, to: PeerName) -> bool {
+    pub(super) fn grant(
+        &mut self,
+        out: &mut dyn ChannelContext,
+        range: Range,
+        to: PeerName,
+    ) -> bool {
         if self.has_host_keys() {
             return self.delegate(out, &[range], self.config.name, to);
         }
@@ -323,7 +340,9 @@ impl Channel for Allocator {
     ) -> Result<(), Rejected> {
         match Unicast::decode(payload) {
             Ok(Unicast::SpaceRequest(range)) => self.on_space_request(out, from, range, None),
-            Ok(Unicast::BlockRequest(range, count)) => self.on_space_request(out, from, range, Some(count)),
+            Ok(Unicast::BlockRequest(range, count)) => {
+                self.on_space_request(out, from, range, Some(count))
+            }
             Ok(Unicast::RingUpdate(state)) => {
                 self.on_state(out, Some(from), state);
             }
@@ -344,7 +363,12 @@ impl Channel for Allocator {
         Ok(())
     }
 
-    fn on_broadcast(&mut self, out: &mut dyn ChannelContext, from: PeerName, payload: &[u8]) -> Relayed {
+    fn on_broadcast(
+        &mut self,
+        out: &mut dyn ChannelContext,
+        from: PeerName,
+        payload: &[u8],
+    ) -> Relayed {
         let state = self.decode_state(out, payload);
         let used = state.is_some_and(|state| self.on_state(out, Some(from), state));
         self.finish();

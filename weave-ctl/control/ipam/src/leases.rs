@@ -66,7 +66,11 @@ impl Allocator {
     /// of which this host has heard only after the removal.
     pub fn take_over_expired(&mut self, out: &mut dyn ChannelContext) {
         let us = self.config.name;
-        let leased = self.ring.entries.iter().filter(|entry| entry.lessor == Some(us));
+        let leased = self
+            .ring
+            .entries
+            .iter()
+            .filter(|entry| entry.lessor == Some(us));
         let expired = leased
             .map(|entry| entry.peer)
             .filter(|peer| !self.knows_terms_of(*peer));

@@ -91,7 +91,9 @@ impl Ring {
             ..*self
         };
         merged.clamp_free(policy);
-        merged.check().map_err(|e| RingError::AfterMerge(Box::new(e)))?;
+        merged
+            .check()
+            .map_err(|e| RingError::AfterMerge(Box::new(e)))?;
         *self = merged;
         Ok(changed)
     }
@@ -148,12 +150,17 @@ impl Ring {
             let order = serial::order(new.version.into(), ours.version.into(), u32::MAX.into());
             // Another peer has taken an entry of this peer, or has a wrong free count for it. Without a newer version,
             // others would use that until the next change.
-            let is_miscounted = new.peer == us && new.free != ours.free && policy != MergePolicy::WeaveNet;
+            let is_miscounted =
+                new.peer == us && new.free != ours.free && policy != MergePolicy::WeaveNet;
             let differs = keeps(new) || is_miscounted;
             if ours.peer == us
                 && (keeps(new) || new.peer == us)
-                && let Some(version) =
-                    records::correction(ours.version.into(), new.version.into(), differs, u32::MAX.into())
+                && let Some(version) = records::correction(
+                    ours.version.into(),
+                    new.version.into(),
+                    differs,
+                    u32::MAX.into(),
+                )
             {
                 result.push(Entry {
                     version: version as u32,
@@ -169,7 +176,11 @@ impl Ring {
                 Ordering::Less => true,
                 Ordering::Equal if new.peer == ours.peer => true,
                 Ordering::Equal if owner_uses_it() => {
-                    return Err(RingError::Inconsistent(ours.token.into(), ours.peer, new.peer));
+                    return Err(RingError::Inconsistent(
+                        ours.token.into(),
+                        ours.peer,
+                        new.peer,
+                    ));
                 }
                 Ordering::Equal => ours.free >= new.free,
                 Ordering::Greater if policy == MergePolicy::WeaveNet && owner_uses_it() => {

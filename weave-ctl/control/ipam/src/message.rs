@@ -61,7 +61,10 @@ const NODE_FIELDS: &[(&str, Type)] = &[("Name", Type::Uint), ("UID", Type::Uint)
 static NODE: Type = Type::Struct("", NODE_FIELDS);
 const PROPOSAL: Type = Type::Struct(
     "ProposalID",
-    &[("Round", Type::Uint), ("Proposer", Type::Struct("", NODE_FIELDS))],
+    &[
+        ("Round", Type::Uint),
+        ("Proposer", Type::Struct("", NODE_FIELDS)),
+    ],
 );
 const ACCEPTED_VALUE: Type = Type::Struct(
     "AcceptedValue",
@@ -174,9 +177,10 @@ impl Unicast {
     pub(crate) fn encode(&self, unix_now: i64) -> Vec<u8> {
         let (kind, rest) = match self {
             Self::SpaceRequest(range) => (0, encode_range(*range)),
-            Self::BlockRequest(range, count) => {
-                (0, [&encode_range(*range), &count.to_be_bytes()[..]].concat())
-            }
+            Self::BlockRequest(range, count) => (
+                0,
+                [&encode_range(*range), &count.to_be_bytes()[..]].concat(),
+            ),
             Self::RingUpdate(state) => (1, state.encode(unix_now)),
             Self::SpaceDenied(range) => (2, encode_range(*range)),
             Self::Delegation(line) => (3, line.clone()),
@@ -189,7 +193,9 @@ impl Unicast {
         let (kind, rest) = payload.split_first().ok_or(MessageError::UnknownKind)?;
         match kind {
             0 => Ok(match decode_range(rest)? {
-                (range, &[a, b, c, d]) => Self::BlockRequest(range, u32::from_be_bytes([a, b, c, d])),
+                (range, &[a, b, c, d]) => {
+                    Self::BlockRequest(range, u32::from_be_bytes([a, b, c, d]))
+                }
                 (range, _) => Self::SpaceRequest(range),
             }),
             1 => Ok(Self::RingUpdate(State::decode(rest)?)),
@@ -237,7 +243,10 @@ fn put_claims<'o>(fields: Fields<'o>, claims: &Claims) -> Fields<'o> {
     let fields = put_proposal(fields, claims.promise.as_ref());
     put_proposal(fields, accepted.map(|a| &a.proposal)).child(Some(accepted), |fields, accepted| {
         let names = accepted.map_or(&[][..], |a| &a.value);
-        put_proposal(fields.slice(names.iter(), put_name), accepted.map(|a| &a.origin))
+        put_proposal(
+            fields.slice(names.iter(), put_name),
+            accepted.map(|a| &a.origin),
+        )
     })
 }
 
@@ -246,7 +255,10 @@ fn put_ring<'o>(fields: Fields<'o>, ring: &Ring) -> Fields<'o> {
         let fields = Fields::new(out)
             .uint(entry.token.into())
             .uint(entry.peer.as_u64());
-        fields.uint(entry.version.into()).uint(entry.free.into()).end();
+        fields
+            .uint(entry.version.into())
+            .uint(entry.free.into())
+            .end();
     };
     let fields = put_range(fields, ring.range).uint(ring.peer.as_u64());
     fields
@@ -420,15 +432,24 @@ mod tests {
             let promise = Some(p);
             Some(Nodes::from([(p.proposer, Claims { promise, accepted })]))
         };
-        let with_paxos = |paxos| State { paxos, ..named_one() };
+        let with_paxos = |paxos| State {
+            paxos,
+            ..named_one()
+        };
         let with_ring = State {
             ring: Some(ring),
             ..named_one()
         };
         vec![
             ("ipam-ring", with_ring),
-            ("ipam-proposed", with_paxos(promised(0x1122_3344_5566_7788, None))),
-            ("ipam-accepted", with_paxos(promised(5, Some(vec![peer(1)])))),
+            (
+                "ipam-proposed",
+                with_paxos(promised(0x1122_3344_5566_7788, None)),
+            ),
+            (
+                "ipam-accepted",
+                with_paxos(promised(5, Some(vec![peer(1)]))),
+            ),
             ("ipam-empty-paxos", with_paxos(Some(Nodes::new()))),
             ("ipam-observer", with_paxos(None)),
         ]
@@ -441,7 +462,8 @@ mod tests {
             // The encoding contains the same values as Weave Net's, and omits the same ones.
             let ours = state.encode(1_600_000_000);
             let theirs = vector(name);
-            let value = |bytes: &[u8]| format!("{:?}", Decoder::new(bytes).require("state").unwrap());
+            let value =
+                |bytes: &[u8]| format!("{:?}", Decoder::new(bytes).require("state").unwrap());
             assert_eq!(value(&ours), value(&theirs), "{name}");
         }
     }
@@ -472,12 +494,17 @@ mod tests {
     #[test]
     fn nonsense_is_refused_or_left_out() {
         let mut strange = states().remove(0).1;
-        strange.nicknames.insert(peer(2), "x".repeat(MAX_NICKNAME + 1));
+        strange
+            .nicknames
+            .insert(peer(2), "x".repeat(MAX_NICKNAME + 1));
         let decoded = State::decode(&strange.encode(0)).unwrap();
         assert_eq!(decoded.nicknames, named_one().nicknames);
 
         let backwards = encode_range(Range { start: 5, end: 4 });
-        assert_eq!(decode_range(&backwards), Err(MessageError::OutOfRange("Start")));
+        assert_eq!(
+            decode_range(&backwards),
+            Err(MessageError::OutOfRange("Start"))
+        );
         let wide = encode(&RANGE, |out| Fields::new(out).uint(0).uint(1 << 32).end());
         assert_eq!(decode_range(&wide), Err(MessageError::OutOfRange("End")));
     }

@@ -38,7 +38,10 @@ impl Allocator {
             .attached
             .iter()
             .filter(|addr| self.owned.owner(**addr).is_none());
-        let foreign = foreign.map(|&addr| Cidr { addr, prefix_len: 32 });
+        let foreign = foreign.map(|&addr| Cidr {
+            addr,
+            prefix_len: 32,
+        });
         recorded.chain(claimed).chain(lost).chain(foreign)
     }
 
@@ -70,7 +73,10 @@ impl Allocator {
 
     /// Returns whether an address is in [`Self::managed`].
     pub(super) fn manages(&self, addr: Address) -> bool {
-        let single = Cidr { addr, prefix_len: 32 };
+        let single = Cidr {
+            addr,
+            prefix_len: 32,
+        };
         self.config.allocation_range.includes(single)
             || self.networks.is_external(single) && self.networks.at(single.ip()).is_some()
     }

@@ -82,7 +82,9 @@ pub enum IpamError {
     )]
     StillConnected(String),
     /// Takeover on a member of a cluster with host keys.
-    #[error("only an admin can take over the addresses of another host: run this on one, see 'weave hosts'")]
+    #[error(
+        "only an admin can take over the addresses of another host: run this on one, see 'weave hosts'"
+    )]
     NotAdmin,
     /// Subnet of which this host has its share, and the nickname of the host.
     #[error(
@@ -95,7 +97,9 @@ pub enum IpamError {
     )]
     OutOfScope(Cidr, String),
     /// Named network that is outside this host's scope, and the nickname of the host.
-    #[error("the network {0} is outside this host's scope: run 'weave grant {1} --network {0}' on an admin")]
+    #[error(
+        "the network {0} is outside this host's scope: run 'weave grant {1} --network {0}' on an admin"
+    )]
     NetworkOutOfScope(NetworkName, String),
     /// Peer that another host is removing at the same time.
     #[error(
@@ -116,7 +120,9 @@ pub enum IpamError {
     #[error("there are several conflicts; name the peer whose ring to adopt")]
     SeveralConflicts,
     /// Change refused because the disk cannot be written.
-    #[error("the change cannot be saved, because writing to the data directory fails; see 'weave doctor'")]
+    #[error(
+        "the change cannot be saved, because writing to the data directory fails; see 'weave doctor'"
+    )]
     NotSaved,
     /// [`MAX_PENDING`] reached.
     #[error("too many requests are waiting for addresses; see 'weave status ipam'")]
@@ -245,7 +251,10 @@ impl Allocator {
         kind: OwnerKind,
     ) {
         // On a bridge this is the host's address, which projects with a subnet of their own tend to trust.
-        if let Some(network) = self.networks.at(subnet.ip()).map(|entry| entry.network.subnet)
+        if let Some(network) = self
+            .networks
+            .at(subnet.ip())
+            .map(|entry| entry.network.subnet)
             && self.networks.is_custom(network)
         {
             preference.excluded.insert(network.host_range().start);
@@ -293,7 +302,10 @@ impl Allocator {
         }
         if !self.allocates_in(*subnet) {
             let allocation_range = self.config.allocation_range;
-            return Some(Reply::Failed(IpamError::OutOfBounds(*subnet, allocation_range)));
+            return Some(Reply::Failed(IpamError::OutOfBounds(
+                *subnet,
+                allocation_range,
+            )));
         }
         if self.lifecycle.read_only {
             return Some(Reply::Failed(IpamError::NotSaved));
@@ -333,7 +345,9 @@ impl Allocator {
     /// Returns the error for a further address of a subnet, if no donor would give it to this host.
     fn limit_error(&self, wanted: Cidr) -> Option<IpamError> {
         let mut forbidden = self.networks_out_of_scope(self.config.name);
-        if let Some(network) = forbidden.find(|network| covers(network.subnet.range(), wanted.range())) {
+        if let Some(network) =
+            forbidden.find(|network| covers(network.subnet.range(), wanted.range()))
+        {
             let nickname = self.config.nickname.clone();
             return Some(IpamError::NetworkOutOfScope(network.name.clone(), nickname));
         }
@@ -427,7 +441,9 @@ impl Allocator {
     pub fn cancel(&mut self, request: RequestId) {
         let pending = &mut self.pending;
         pending.ring_waiters.retain(|p| *p != request);
-        pending.claims.retain(|c| c.answered || c.request != request);
+        pending
+            .claims
+            .retain(|c| c.answered || c.request != request);
         pending.allocates.retain(|a| a.request != request);
         self.pending.adoptions.retain(|a| a.request != request);
         self.cancel_removals(|r| r == request);
@@ -485,10 +501,21 @@ impl Allocator {
     /// # Errors
     /// [`IpamError::NotFound`] if `id` does not have the address; otherwise [`IpamError::NotSaved`] in read-only mode.
     pub fn free(&mut self, id: &str, addr: Address) -> Result<(), IpamError> {
-        if self.lifecycle.read_only && self.owned.addresses_of(id).iter().any(|cidr| cidr.addr == addr) {
+        if self.lifecycle.read_only
+            && self
+                .owned
+                .addresses_of(id)
+                .iter()
+                .any(|cidr| cidr.addr == addr)
+        {
             return Err(IpamError::NotSaved);
         }
-        if self.orphans.lost.get(&addr).is_some_and(|lost| lost.id == id) {
+        if self
+            .orphans
+            .lost
+            .get(&addr)
+            .is_some_and(|lost| lost.id == id)
+        {
             self.orphans.lost.remove(&addr);
             return Ok(());
         }

@@ -66,7 +66,10 @@ impl Allocator {
         if !self.orphans.exist {
             return Vec::new();
         }
-        let orphans = self.owned.addresses().filter(|(_, c)| self.is_orphan(c.addr));
+        let orphans = self
+            .owned
+            .addresses()
+            .filter(|(_, c)| self.is_orphan(c.addr));
         orphans.map(|(id, cidr)| (id.to_owned(), cidr)).collect()
     }
 
@@ -96,7 +99,8 @@ impl Allocator {
     #[must_use]
     pub fn unusable_addresses(&self) -> BTreeSet<Address> {
         let lost = self.orphans.lost.keys().copied();
-        let mut unusable = BTreeSet::from_iter(lost.filter(|addr| self.owned.owner(*addr).is_none()));
+        let mut unusable =
+            BTreeSet::from_iter(lost.filter(|addr| self.owned.owner(*addr).is_none()));
         if self.is_paused() || self.orphans.exist {
             let owned = self.owned.addresses().map(|(_, cidr)| cidr.addr);
             unusable.extend(owned.filter(|addr| self.is_disconnected(*addr)));
@@ -113,11 +117,14 @@ impl Allocator {
         let now = out.now();
         let orphans = self.orphans();
         let addresses: BTreeSet<Address> = orphans.iter().map(|(_, c)| c.addr).collect();
-        self.orphans.requests.retain(|addr, _| addresses.contains(addr));
+        self.orphans
+            .requests
+            .retain(|addr, _| addresses.contains(addr));
         let mut sent = 0;
         for addr in addresses {
             let previous = self.orphans.requests.get(&addr).copied();
-            let pending = previous.is_some_and(|request| now.saturating_sub(request.at) < RETRY_INTERVAL);
+            let pending =
+                previous.is_some_and(|request| now.saturating_sub(request.at) < RETRY_INTERVAL);
             if pending || sent >= MAX_REQUESTS {
                 continue;
             }
@@ -125,9 +132,13 @@ impl Allocator {
                 continue;
             };
             let refused_by = previous.and_then(|request| request.refused_by);
-            self.orphans
-                .requests
-                .insert(addr, RecoveryRequest { at: now, refused_by });
+            self.orphans.requests.insert(
+                addr,
+                RecoveryRequest {
+                    at: now,
+                    refused_by,
+                },
+            );
             sent += 1;
             // An unreachable owner is asked again later.
             let _ = self.send(out, owner, &Unicast::SpaceRequest(single(addr)));

@@ -42,7 +42,10 @@ impl Owned {
     pub(crate) fn from_records(records: BTreeMap<u64, OwnedRecord>) -> Self {
         let mut owned = Self::default();
         for (number, record) in records {
-            let known = record.cidrs.iter().any(|c| owned.by_addr.contains_key(&c.addr));
+            let known = record
+                .cidrs
+                .iter()
+                .any(|c| owned.by_addr.contains_key(&c.addr));
             if known || owned.by_id.contains_key(&record.id) || record.cidrs.is_empty() {
                 // Duplicate or empty record: the next save removes it.
                 owned.changed.insert(number);
@@ -61,7 +64,9 @@ impl Owned {
     /// Returns the records changed since the last call, `None` for removed ones.
     pub(crate) fn take_changes(&mut self) -> BTreeMap<u64, Option<OwnedRecord>> {
         let changed = std::mem::take(&mut self.changed).into_iter();
-        changed.map(|n| (n, self.records.get(&n).cloned())).collect()
+        changed
+            .map(|n| (n, self.records.get(&n).cloned()))
+            .collect()
     }
 
     pub(crate) fn records(&self) -> impl Iterator<Item = &OwnedRecord> {
@@ -115,7 +120,11 @@ impl Owned {
 
     /// Removes an address. Returns false if `id` does not own the address.
     pub(crate) fn remove(&mut self, id: &str, addr: Address) -> bool {
-        let Some(&key) = self.by_id.get(id).filter(|k| self.by_addr.get(&addr) == Some(k)) else {
+        let Some(&key) = self
+            .by_id
+            .get(id)
+            .filter(|k| self.by_addr.get(&addr) == Some(k))
+        else {
             return false;
         };
         self.by_addr.remove(&addr);
@@ -146,7 +155,10 @@ mod tests {
     use super::*;
 
     fn cidr(addr: Address) -> Cidr {
-        Cidr { addr, prefix_len: 24 }
+        Cidr {
+            addr,
+            prefix_len: 24,
+        }
     }
 
     #[test]
@@ -159,7 +171,8 @@ mod tests {
         assert_eq!(owned.owner(3), Some("b"));
         assert!(owned.is_container("b") && !owned.is_container("c"));
         let changes = owned.take_changes();
-        let records: BTreeMap<u64, OwnedRecord> = changes.into_iter().map(|(n, r)| (n, r.unwrap())).collect();
+        let records: BTreeMap<u64, OwnedRecord> =
+            changes.into_iter().map(|(n, r)| (n, r.unwrap())).collect();
         assert_eq!(records[&0].cidrs, [cidr(1), cidr(3)]);
         assert_eq!(records[&1].id, "a");
         assert!(owned.take_changes().is_empty());

@@ -92,7 +92,11 @@ impl Ownership {
 
 impl Allocator {
     fn merge_policy(&self, out: &dyn ChannelContext) -> MergePolicy<'_> {
-        let owner_returned = self.ownership.unreachable.iter().any(|peer| out.is_known(*peer));
+        let owner_returned = self
+            .ownership
+            .unreachable
+            .iter()
+            .any(|peer| out.is_known(*peer));
         let takeover_possible = Some(out.now()) < self.ownership.takeover_possible_until;
         let may_be_outdated = self.ownership.loaded || self.lifecycle.is_on_hold;
         if may_be_outdated || owner_returned || takeover_possible || self.lifecycle.departed {
@@ -106,13 +110,18 @@ impl Allocator {
     fn gained_ranges(&self, ring: &Ring) -> Vec<Range> {
         let us = self.config.name;
         let ours = ring.ranges().filter(|(_, entry)| entry.peer == us);
-        let new = ours.filter(|(range, _)| !self.ring.is_empty() && self.ring.owner(range.start) != Some(us));
+        let new = ours
+            .filter(|(range, _)| !self.ring.is_empty() && self.ring.owner(range.start) != Some(us));
         new.map(|(range, _)| range).collect()
     }
 
     /// Returns the result of merging another peer's ring into this peer's, without applying it. Fails if the rings
     /// contradict each other, or if a correction would exceed [`CORRECTION_RATE`].
-    pub(super) fn try_merge(&self, out: &dyn ChannelContext, theirs: &Ring) -> Result<Merged, RingError> {
+    pub(super) fn try_merge(
+        &self,
+        out: &dyn ChannelContext,
+        theirs: &Ring,
+    ) -> Result<Merged, RingError> {
         let in_use = |range: Range| self.space.count_free(range) != range.size();
         let us = self.config.name;
         let mut ring = self.ring.clone();
@@ -142,7 +151,12 @@ impl Allocator {
     }
 
     /// Publishes the corrected ring at once, before other peers use the wrong owner, and logs the correction.
-    pub(super) fn publish_corrections(&mut self, out: &mut dyn ChannelContext, by: PeerName, count: usize) {
+    pub(super) fn publish_corrections(
+        &mut self,
+        out: &mut dyn ChannelContext,
+        by: PeerName,
+        count: usize,
+    ) {
         super::gossip::broadcast(out);
         let now = out.now();
         self.ownership.corrections.take(now, CORRECTION_RATE);
@@ -175,7 +189,9 @@ impl Allocator {
         let us = self.config.name;
         let is_gossiped = !self.has_host_keys();
         let ownership = &mut self.ownership;
-        let returned = ownership.unreachable.extract_if(.., |peer| out.is_known(*peer));
+        let returned = ownership
+            .unreachable
+            .extract_if(.., |peer| out.is_known(*peer));
         if returned.count() > 0 {
             ownership.allow_takeover(now + ACCEPT_AFTER_RETURN);
         }

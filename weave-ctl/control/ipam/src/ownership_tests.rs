@@ -75,7 +75,11 @@ fn a_peer_that_claims_all_ranges_gets_none() {
         disconnect_liar(&mut net);
         for n in 0..2 {
             let owners = net.allocators[n].ring().owners();
-            assert_eq!(owners, BTreeSet::from([peer(0), peer(1)]), "version {version}");
+            assert_eq!(
+                owners,
+                BTreeSet::from([peer(0), peer(1)]),
+                "version {version}"
+            );
             assert_eq!(net.status(n).conflicts, []);
         }
         assert_eq!(net.allocate(0, "second", SUBNET), some("10.2.0.2/24"));
@@ -99,9 +103,17 @@ fn rmpeer_recovers_ranges_stolen_with_the_highest_version() {
     net.out.known.remove(&peer(LIAR));
     assert_ne!(net.remove(0, &peer(LIAR).to_string()), "0");
     disconnect_liar(&mut net);
-    assert_eq!(net.allocators[0].ring().entries, net.allocators[1].ring().entries);
-    assert_eq!(net.allocators[1].lookup("first", None), [cidr("10.2.0.128/24")]);
-    assert!(net.allocate(0, "second", SUBNET).is_some() && net.allocate(1, "second", SUBNET).is_some());
+    assert_eq!(
+        net.allocators[0].ring().entries,
+        net.allocators[1].ring().entries
+    );
+    assert_eq!(
+        net.allocators[1].lookup("first", None),
+        [cidr("10.2.0.128/24")]
+    );
+    assert!(
+        net.allocate(0, "second", SUBNET).is_some() && net.allocate(1, "second", SUBNET).is_some()
+    );
 }
 
 /// Returns the ring of a random peer with wrong entries.

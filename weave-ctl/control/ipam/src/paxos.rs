@@ -243,7 +243,11 @@ impl Paxos {
     /// Returns the value to accept once a quorum has promised this peer's proposal: the latest value accepted in that
     /// quorum, or else the list of the reachable voters (of all voters if none is reachable).
     fn choose(&self, promise: Proposal) -> Option<Accepted> {
-        let promised = || self.nodes.iter().filter(|(_, c)| c.promise == Some(promise));
+        let promised = || {
+            self.nodes
+                .iter()
+                .filter(|(_, c)| c.promise == Some(promise))
+        };
         if !self.is_quorum(promised().map(|(node, _)| node)) {
             return None;
         }
@@ -273,7 +277,9 @@ impl Paxos {
         let mut accepted: BTreeMap<Proposal, (&Accepted, Vec<&NodeId>)> = BTreeMap::new();
         for (node, claims) in &self.nodes {
             if let Some(value) = claims.accepted.as_ref().filter(|a| !a.value.is_empty()) {
-                let (_, votes) = accepted.entry(value.proposal).or_insert((value, Vec::new()));
+                let (_, votes) = accepted
+                    .entry(value.proposal)
+                    .or_insert((value, Vec::new()));
                 votes.push(node);
             }
         }
@@ -305,7 +311,10 @@ mod tests {
     }
 
     fn names(numbers: &[u64]) -> Vec<PeerName> {
-        numbers.iter().map(|n| PeerName::from_u64(*n).unwrap()).collect()
+        numbers
+            .iter()
+            .map(|n| PeerName::from_u64(*n).unwrap())
+            .collect()
     }
 
     #[test]
@@ -316,7 +325,10 @@ mod tests {
         assert_eq!(paxos.consensus(), Some(names(&[1])));
         let claims = &paxos.nodes()[&node(1)];
         assert_eq!(claims.promise.map(|p| p.round), Some(1));
-        assert_eq!(claims.accepted.as_ref().unwrap().origin, claims.promise.unwrap());
+        assert_eq!(
+            claims.accepted.as_ref().unwrap().origin,
+            claims.promise.unwrap()
+        );
     }
 
     #[test]
@@ -361,7 +373,10 @@ mod tests {
                 node(2),
                 claims(proposal(p2, 2), proposal(p2, 2), proposal(p2, 2), &[2, 3]),
             ),
-            (node(3), claims(proposal(p3, 3), proposal(p3, 3), first, &[1, 2])),
+            (
+                node(3),
+                claims(proposal(p3, 3), proposal(p3, 3), first, &[1, 2]),
+            ),
         ]));
         // 1 and 2 may have accepted the value of 2 in round 4 by now.
         assert_eq!(c.consensus(), None);

@@ -61,7 +61,8 @@ impl Allocator {
 
     pub(super) fn learn_nicknames(&mut self, received: BTreeMap<PeerName, String>) {
         for (name, nickname) in received {
-            let room = self.peers.nicknames.len() < MAX_NICKNAMES || self.peers.nicknames.contains_key(&name);
+            let room = self.peers.nicknames.len() < MAX_NICKNAMES
+                || self.peers.nicknames.contains_key(&name);
             if name != self.config.name && room && nickname.len() <= MAX_NICKNAME {
                 self.peers.nicknames.insert(name, nickname);
             }

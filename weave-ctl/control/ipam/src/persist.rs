@@ -110,7 +110,12 @@ impl Changes {
         Self {
             replaces_all: true,
             head: Some(head(state.peer, &state.ring)),
-            entries: state.ring.entries.iter().map(|e| (e.token, Some(*e))).collect(),
+            entries: state
+                .ring
+                .entries
+                .iter()
+                .map(|e| (e.token, Some(*e)))
+                .collect(),
             owned: state.owned.into_iter().map(|(n, r)| (n, Some(r))).collect(),
             voter: Some(state.voter),
             delegations: state
@@ -185,7 +190,8 @@ impl Saved {
             return None;
         }
         let head = head(peer, ring);
-        let new_head = (self.replaces_all || self.head.as_ref() != Some(&head)).then(|| head.clone());
+        let new_head =
+            (self.replaces_all || self.head.as_ref() != Some(&head)).then(|| head.clone());
         let changes = Changes {
             replaces_all: std::mem::take(&mut self.replaces_all),
             head: new_head,
@@ -250,36 +256,44 @@ mod tests {
         let entries = proptest::collection::btree_map(0..20u32, (1..4u64, 0..3u32), 0..12);
         let owned = proptest::collection::btree_map(0..20u64, 0..3u32, 0..12);
         let seeds = proptest::collection::vec(1..4u64, 0..2);
-        (entries, owned, seeds, proptest::option::of(0..2u64)).prop_map(|(entries, owned, seeds, uid)| {
-            let range = Range { start: 0, end: 64 };
-            let seeds = seeds.into_iter().map(name).collect();
-            let mut state = Persisted::new(Head {
-                peer: name(1),
-                range,
-                seeds,
-            });
-            state.ring.entries = entries
-                .into_iter()
-                .map(|(token, (peer, version))| Entry {
-                    token,
-                    peer: name(peer),
-                    version,
-                    free: 0,
-                    lessor: None,
-                })
-                .collect();
-            let record = |n: u64, addr| OwnedRecord {
-                id: n.to_string(),
-                is_container: false,
-                cidrs: vec![Cidr { addr, prefix_len: 24 }],
-            };
-            state.owned = owned.into_iter().map(|(n, addr)| (n, record(n, addr))).collect();
-            state.voter = uid.map(|uid| Voter {
-                uid,
-                claims: Default::default(),
-            });
-            state
-        })
+        (entries, owned, seeds, proptest::option::of(0..2u64)).prop_map(
+            |(entries, owned, seeds, uid)| {
+                let range = Range { start: 0, end: 64 };
+                let seeds = seeds.into_iter().map(name).collect();
+                let mut state = Persisted::new(Head {
+                    peer: name(1),
+                    range,
+                    seeds,
+                });
+                state.ring.entries = entries
+                    .into_iter()
+                    .map(|(token, (peer, version))| Entry {
+                        token,
+                        peer: name(peer),
+                        version,
+                        free: 0,
+                        lessor: None,
+                    })
+                    .collect();
+                let record = |n: u64, addr| OwnedRecord {
+                    id: n.to_string(),
+                    is_container: false,
+                    cidrs: vec![Cidr {
+                        addr,
+                        prefix_len: 24,
+                    }],
+                };
+                state.owned = owned
+                    .into_iter()
+                    .map(|(n, addr)| (n, record(n, addr)))
+                    .collect();
+                state.voter = uid.map(|uid| Voter {
+                    uid,
+                    claims: Default::default(),
+                });
+                state
+            },
+        )
     }
 
     fn owners(old: &Persisted, new: &Persisted) -> BTreeMap<u64, Option<OwnedRecord>> {

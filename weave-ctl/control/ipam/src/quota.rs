@@ -45,9 +45,12 @@ impl Allocator {
         let owned = self.ring.owned_ranges(host);
         let is_exceeded = |subnet: &Cidr| {
             let all = subnet.range();
-            let overlapping = owned.iter().chain([&block]).filter(|range| range.overlaps(all));
-            let sizes =
-                overlapping.map(|range| span(range.start.max(all.start), range.end.min(all.end)).size());
+            let overlapping = owned
+                .iter()
+                .chain([&block])
+                .filter(|range| range.overlaps(all));
+            let sizes = overlapping
+                .map(|range| span(range.start.max(all.start), range.end.min(all.end)).size());
             sizes.map(u64::from).sum::<u64>() > subnet.size() / 2 || owned.len() >= MAX_ENTRIES
         };
         let mut concerned = self
@@ -104,7 +107,9 @@ impl Allocator {
         let named = self.networks.disjoint().map(|entry| entry.network.subnet);
         let mut subnets = named.chain([self.source_of(self.config.default_subnet)]);
         let subnet = subnets.find(|subnet| subnet.range().overlaps(block));
-        subnet.is_some_and(|subnet| self.space.count_free(subnet.range()) < self.block_size(subnet) / 4)
+        subnet.is_some_and(|subnet| {
+            self.space.count_free(subnet.range()) < self.block_size(subnet) / 4
+        })
     }
 
     /// Returns the named networks that are outside a member's scope.

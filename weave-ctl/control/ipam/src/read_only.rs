@@ -49,7 +49,8 @@ impl Allocator {
         // The undone changes had released the addresses of these containers, and Docker will not repeat the event.
         // Marking the containers as dead releases the addresses again.
         let released = undone.owned.records();
-        let released = released.filter(|r| r.is_container && self.owned.addresses_of(&r.id).is_empty());
+        let released =
+            released.filter(|r| r.is_container && self.owned.addresses_of(&r.id).is_empty());
         let released = released.map(|r| (r.id.clone(), Now::ZERO));
         undone.containers.dead.extend(released);
         *self = undone;
@@ -146,7 +147,11 @@ mod tests {
         disk.save(&mut net);
         let owners = disk.0.as_ref().unwrap().owned.values();
         let owners: Vec<&str> = owners.map(|record| record.id.as_str()).collect();
-        assert_eq!(owners, ["a", "b"], "the dead container's address is released");
+        assert_eq!(
+            owners,
+            ["a", "b"],
+            "the dead container's address is released"
+        );
         assert_eq!(net.allocate(0, "late", ALL), some("10.2.0.3/24"));
     }
 
@@ -171,10 +176,15 @@ mod tests {
         assert!(!net.allocators[0].has_ring() && net.allocators[0].take_changes().is_none());
 
         let state = net.encode_state(1);
-        net.at(0, |a, out| a.on_gossip(out, &state).map(drop)).unwrap();
-        assert_eq!(net.allocators[0].ring().entries, net.allocators[1].ring().entries);
+        net.at(0, |a, out| a.on_gossip(out, &state).map(drop))
+            .unwrap();
+        assert_eq!(
+            net.allocators[0].ring().entries,
+            net.allocators[1].ring().entries
+        );
         let state = net.encode_state(0);
-        net.at(2, |a, out| a.on_gossip(out, &state).map(drop)).unwrap();
+        net.at(2, |a, out| a.on_gossip(out, &state).map(drop))
+            .unwrap();
         assert!(net.allocators[2].has_ring());
     }
 }

@@ -74,7 +74,9 @@ impl Removals {
 
     /// Removes and returns this peer's removals that match.
     fn take(&mut self, matches: impl Fn(&Removal) -> bool) -> Vec<Removal> {
-        self.ours.extract_if(.., |removal| matches(removal)).collect()
+        self.ours
+            .extract_if(.., |removal| matches(removal))
+            .collect()
     }
 
     /// Records the takeover from `peer`, to object to another one.
@@ -105,10 +107,16 @@ impl Allocator {
         if_reachable: IfReachable,
     ) {
         match self.check_removal(out, text, if_reachable) {
-            Ok(Some(_)) if self.lifecycle.read_only => self.outbox.fail(request, IpamError::NotSaved),
+            Ok(Some(_)) if self.lifecycle.read_only => {
+                self.outbox.fail(request, IpamError::NotSaved)
+            }
             Ok(Some(peer)) => {
                 let until = out.now() + OBJECTION_TIME;
-                self.removals.ours.push(Removal { request, peer, until });
+                self.removals.ours.push(Removal {
+                    request,
+                    peer,
+                    until,
+                });
                 self.outbox.announce(TakeoverMessage::Intend { peer });
             }
             Ok(None) => {

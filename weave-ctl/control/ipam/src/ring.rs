@@ -159,7 +159,11 @@ impl Ring {
     }
 
     /// Returns `[token, next)` as ranges: two if it wraps around, the lower one last.
-    pub(super) fn parts(&self, token: Address, next: Address) -> impl Iterator<Item = Range> + use<> {
+    pub(super) fn parts(
+        &self,
+        token: Address,
+        next: Address,
+    ) -> impl Iterator<Item = Range> + use<> {
         let parts = if next > token {
             [span(token, next), span(token, token)]
         } else {
@@ -174,7 +178,10 @@ impl Ring {
         let wrapped = ends.map(|(first, last)| (span(self.range.start, first.token), last));
         let wrapped = wrapped.filter(|(low, _)| low.start < low.end);
         let rest = self.entries.iter().enumerate().map(|(index, entry)| {
-            let end = self.entries.get(index + 1).map_or(self.range.end, |e| e.token);
+            let end = self
+                .entries
+                .get(index + 1)
+                .map_or(self.range.end, |e| e.token);
             (span(entry.token, end), entry)
         });
         wrapped.into_iter().chain(rest)
@@ -203,7 +210,10 @@ impl Ring {
         if self.range == range {
             return Cow::Borrowed(self);
         }
-        let inside = self.entries.iter().filter(|entry| range.contains(entry.token));
+        let inside = self
+            .entries
+            .iter()
+            .filter(|entry| range.contains(entry.token));
         Cow::Owned(Self {
             entries: inside.copied().collect(),
             ..Self::new(range, self.peer)
@@ -212,7 +222,8 @@ impl Ring {
 
     /// Returns each entry with its addresses, without those that wrap around.
     pub(super) fn spans(&self) -> impl Iterator<Item = (Range, &Entry)> {
-        self.ranges().filter(|(range, entry)| range.start == entry.token)
+        self.ranges()
+            .filter(|(range, entry)| range.start == entry.token)
     }
 
     /// Returns the ranges of `peer`, ascending: one for each entry, two if it wraps around.
@@ -255,7 +266,9 @@ impl Ring {
     /// Returns the index of the entry that covers `addr`.
     fn index_covering(&self, addr: Address) -> Option<usize> {
         let after = self.entries.partition_point(|e| e.token <= addr);
-        after.checked_sub(1).or_else(|| self.entries.len().checked_sub(1))
+        after
+            .checked_sub(1)
+            .or_else(|| self.entries.len().checked_sub(1))
     }
 
     /// Returns the other peers with free space in `range`, in random order weighted by the amount of free
@@ -275,7 +288,10 @@ impl Ring {
             let within = end.saturating_sub(entry.token.max(range.start));
             *free.entry(entry.peer).or_default() += u64::from(entry.free.min(within));
         }
-        #[expect(clippy::cast_precision_loss, reason = "a random order needs no precision")]
+        #[expect(
+            clippy::cast_precision_loss,
+            reason = "a random order needs no precision"
+        )]
         let weigh = |(peer, total): (PeerName, u64)| (total as f64 * rng.random::<f64>(), peer);
         let mut weighed: Vec<(f64, PeerName)> = free.into_iter().map(weigh).collect();
         weighed.sort_by(|a, b| b.0.total_cmp(&a.0));
@@ -284,7 +300,11 @@ impl Ring {
 
     /// Returns the first other peer, in token order, for which `matches` returns true.
     pub(crate) fn successor(&self, mut matches: impl FnMut(PeerName) -> bool) -> Option<PeerName> {
-        let others = self.entries.iter().map(|e| e.peer).filter(|p| *p != self.peer);
+        let others = self
+            .entries
+            .iter()
+            .map(|e| e.peer)
+            .filter(|p| *p != self.peer);
         others.into_iter().find(|p| matches(*p))
     }
 

@@ -33,7 +33,10 @@ fn ring(holder: u64, entries: &[Entry]) -> Ring {
 
 fn tokens(ring: &Ring) -> Vec<(String, u64)> {
     let text = |e: &Entry| std::net::Ipv4Addr::from(e.token).to_string();
-    ring.entries.iter().map(|e| (text(e), e.peer.as_u64())).collect()
+    ring.entries
+        .iter()
+        .map(|e| (text(e), e.peer.as_u64()))
+        .collect()
 }
 
 #[test]
@@ -46,11 +49,22 @@ fn initial_division() {
         assert!(ring.check().is_ok());
         ring
     };
-    let starts = |n| tokens(&divided(n)).into_iter().map(|t| t.0).collect::<Vec<_>>();
+    let starts = |n| {
+        tokens(&divided(n))
+            .into_iter()
+            .map(|t| t.0)
+            .collect::<Vec<_>>()
+    };
     assert_eq!(starts(3), ["10.32.0.0", "10.40.0.0", "10.44.0.0"]);
     assert_eq!(
         starts(5),
-        ["10.32.0.0", "10.36.0.0", "10.40.0.0", "10.44.0.0", "10.46.0.0"]
+        [
+            "10.32.0.0",
+            "10.36.0.0",
+            "10.40.0.0",
+            "10.44.0.0",
+            "10.46.0.0"
+        ]
     );
     assert_eq!(divided(2).entries[1], entry(ip("10.40.0.0"), 2, 0, 524_288));
 
@@ -95,7 +109,13 @@ fn grants() {
             entry(80, 1, 0, 20),
         ],
     );
-    ring.grant(Range { start: 20, end: 100 }, peer(3));
+    ring.grant(
+        Range {
+            start: 20,
+            end: 100,
+        },
+        peer(3),
+    );
     assert_eq!(
         ring.entries,
         [
@@ -125,7 +145,10 @@ fn ownership_wraps_around() {
         ],
     );
     let r = |start, end| Range { start, end };
-    assert_eq!(ring.owned_ranges(peer(1)), [r(0, 10), r(40, 60), r(90, 100)]);
+    assert_eq!(
+        ring.owned_ranges(peer(1)),
+        [r(0, 10), r(40, 60), r(90, 100)]
+    );
     assert_eq!(ring.owned_ranges(peer(2)), [r(10, 40), r(60, 90)]);
     let owners: Vec<_> = [0, 10, 39, 40, 95]
         .iter()
@@ -145,15 +168,28 @@ fn ownership_wraps_around() {
 
 #[test]
 fn a_takeover_raises_versions_by_100() {
-    let mut ring = ring(1, &[entry(0, 2, 4, 9), entry(50, 1, 3, 0), entry(60, 2, 0, 40)]);
+    let mut ring = ring(
+        1,
+        &[entry(0, 2, 4, 9), entry(50, 1, 3, 0), entry(60, 2, 0, 40)],
+    );
     let moved = ring.transfer(peer(2), peer(1));
     assert_eq!(
         moved,
-        [Range { start: 0, end: 50 }, Range { start: 60, end: 100 }]
+        [
+            Range { start: 0, end: 50 },
+            Range {
+                start: 60,
+                end: 100
+            }
+        ]
     );
     assert_eq!(
         ring.entries,
-        [entry(0, 1, 104, 9), entry(50, 1, 3, 0), entry(60, 1, 100, 40)]
+        [
+            entry(0, 1, 104, 9),
+            entry(50, 1, 3, 0),
+            entry(60, 1, 100, 40)
+        ]
     );
 }
 
@@ -195,7 +231,10 @@ fn peers_with_more_space_are_asked_first() {
 #[test]
 fn invariants() {
     let text = |entries: &[Entry]| ring(1, entries).check().unwrap_err().to_string();
-    assert_eq!(text(&[entry(5, 1, 0, 0), entry(3, 1, 0, 0)]), "Ring not sorted");
+    assert_eq!(
+        text(&[entry(5, 1, 0, 0), entry(3, 1, 0, 0)]),
+        "Ring not sorted"
+    );
     assert_eq!(
         text(&[entry(5, 1, 0, 0), entry(5, 1, 0, 0)]),
         "Token appears twice in ring"
@@ -208,7 +247,11 @@ fn invariants() {
         text(&[entry(5, 1, 0, 6), entry(10, 1, 0, 0)]),
         "Entry 0.0.0.5-0.0.0.10 reporting too much free space: 6 > 5"
     );
-    assert!(ring(1, &[entry(5, 1, 0, 0), entry(10, 1, 0, 95)]).check().is_ok());
+    assert!(
+        ring(1, &[entry(5, 1, 0, 0), entry(10, 1, 0, 95)])
+            .check()
+            .is_ok()
+    );
 }
 
 /// Merges while all or none of the addresses are in use. Returns whether the ring changed, or the error text.
@@ -221,7 +264,10 @@ fn merge_errors() {
     let base = ring(1, &[entry(0, 1, 2, 50), entry(50, 2, 0, 50)]);
     let check = |theirs: &[Entry], text: &str| {
         let mut ours = base.clone();
-        assert_eq!(merge(&mut ours, &ring(2, theirs), true), Err(text.to_owned()));
+        assert_eq!(
+            merge(&mut ours, &ring(2, theirs), true),
+            Err(text.to_owned())
+        );
         assert_eq!(ours, base, "a failed merge must not change the ring");
     };
     let name = |n: u64| peer(n).to_string();
@@ -257,7 +303,10 @@ fn merge_errors() {
     );
 
     let mut last_is_ours = ring(1, &[entry(0, 2, 0, 50), entry(50, 1, 0, 50)]);
-    let theirs = ring(2, &[entry(0, 2, 0, 50), entry(50, 1, 0, 10), entry(60, 2, 0, 0)]);
+    let theirs = ring(
+        2,
+        &[entry(0, 2, 0, 50), entry(50, 1, 0, 10), entry(60, 2, 0, 0)],
+    );
     let text = format!(
         "Peer {} says it owns the IP range from 0.0.0.60, which I think I own",
         name(2)
@@ -285,7 +334,10 @@ fn merge_compares_seeds_before_ranges() {
         Err(RingError::DifferentSeeds)
     );
     let mut unseeded = ring(1, &[]);
-    assert_eq!(unseeded.merge(&theirs, |_| false), Err(RingError::DifferentRange));
+    assert_eq!(
+        unseeded.merge(&theirs, |_| false),
+        Err(RingError::DifferentRange)
+    );
     theirs = ring(2, &[entry(0, 2, 0, 100)]);
     theirs.seeds = vec![peer(2)];
     assert_eq!(unseeded.merge(&theirs, |_| false), Ok(true));
@@ -377,10 +429,22 @@ fn merge_decisions() {
 
 #[derive(Debug, Clone)]
 enum Step {
-    Merge { at: usize, from: usize },
-    Donate { from: usize, to: usize, range: Range },
-    Allocate { at: usize, range: Range },
-    Restart { at: usize },
+    Merge {
+        at: usize,
+        from: usize,
+    },
+    Donate {
+        from: usize,
+        to: usize,
+        range: Range,
+    },
+    Allocate {
+        at: usize,
+        range: Range,
+    },
+    Restart {
+        at: usize,
+    },
 }
 
 fn any_step() -> impl Strategy<Value = Step> {
@@ -468,7 +532,10 @@ fn a_later_version_of_an_own_entry_changes_the_ring_and_may_bring_a_split() {
     assert!(ours.entries[1].version >= 7);
 
     let mut ours = before;
-    let split = ring(2, &[entry(0, 1, 3, 50), entry(50, 1, 7, 25), entry(75, 2, 1, 25)]);
+    let split = ring(
+        2,
+        &[entry(0, 1, 3, 50), entry(50, 1, 7, 25), entry(75, 2, 1, 25)],
+    );
     assert_eq!(ours.merge(&split, |_| false), Ok(true));
     assert_eq!(ours.owner(80), Some(peer(2)));
 }

@@ -133,7 +133,9 @@ impl Allocator {
     /// Replaces the ring by the one that follows from the delegations. Returns whether an owner has changed.
     pub(super) fn derive_ring(&mut self) -> bool {
         let table = self.delegations.table();
-        if table.parts().next().is_none() || self.ring.is_empty() && !table.gaps(self.ring.range).is_empty() {
+        if table.parts().next().is_none()
+            || self.ring.is_empty() && !table.gaps(self.ring.range).is_empty()
+        {
             return false;
         }
         let [below, inside, above] = self.sections();
@@ -151,7 +153,8 @@ impl Allocator {
         // A member's entries stay apart, as it returns them one by one.
         all.dedup_by(|next, last| {
             let is_same_section = ![inside.start, inside.end].contains(&next.range.start);
-            let is_joined = is_same_section && next.owner == last.owner && self.is_admin(last.owner);
+            let is_joined =
+                is_same_section && next.owner == last.owner && self.is_admin(last.owner);
             if is_joined {
                 last.range.end = next.range.end;
                 last.version = last.version.max(next.version);
@@ -161,14 +164,17 @@ impl Allocator {
         let entry = |one: &Assignment| {
             let reported = self.delegations.used_by(one.owner).iter();
             let used = reported.filter(|(start, _)| one.range.contains(*start));
-            let free = used.fold(one.range.size(), |free, (_, count)| free.saturating_sub(*count));
+            let free = used.fold(one.range.size(), |free, (_, count)| {
+                free.saturating_sub(*count)
+            });
             Entry {
                 lessor: one.lessor,
                 ..Entry::new(one.range.start, one.owner, one.version as u32, free)
             }
         };
         let entries = Vec::from_iter(all.iter().map(entry));
-        let owners = |entries: &[Entry]| Vec::from_iter(entries.iter().map(|one| (one.token, one.peer)));
+        let owners =
+            |entries: &[Entry]| Vec::from_iter(entries.iter().map(|one| (one.token, one.peer)));
         let is_changed = owners(&entries) != owners(&self.ring.entries);
         self.ring.entries = entries;
         self.ring.seeds.clear();
@@ -196,12 +202,14 @@ impl Allocator {
         let parts = ranges
             .iter()
             .flat_map(|range| self.delegations.table().within(*range));
-        let assignments = parts.filter(|part| part.owner == from).map(|part| Assignment {
-            range: part.range,
-            owner: to,
-            version: part.version.saturating_add(step),
-            lessor: self.lessor_of(to),
-        });
+        let assignments = parts
+            .filter(|part| part.owner == from)
+            .map(|part| Assignment {
+                range: part.range,
+                owner: to,
+                version: part.version.saturating_add(step),
+                lessor: self.lessor_of(to),
+            });
         let assignments = Vec::from_iter(assignments);
         let Some(line) = self.delegations.delegate(assignments) else {
             return false;
@@ -222,8 +230,13 @@ impl Allocator {
             .into_iter()
             .flat_map(|members| members.roster().admins());
         let admins = Vec::from_iter(admins.map(|admin| admin.name));
-        let first = admins.iter().copied().filter(|admin| out.is_known(*admin)).min();
-        first == Some(self.config.name) && (admins.len() == 1 || self.gossip.has_compared_delegations)
+        let first = admins
+            .iter()
+            .copied()
+            .filter(|admin| out.is_known(*admin))
+            .min();
+        first == Some(self.config.name)
+            && (admins.len() == 1 || self.gossip.has_compared_delegations)
     }
 
     /// Creates the first ring, in which this admin owns everything.
@@ -287,14 +300,20 @@ impl Allocator {
         if self.lifecycle.read_only || self.lifecycle.departed || !self.is_synchronised(out) {
             return;
         }
-        let own_key = self.members().map(|members| members.credentials().key.public());
-        let mut assignments = if own_key.is_some_and(|key| self.delegations.count_by(key) >= MAX_DELEGATIONS)
-        {
-            self.checkpoint()
-        } else {
-            let unconfirmed = self.delegations.table().parts().filter(|part| !part.is_confirmed);
-            unconfirmed.map(|part| part.assignment).collect()
-        };
+        let own_key = self
+            .members()
+            .map(|members| members.credentials().key.public());
+        let mut assignments =
+            if own_key.is_some_and(|key| self.delegations.count_by(key) >= MAX_DELEGATIONS) {
+                self.checkpoint()
+            } else {
+                let unconfirmed = self
+                    .delegations
+                    .table()
+                    .parts()
+                    .filter(|part| !part.is_confirmed);
+                unconfirmed.map(|part| part.assignment).collect()
+            };
         if self.is_first_signer(out) {
             assignments.extend(self.unsigned());
             assignments.extend(self.unowned().map(|range| Assignment {

@@ -168,7 +168,8 @@ impl World {
     fn new(seed: u64) -> Self {
         let mut rng = SmallRng::seed_from_u64(seed);
         let count = rng.random_range(2..=if seed.is_multiple_of(10) { 20 } else { 6 });
-        let allocation_range = ["10.2.0.0/24", "10.2.0.0/22", "10.2.0.0/26"][rng.random_range(0..3)];
+        let allocation_range =
+            ["10.2.0.0/24", "10.2.0.0/22", "10.2.0.0/26"][rng.random_range(0..3)];
         let init_kind = InitKind::ALL[rng.random_range(0..4)];
         Self::build(seed, count, init_kind, allocation_range)
     }
@@ -297,7 +298,10 @@ impl World {
         if let Some(conflict) = allocator.conflicts().next() {
             panic!("seed {seed}: {n} in conflict: {}", conflict.text);
         }
-        assert!(allocator.orphans().is_empty(), "seed {seed}: {n} lost addresses");
+        assert!(
+            allocator.orphans().is_empty(),
+            "seed {seed}: {n} lost addresses"
+        );
         let messages = allocator.take_takeover_messages();
         let changes = allocator.take_changes();
         let replies = allocator.take_replies();
@@ -434,7 +438,9 @@ impl World {
         }
         self.step(to, |allocator, out| match kind {
             Kind::Unicast => allocator.on_unicast(out, peer(from), &payload),
-            Kind::Broadcast => allocator.on_broadcast(out, peer(from), &payload).map(|_| ()),
+            Kind::Broadcast => allocator
+                .on_broadcast(out, peer(from), &payload)
+                .map(|_| ()),
             Kind::Gossip => allocator.on_gossip(out, &payload).map(|_| ()),
             Kind::TakeoverMessage(message) => {
                 allocator.on_takeover_message(out, peer(from), message);
@@ -455,14 +461,20 @@ impl World {
         };
         let user = (n, id);
         let first = self.users.entry(addr).or_insert_with(|| user.clone());
-        assert_eq!(*first, user, "seed {}: {addr:#x} handed out twice", self.seed);
+        assert_eq!(
+            *first, user,
+            "seed {}: {addr:#x} handed out twice",
+            self.seed
+        );
     }
 
     /// Checks that no two peers have saved the same address as in use.
     fn check_disks(&self, changed: usize) {
         let addresses = |n: usize| -> BTreeSet<Address> {
             let records = self.nodes[n].disk.iter().flat_map(|d| d.owned.values());
-            records.flat_map(|r| r.cidrs.iter().map(|c| c.addr)).collect()
+            records
+                .flat_map(|r| r.cidrs.iter().map(|c| c.addr))
+                .collect()
         };
         let here = addresses(changed);
         for other in (0..self.nodes.len()).filter(|o| *o != changed) {
@@ -573,7 +585,11 @@ impl World {
             while !self.in_flight.is_empty() {
                 self.deliver(0);
                 deliveries += 1;
-                assert!(deliveries < 100_000, "seed {}: a storm of messages", self.seed);
+                assert!(
+                    deliveries < 100_000,
+                    "seed {}: a storm of messages",
+                    self.seed
+                );
             }
             if self.has_converged() {
                 return;
@@ -581,7 +597,11 @@ impl World {
         }
         for n in self.up() {
             let allocator = self.nodes[n].allocator.as_ref().unwrap();
-            println!("{n}: {:?} {:?}", allocator.ring().entries, self.nodes[n].requests);
+            println!(
+                "{n}: {:?} {:?}",
+                allocator.ring().entries,
+                self.nodes[n].requests
+            );
         }
         panic!("seed {}: not converged: {what}", self.seed);
     }
@@ -619,7 +639,12 @@ impl World {
     /// Removes one peer for good, with or without a handover. Another peer takes over the remaining ranges.
     fn remove_one_peer(&mut self) {
         let up = self.up();
-        if up.len() < 3 || self.nodes[up[0]].allocator.as_ref().is_none_or(|a| !a.has_ring()) {
+        if up.len() < 3
+            || self.nodes[up[0]]
+                .allocator
+                .as_ref()
+                .is_none_or(|a| !a.has_ring())
+        {
             return;
         }
         let victim = up[self.rng.random_range(0..up.len())];
@@ -672,7 +697,10 @@ fn run(seed: u64) -> usize {
         world.converge("one address for each");
         for n in world.up() {
             assert!(
-                world.users.values().any(|u| *u == (n, format!("last{round}"))),
+                world
+                    .users
+                    .values()
+                    .any(|u| *u == (n, format!("last{round}"))),
                 "seed {seed}"
             );
         }

@@ -64,10 +64,12 @@ impl RangeSet {
         let first = self.ranges.range(..=range.start).next_back();
         let first = first.map_or(range.start, |(&s, _)| s);
         let until = range.end.max(first);
-        self.ranges.range(first..until).filter_map(move |(&start, &end)| {
-            let clipped = span(start.max(range.start), end.min(range.end));
-            (clipped.start < clipped.end).then_some(clipped)
-        })
+        self.ranges
+            .range(first..until)
+            .filter_map(move |(&start, &end)| {
+                let clipped = span(start.max(range.start), end.min(range.end));
+                (clipped.start < clipped.end).then_some(clipped)
+            })
     }
 
     fn count(&self, range: Range) -> u32 {
@@ -188,7 +190,9 @@ impl Space {
         let chosen = sizes.find_map(|size: u32| {
             chunks.iter().rev().find_map(|chunk| {
                 let end = chunk.end - chunk.end % size;
-                let start = end.checked_sub(size).filter(|start| *start >= chunk.start)?;
+                let start = end
+                    .checked_sub(size)
+                    .filter(|start| *start >= chunk.start)?;
                 Some(span(start, end))
             })
         })?;
@@ -208,7 +212,10 @@ impl Space {
         self.counts = Counts::default();
         for &range in owned {
             self.all.insert(range);
-            let known = self.used.overlapping(range).chain(self.free.overlapping(range));
+            let known = self
+                .used
+                .overlapping(range)
+                .chain(self.free.overlapping(range));
             let mut known: Vec<Range> = known.collect();
             known.sort_unstable();
             let mut next = range.start;
@@ -318,7 +325,10 @@ mod tests {
         assert_eq!(largest_aligned(range(3, 18)), range(8, 16));
         assert_eq!(largest_aligned(range(0, 7)), range(0, 4));
         let chunk = range(ip("10.2.0.1"), ip("10.2.1.2"));
-        assert_eq!(largest_aligned(chunk), range(ip("10.2.0.128"), ip("10.2.1.0")));
+        assert_eq!(
+            largest_aligned(chunk),
+            range(ip("10.2.0.128"), ip("10.2.1.0"))
+        );
     }
 
     #[test]
@@ -363,7 +373,10 @@ mod tests {
         assert!(space.free(ip("10.0.0.2")).is_err());
         space.free(ip("10.0.0.1")).unwrap();
         assert!(space.covers_exactly(&[range(ip("10.0.0.0"), ip("10.0.0.4"))]));
-        assert_eq!((space.count_free(span(0, u32::MAX)), space.total_used()), (4, 0));
+        assert_eq!(
+            (space.count_free(span(0, u32::MAX)), space.total_used()),
+            (4, 0)
+        );
     }
 
     #[derive(Debug, Clone)]

@@ -26,7 +26,10 @@ impl Allocator {
             let start = range.start.max(of.start);
             span(start, range.end.min(of.end).max(start))
         };
-        let within = self.ring.ranges().filter(|(_, entry)| out.is_known(entry.peer));
+        let within = self
+            .ring
+            .ranges()
+            .filter(|(_, entry)| out.is_known(entry.peer));
         let free = within.map(|(range, entry)| {
             // The first and the last address of the subnet are never allocated.
             let usable = part(range, subnet.host_range());
@@ -43,16 +46,18 @@ impl Allocator {
     #[must_use]
     pub fn report(&self, out: &dyn ChannelContext) -> weave_api_types::Ipam {
         let ring = self.ring.cut_to(self.config.allocation_range.range());
-        let entries = ring.ranges().map(|(range, entry)| weave_api_types::RingEntry {
-            token: Ipv4Addr::from(range.start).to_string(),
-            size: range.size().into(),
-            peer: entry.peer.to_string(),
-            nickname: self.nickname(out, entry.peer),
-            is_known_peer: out.is_known(entry.peer),
-            version: entry.version.into(),
-            free: Some(entry.free.into()),
-            unreachable_seconds: self.absent_for(out.now(), entry.peer).map(|d| d.as_secs()),
-        });
+        let entries = ring
+            .ranges()
+            .map(|(range, entry)| weave_api_types::RingEntry {
+                token: Ipv4Addr::from(range.start).to_string(),
+                size: range.size().into(),
+                peer: entry.peer.to_string(),
+                nickname: self.nickname(out, entry.peer),
+                is_known_peer: out.is_known(entry.peer),
+                version: entry.version.into(),
+                free: Some(entry.free.into()),
+                unreachable_seconds: self.absent_for(out.now(), entry.peer).map(|d| d.as_secs()),
+            });
         let claims = self.pending.claims.iter();
         let claims = claims.map(|claim| weave_api_types::PendingClaim {
             ident: claim.id.clone(),
@@ -82,10 +87,15 @@ impl Allocator {
             default_subnet: self.config.default_subnet.to_string(),
             ipv6_prefix: None,
             default_subnet_free: self.default_subnet_free(out),
-            quota_reached: self.subnets_at_quota().map(|subnet| subnet.to_string()).collect(),
+            quota_reached: self
+                .subnets_at_quota()
+                .map(|subnet| subnet.to_string())
+                .collect(),
             entries: entries.collect(),
             pending_claims: claims.collect(),
-            pending_allocates: allocates.map(|a| format!("{} {}", a.id, a.subnet)).collect(),
+            pending_allocates: allocates
+                .map(|a| format!("{} {}", a.id, a.subnet))
+                .collect(),
             pending_seconds: self.pending.allocates_since.map(waited).filter(|s| *s > 0),
             unconfirmed_heir: self.lifecycle.heir.map(|heir| self.full_name(heir)),
             can_create_ring: self.can_create_ring(out),

@@ -13,7 +13,12 @@ use super::takeover_channel::TakeoverMessage;
 
 impl Allocator {
     /// Assigns all ranges of `from` to `to`, tells all peers, and returns the ranges.
-    fn transfer(&mut self, out: &mut dyn ChannelContext, from: PeerName, to: PeerName) -> Vec<Range> {
+    fn transfer(
+        &mut self,
+        out: &mut dyn ChannelContext,
+        from: PeerName,
+        to: PeerName,
+    ) -> Vec<Range> {
         let ranges = self.ring.owned_ranges(from);
         if ranges.is_empty() {
             return ranges;
@@ -57,7 +62,13 @@ impl Allocator {
         let all = self.peers.nicknames.iter();
         let named = all.filter_map(|(name, nickname)| (nickname == text).then_some(*name));
         named
-            .min_by_key(|p| (*p == self.config.name, !owners.contains(p), out.is_known(*p)))
+            .min_by_key(|p| {
+                (
+                    *p == self.config.name,
+                    !owners.contains(p),
+                    out.is_known(*p),
+                )
+            })
             .or_else(|| text.parse().ok())
     }
 
@@ -121,6 +132,9 @@ impl Allocator {
         let known = admin.or_else(|| self.ring.successor(|p| out.is_known(p) && is_permanent(p)));
         let newcomer = || named().find(|p| out.is_known(*p) && !self.ring.owns(*p));
         let any = || self.ring.successor(is_permanent);
-        known.or_else(newcomer).or_else(any).or_else(|| named().next())
+        known
+            .or_else(newcomer)
+            .or_else(any)
+            .or_else(|| named().next())
     }
 }

@@ -74,7 +74,10 @@ impl TakeoverMessage {
         for message in &mut messages {
             if let Self::InUse { addresses } = message {
                 for (_, id) in addresses {
-                    *id = printable(id.as_bytes()).chars().take(MAX_ID_LENGTH).collect();
+                    *id = printable(id.as_bytes())
+                        .chars()
+                        .take(MAX_ID_LENGTH)
+                        .collect();
                 }
             }
         }
@@ -101,8 +104,12 @@ impl TakeoverChannel {
         }
         let any = !messages.is_empty();
         let room = MAX_QUEUED.saturating_sub(self.received.len());
-        self.received
-            .extend(messages.into_iter().take(room).map(|message| (from, message)));
+        self.received.extend(
+            messages
+                .into_iter()
+                .take(room)
+                .map(|message| (from, message)),
+        );
         any
     }
 }
@@ -126,7 +133,12 @@ impl Channel for TakeoverChannel {
     }
 
     /// With host keys only unicasts count, as their senders are authentic.
-    fn on_broadcast(&mut self, out: &mut dyn ChannelContext, from: PeerName, payload: &[u8]) -> Relayed {
+    fn on_broadcast(
+        &mut self,
+        out: &mut dyn ChannelContext,
+        from: PeerName,
+        payload: &[u8],
+    ) -> Relayed {
         let pass_on = out.locked_keys().is_none() && self.receive(out, from, payload);
         Ok(pass_on.then(|| Arc::new(payload.to_vec()) as GossipData))
     }
@@ -141,7 +153,9 @@ impl Channel for TakeoverChannel {
 
     fn merge(&self, old: GossipData, new: GossipData) -> GossipData {
         match (old.downcast_ref::<Vec<u8>>(), new.downcast_ref::<Vec<u8>>()) {
-            (Some(a), Some(b)) if a.len() + b.len() <= MAX_PAYLOAD => Arc::new([a.as_slice(), b].concat()),
+            (Some(a), Some(b)) if a.len() + b.len() <= MAX_PAYLOAD => {
+                Arc::new([a.as_slice(), b].concat())
+            }
             _ => new,
         }
     }

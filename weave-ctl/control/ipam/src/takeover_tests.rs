@@ -25,7 +25,8 @@ fn net(count: usize) -> Net {
 
 /// Delivers all messages of the takeover channel.
 fn deliver_takeover_messages(net: &mut Net) {
-    while let Some(from) = (0..net.allocators.len()).find(|n| !net.allocators[*n].outbox.messages.is_empty())
+    while let Some(from) =
+        (0..net.allocators.len()).find(|n| !net.allocators[*n].outbox.messages.is_empty())
     {
         for (to, message) in net.allocators[from].take_takeover_messages() {
             let all = 0..net.allocators.len();
@@ -47,7 +48,9 @@ fn owners(net: &Net, n: usize) -> BTreeSet<PeerName> {
 #[test]
 fn a_connected_peer_is_not_removed() {
     let mut net = net(2);
-    net.at(0, |a, out| a.remove_peer(out, 8, "host2", IfReachable::Refuse));
+    net.at(0, |a, out| {
+        a.remove_peer(out, 8, "host2", IfReachable::Refuse)
+    });
     let answer = net.answer(0).unwrap();
     assert!(
         answer.contains("00:00:00:00:00:02(host2) is still connected"),
@@ -57,7 +60,9 @@ fn a_connected_peer_is_not_removed() {
         answer.contains("weave status peers") && answer.contains("--force"),
         "{answer}"
     );
-    net.at(0, |a, out| a.remove_peer(out, 8, "host2", IfReachable::Force));
+    net.at(0, |a, out| {
+        a.remove_peer(out, 8, "host2", IfReachable::Force)
+    });
     assert_eq!(net.answer(0), None, "other peers can object");
     net.out.now += Duration::from_secs(1);
     net.at(0, |a, out| a.on_deadline(out));
@@ -69,7 +74,9 @@ fn concurrent_removals_of_one_peer_are_refused() {
     let mut net = net(3);
     net.cut_off(2);
     for n in [1, 0] {
-        net.at(n, |a, out| a.remove_peer(out, 8, "host3", IfReachable::Refuse));
+        net.at(n, |a, out| {
+            a.remove_peer(out, 8, "host3", IfReachable::Refuse)
+        });
     }
     deliver_takeover_messages(&mut net);
     net.out.now += Duration::from_secs(1);
@@ -79,7 +86,8 @@ fn concurrent_removals_of_one_peer_are_refused() {
     assert_eq!(net.answer(0).unwrap(), "64");
     let refused = net.answer(1).unwrap();
     assert!(
-        refused.starts_with("00:00:00:00:00:01(host1) is taking over from 00:00:00:00:00:03(host3)"),
+        refused
+            .starts_with("00:00:00:00:00:01(host1) is taking over from 00:00:00:00:00:03(host3)"),
         "{refused}"
     );
     assert_eq!(owners(&net, 1), [peer(0), peer(1)].into());
@@ -113,15 +121,28 @@ fn only_valid_takeover_messages_are_forwarded() {
     let mut out = super::sim::FakeContext::default();
     let message = TakeoverMessage::Intend { peer: peer(3) };
     let bytes = message.encode();
-    assert!(channel.on_broadcast(&mut out, peer(1), &bytes).unwrap().is_some());
+    assert!(
+        channel
+            .on_broadcast(&mut out, peer(1), &bytes)
+            .unwrap()
+            .is_some()
+    );
     for bad in [&b""[..], b"{}", b"\xff\n", &vec![b'\n'; 1 << 20]] {
-        assert!(channel.on_broadcast(&mut out, peer(1), bad).unwrap().is_none());
+        assert!(
+            channel
+                .on_broadcast(&mut out, peer(1), bad)
+                .unwrap()
+                .is_none()
+        );
         channel.on_unicast(&mut out, peer(1), bad).unwrap();
     }
     assert_eq!(channel.take_received(), [(peer(1), message.clone())]);
     // Two queued messages for the same neighbour are combined.
     let data = |message: &TakeoverMessage| -> GossipData { std::sync::Arc::new(message.encode()) };
-    let both = channel.merge(data(&message), data(&TakeoverMessage::Object { peer: peer(4) }));
+    let both = channel.merge(
+        data(&message),
+        data(&TakeoverMessage::Object { peer: peer(4) }),
+    );
     let payload = channel.encode(0, &both);
     channel.on_unicast(&mut out, peer(1), &payload).unwrap();
     assert_eq!(channel.take_received().len(), 2);

@@ -84,17 +84,23 @@ impl Reconcile for Allocator {
 
     fn versions(&self) -> Versions {
         let entries = self.gossiped_entries().iter();
-        entries.map(|e| (e.token.into(), record_version(e))).collect()
+        entries
+            .map(|e| (e.token.into(), record_version(e)))
+            .collect()
     }
 
     fn checksum(&self) -> Checksum {
         let entries = self.gossiped_entries().iter();
-        entries.map(|e| (e.token.into(), record_version(e))).collect()
+        entries
+            .map(|e| (e.token.into(), record_version(e)))
+            .collect()
     }
 
     fn record_version(&self, key: u64) -> Option<Version> {
         let entries = self.gossiped_entries();
-        let index = entries.binary_search_by_key(&key, |e| e.token.into()).ok()?;
+        let index = entries
+            .binary_search_by_key(&key, |e| e.token.into())
+            .ok()?;
         entries.get(index).map(record_version)
     }
 
@@ -205,7 +211,9 @@ fn decode(payload: &[u8]) -> Result<Decoded, WireError> {
     let mut entries = Vec::with_capacity(count);
     for _ in 0..count {
         let token = u32::from_be_bytes(input.array()?);
-        let owner = usize::try_from(input.uint()?).ok().and_then(|n| owners.get(n));
+        let owner = usize::try_from(input.uint()?)
+            .ok()
+            .and_then(|n| owners.get(n));
         let uint = |value: u64| u32::try_from(value).map_err(|_| WireError::OutOfRange("number"));
         entries.push(Entry {
             token,
@@ -254,7 +262,10 @@ mod tests {
         match rng.random_range(0..4) {
             0 | 1 => {
                 let owned = rings[index].owned_ranges(peer(index));
-                if let Some(range) = owned.get(rng.random_range(0..PEERS)).filter(|r| r.size() > 0) {
+                if let Some(range) = owned
+                    .get(rng.random_range(0..PEERS))
+                    .filter(|r| r.size() > 0)
+                {
                     let start = rng.random_range(range.start..range.end);
                     let end = rng.random_range(start..range.end) + 1;
                     rings[index].grant(Range { start, end }, peer(rng.random_range(0..PEERS)));
@@ -270,8 +281,9 @@ mod tests {
 
     /// Returns the entries that a peer with the versions `has` lacks.
     fn delta(of: &Ring, has: &Versions) -> Ring {
-        let lacks =
-            |e: &&Entry| record_version(e).is_newer_than(has.get(&e.token.into()).copied(), u32::MAX.into());
+        let lacks = |e: &&Entry| {
+            record_version(e).is_newer_than(has.get(&e.token.into()).copied(), u32::MAX.into())
+        };
         let entries: Vec<Entry> = of.entries.iter().filter(lacks).copied().collect();
         let (entries, ..) = decode(&encode(&entries, &BTreeMap::new())).unwrap();
         Ring {
@@ -329,7 +341,10 @@ mod tests {
     #[test]
     fn vectors_of_the_specification() {
         let entry = |token, owner, version, free| Entry::new(token, peer(owner), version, free);
-        let entries = [entry(0x0a20_0000, 0, 0, 524_288), entry(0x0a28_0000, 1, 3, 100)];
+        let entries = [
+            entry(0x0a20_0000, 0, 0, 524_288),
+            entry(0x0a28_0000, 1, 3, 100),
+        ];
         let nicknames = [(peer(0), "one".to_owned()), (peer(1), "two".to_owned())];
         let bytes = encode(&entries, &BTreeMap::from(nicknames));
         let hex: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();

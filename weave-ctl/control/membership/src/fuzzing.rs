@@ -82,6 +82,9 @@ pub fn roster_inputs() -> Vec<Vec<u8>> {
         addresses: vec!["host1:6783".to_owned()],
         settings: vec![Setting::Port(7000), Setting::Range(None)],
     };
-    let hello = format!(r#"{{"join":["{hash}",{}]}}"#, serde_json::json!(applicant(2)));
+    let hello = format!(
+        r#"{{"join":["{hash}",{}]}}"#,
+        serde_json::json!(applicant(2))
+    );
     vec![lines.concat().into(), token.encode().into(), hello.into()]
 }

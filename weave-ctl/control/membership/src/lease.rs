@@ -148,7 +148,11 @@ impl Lessor {
         match message {
             Message::Renew { asked } => {
                 self.0.insert(host, Some((now, ticket)));
-                Some(Message::Grant { asked, ticket, space })
+                Some(Message::Grant {
+                    asked,
+                    ticket,
+                    space,
+                })
             }
             Message::Leave { ticket } => {
                 let grant = self.0.get_mut(&host)?;
@@ -170,7 +174,9 @@ impl Lessor {
         let mut expired = Vec::new();
         for (host, absence) in hosts {
             match earlier.get(&host).copied().unwrap_or(Some((now, 0))) {
-                Some((at, ticket)) if now < at + absence => drop(self.0.insert(host, Some((at, ticket)))),
+                Some((at, ticket)) if now < at + absence => {
+                    drop(self.0.insert(host, Some((at, ticket))))
+                }
                 _ => expired.push(host),
             }
         }
@@ -205,7 +211,9 @@ mod tests {
     }
 
     fn is_expired(lessor: &mut Lessor, now: u64) -> bool {
-        !lessor.expired(at(now), [(HOST, ABSENCE)].into_iter()).is_empty()
+        !lessor
+            .expired(at(now), [(HOST, ABSENCE)].into_iter())
+            .is_empty()
     }
 
     #[test]

@@ -100,7 +100,13 @@ impl Keys for Members {
         Signature(self.credentials.key.sign_bytes(&message(subject, bytes)))
     }
 
-    fn is_signed_by(&self, peer: PeerName, subject: Subject, bytes: &[u8], signature: &Signature) -> bool {
+    fn is_signed_by(
+        &self,
+        peer: PeerName,
+        subject: Subject,
+        bytes: &[u8],
+        signature: &Signature,
+    ) -> bool {
         let message = message(subject, bytes);
         let mut keys = self.keys.get(&peer).into_iter().flatten();
         keys.any(|key| key.verifies(&message, &signature.0))

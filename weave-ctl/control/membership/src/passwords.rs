@@ -49,14 +49,18 @@ fn proof_of(password: &Password, session: &SessionKey, by_dialler: bool) -> Proo
         session.as_bytes().as_slice(),
         end(by_dialler),
     ];
-    Proof::from_bytes(with_wiped_stack(|| hmac_sha256(password.as_bytes(), &parts)))
+    Proof::from_bytes(with_wiped_stack(|| {
+        hmac_sha256(password.as_bytes(), &parts)
+    }))
 }
 
 /// Returns the proof of a password for one end of a key exchange. `binding` comes from the exporter of TLS (wire.md 14.2).
 #[must_use]
 pub fn exchange_proof(password: &Password, binding: &[u8; 32]) -> Hex<32> {
     let parts: [&[u8]; 2] = [b"weave session\0", binding];
-    Hex(with_wiped_stack(|| hmac_sha256(password.as_bytes(), &parts)))
+    Hex(with_wiped_stack(|| {
+        hmac_sha256(password.as_bytes(), &parts)
+    }))
 }
 
 fn end(is_dialler: bool) -> &'static [u8] {
@@ -126,7 +130,8 @@ impl Proofs {
     /// Returns the host key that the remote has proved; `None` if the proof is invalid, or for another connection.
     #[must_use]
     pub fn proved_key(&self, proof: &str) -> Option<PublicKey> {
-        let is_theirs = serde_json::from_str(proof).is_ok_and(|end: End| end == self.end(!self.outbound));
+        let is_theirs =
+            serde_json::from_str(proof).is_ok_and(|end: End| end == self.end(!self.outbound));
         if is_theirs {
             Purpose::Connection.signer(proof)
         } else {

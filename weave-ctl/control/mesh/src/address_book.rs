@@ -130,7 +130,10 @@ impl AddressBook {
     ) {
         self.update(name, nickname, &[addr], Source::Connection, unix_now);
         if let Some(peer) = self.peers.get_mut(&name) {
-            if peer.dialled.is_some_and(|dialled| dialled.ip() != addr.ip()) {
+            if peer
+                .dialled
+                .is_some_and(|dialled| dialled.ip() != addr.ip())
+            {
                 peer.dialled = None;
                 self.changed = true;
             }
@@ -202,7 +205,11 @@ impl AddressBook {
     }
 
     pub(crate) fn remove(&mut self, names: &BTreeSet<PeerName>) {
-        self.changed |= self.peers.extract_if(.., |name, _| names.contains(name)).count() > 0;
+        self.changed |= self
+            .peers
+            .extract_if(.., |name, _| names.contains(name))
+            .count()
+            > 0;
     }
 
     fn update(
@@ -236,7 +243,12 @@ impl AddressBook {
         };
         if !known {
             let older = peer.addresses.iter().filter(|known| !addrs.contains(known));
-            peer.addresses = addrs.iter().chain(older).take(MAX_ADDRESSES).copied().collect();
+            peer.addresses = addrs
+                .iter()
+                .chain(older)
+                .take(MAX_ADDRESSES)
+                .copied()
+                .collect();
         }
         if !known || peer.nickname != nickname || met && !peer.met {
             nickname.clone_into(&mut peer.nickname);
@@ -265,21 +277,34 @@ impl AddressBook {
     /// Removes peers that have been absent for too long.
     pub(crate) fn expire(&mut self, unix_now: i64) {
         let before = self.peers.len();
-        let keep = |peer: &KnownPeer| if peer.met { RETENTION } else { INDIRECT_RETENTION };
+        let keep = |peer: &KnownPeer| {
+            if peer.met {
+                RETENTION
+            } else {
+                INDIRECT_RETENTION
+            }
+        };
         self.peers
             .retain(|_, peer| unix_now.saturating_sub(peer.seen) <= keep(peer));
         self.changed |= self.peers.len() < before;
     }
 
     /// Peers that are unreachable, and may be dialled.
-    pub(crate) fn absent(&self, is_reachable: impl Fn(PeerName) -> bool) -> impl Iterator<Item = &KnownPeer> {
+    pub(crate) fn absent(
+        &self,
+        is_reachable: impl Fn(PeerName) -> bool,
+    ) -> impl Iterator<Item = &KnownPeer> {
         let peers = self.peers.values();
-        peers.filter(move |peer| peer.standing == DialPermission::Wanted && !is_reachable(peer.name))
+        peers
+            .filter(move |peer| peer.standing == DialPermission::Wanted && !is_reachable(peer.name))
     }
 
     /// Addresses at which the peers that are unreachable had connections.
     #[must_use]
-    pub(crate) fn absent_addresses(&self, is_reachable: impl Fn(PeerName) -> bool) -> BTreeSet<SocketAddr> {
+    pub(crate) fn absent_addresses(
+        &self,
+        is_reachable: impl Fn(PeerName) -> bool,
+    ) -> BTreeSet<SocketAddr> {
         let absent = self.absent(is_reachable);
         absent.flat_map(|peer| &peer.addresses).copied().collect()
     }
@@ -291,7 +316,11 @@ impl AddressBook {
 
     fn drop_address(&mut self, which: impl Fn(&KnownPeer, &SocketAddr) -> bool) {
         for peer in self.peers.values_mut() {
-            let all = peer.addresses.iter().chain(&peer.announced).chain(&peer.dialled);
+            let all = peer
+                .addresses
+                .iter()
+                .chain(&peer.announced)
+                .chain(&peer.dialled);
             let gone = Vec::from_iter(all.filter(|addr| which(peer, addr)).copied());
             peer.addresses.retain(|addr| !gone.contains(addr));
             peer.announced.retain(|addr| !gone.contains(addr));
@@ -311,8 +340,12 @@ impl AddressBook {
     pub(crate) fn forget(&mut self, ip: IpAddr) {
         let is_at_address = |peer: &KnownPeer| {
             // An announcement alone proves nothing: another site may use the same private subnet.
-            let mut current = peer.addresses.iter().filter(|addr| peer.announced.contains(addr));
-            peer.addresses.first().is_some_and(|addr| addr.ip() == ip) || current.any(|addr| addr.ip() == ip)
+            let mut current = peer
+                .addresses
+                .iter()
+                .filter(|addr| peer.announced.contains(addr));
+            peer.addresses.first().is_some_and(|addr| addr.ip() == ip)
+                || current.any(|addr| addr.ip() == ip)
         };
         self.set(DialPermission::Forgotten, is_at_address);
         self.drop_address(|peer, addr| addr.ip() == ip && !is_at_address(peer));

@@ -45,10 +45,19 @@ fn absent_peers_are_dialled_at_former_addresses() {
     );
 
     for last in 3..9 {
-        address_book.record_connection(name(1), "h1", at(&format!("10.0.0.{last}:6783")), false, 300);
+        address_book.record_connection(
+            name(1),
+            "h1",
+            at(&format!("10.0.0.{last}:6783")),
+            false,
+            300,
+        );
     }
     assert_eq!(address_book.peers[&name(1)].addresses.len(), MAX_ADDRESSES);
-    assert_eq!(address_book.peers[&name(1)].addresses[0], at("10.0.0.8:6783"));
+    assert_eq!(
+        address_book.peers[&name(1)].addresses[0],
+        at("10.0.0.8:6783")
+    );
 }
 
 #[test]
@@ -106,7 +115,12 @@ fn forgotten_peers_are_not_dialled_again() {
 fn connected_peers_replace_peers_known_from_others() {
     let mut address_book = AddressBook::default();
     for number in 1..=2 * MAX_PEERS as u64 {
-        address_book.record_reported(name(number), "", &BTreeSet::from([at("10.0.0.1:6783")]), 100);
+        address_book.record_reported(
+            name(number),
+            "",
+            &BTreeSet::from([at("10.0.0.1:6783")]),
+            100,
+        );
     }
     assert_eq!(address_book.peers.len(), MAX_PEERS);
     for number in 1..=MAX_PEERS as u64 {

@@ -70,7 +70,10 @@ impl Mesh {
     pub fn addresses_of(&self, peer: PeerName) -> Vec<SocketAddr> {
         let ports = self.targets.ports(&self.links());
         let reported = self.reported_addresses_of(peer, &ports);
-        let connection = self.connections.with_peer(peer).filter(|(_, c)| !c.is_over_udp);
+        let connection = self
+            .connections
+            .with_peer(peer)
+            .filter(|(_, c)| !c.is_over_udp);
         let in_use = connection.map(|(_, c)| self.listen_address(c.remote_addr, c.outbound));
         let in_use = in_use.filter(|address| is_plausible(address.ip()));
         let others = self.candidates(peer, Some(&reported), &ports);
@@ -81,7 +84,8 @@ impl Mesh {
     /// choose these freely.
     #[must_use]
     pub fn observed_addresses_of(&self, peer: PeerName) -> Vec<SocketAddr> {
-        let mut all = Vec::from_iter(self.reported_addresses_of(peer, &self.targets.ports(&self.links())));
+        let mut all =
+            Vec::from_iter(self.reported_addresses_of(peer, &self.targets.ports(&self.links())));
         if let Some(known) = self.address_book.get(peer) {
             all.extend(known.dialled);
             all.extend(&known.addresses);
@@ -95,14 +99,18 @@ impl Mesh {
     pub fn wants_connection(&self, peer: PeerName) -> bool {
         let is_lost = self.peers.get(peer).is_none() && self.address_book.may_dial(peer);
         let is_chosen = !self.peers.is_partial() || self.neighbours.wants(peer);
-        self.config.discovery && (is_lost || is_chosen && self.targets.room(self.connections.len()) > 0)
+        self.config.discovery
+            && (is_lost || is_chosen && self.targets.room(self.connections.len()) > 0)
     }
 
     /// Returns the public addresses of this host that are on none of its interfaces: first those at which neighbours have
     /// dialled it, then those at which they see it.
     #[must_use]
     pub fn public_addresses(&self) -> Vec<SocketAddr> {
-        let neighbours = self.connections.peers().filter_map(|name| self.peers.get(name));
+        let neighbours = self
+            .connections
+            .peers()
+            .filter_map(|name| self.peers.get(name));
         let links = neighbours.filter_map(|peer| peer.connection_with(self.config.name));
         let dialled = links.filter(|link| link.outbound);
         let dialled = dialled.filter_map(|link| link.remote_addr.parse().ok());
@@ -128,11 +136,18 @@ impl Mesh {
             let mut interfaces = self.own_addresses.interfaces.clone();
             interfaces.retain(|ip| self.may_be_peer(*ip));
             interfaces.truncate(MAX_ANNOUNCED.saturating_sub(all.len() + MAX_TRANSLATED));
-            all.extend(interfaces.iter().map(|ip| SocketAddr::new(*ip, self.config.port)));
+            all.extend(
+                interfaces
+                    .iter()
+                    .map(|ip| SocketAddr::new(*ip, self.config.port)),
+            );
             all.extend(self.translated_addresses());
         }
         let addresses = distinct(all, MAX_ANNOUNCED);
-        if self.own().is_some_and(|record| record.addresses != addresses) {
+        if self
+            .own()
+            .is_some_and(|record| record.addresses != addresses)
+        {
             self.peers.change_own(|record| record.addresses = addresses);
             self.schedule_update(now, None);
         }
@@ -143,7 +158,11 @@ impl Mesh {
         is_plausible(ip) && !ranges.iter().any(|range| range.contains(ip))
     }
 
-    fn reported_address(&self, link: &ConnectionSummary, ports: &BTreeSet<u16>) -> Option<SocketAddr> {
+    fn reported_address(
+        &self,
+        link: &ConnectionSummary,
+        ports: &BTreeSet<u16>,
+    ) -> Option<SocketAddr> {
         let address = dialable_address(&link.remote_addr, link.outbound, self.config.port, ports)?;
         self.may_be_peer(address.ip()).then_some(address)
     }
@@ -151,7 +170,8 @@ impl Mesh {
     /// Returns the plausible addresses in a peer's own record.
     fn announced_addresses(&self, peer: &PeerSummary, ports: &BTreeSet<u16>) -> Vec<SocketAddr> {
         let is_authenticated = self.address_settings.is_authenticated;
-        let is_allowed = |port: u16| ports.contains(&port) || is_authenticated && port >= FIRST_USER_PORT;
+        let is_allowed =
+            |port: u16| ports.contains(&port) || is_authenticated && port >= FIRST_USER_PORT;
         let all = peer.addresses.iter().copied().map(canonical);
         all.filter(|address| self.may_be_peer(address.ip()) && is_allowed(address.port()))
             .collect()
@@ -180,15 +200,20 @@ impl Mesh {
         all.sort_by_key(|address| !self.targets.is_direct(*address));
         // Another site may use the same private subnet.
         let is_own = |address: &SocketAddr| {
-            address.port() == self.config.port && self.own_addresses.interfaces.contains(&address.ip())
+            address.port() == self.config.port
+                && self.own_addresses.interfaces.contains(&address.ip())
         };
-        let all = proven.into_iter().chain(all).filter(|address| !is_own(address));
+        let all = proven
+            .into_iter()
+            .chain(all)
+            .filter(|address| !is_own(address));
         distinct(all, MAX_CANDIDATES)
     }
 
     /// Returns the addresses at which other peers are connected to a peer.
     fn reported_addresses_of(&self, peer: PeerName, ports: &BTreeSet<u16>) -> BTreeSet<SocketAddr> {
-        let reported = |other: &PeerSummary| self.reported_address(other.connection_with(peer)?, ports);
+        let reported =
+            |other: &PeerSummary| self.reported_address(other.connection_with(peer)?, ports);
         match self.peers.get(peer) {
             // Its own record tells where to look.
             Some(record) if self.peers.is_partial() => {
@@ -205,8 +230,9 @@ impl Mesh {
     /// Addresses of the peers that are connected to other peers, and should be connected to this one.
     pub(super) fn reported_addresses(&self, ports: &BTreeSet<u16>) -> Reported {
         if self.peers.is_partial() {
-            let is_indirect =
-                |peer: &PeerName| self.peers.get(*peer).is_some() && !self.has_tcp_connection(*peer);
+            let is_indirect = |peer: &PeerName| {
+                self.peers.get(*peer).is_some() && !self.has_tcp_connection(*peer)
+            };
             let wanted = self.neighbours.wanted().filter(is_indirect);
             return wanted
                 .map(|peer| (peer, self.reported_addresses_of(peer, ports)))
@@ -228,7 +254,12 @@ impl Mesh {
     }
 
     /// Copies the addresses in the topology to the address book.
-    pub(super) fn remember_addresses(&mut self, reported: &Reported, ports: &BTreeSet<u16>, unix_now: i64) {
+    pub(super) fn remember_addresses(
+        &mut self,
+        reported: &Reported,
+        ports: &BTreeSet<u16>,
+        unix_now: i64,
+    ) {
         let is_partial = self.peers.is_partial();
         // A placeholder has no nickname yet.
         let mut peers = Vec::from_iter(self.peers.iter().filter(|peer| peer.uid != 0));
@@ -236,12 +267,15 @@ impl Mesh {
             // Each peer remembers other ones, so that no failure takes all that it remembers.
             let own = self.config.name.as_u64();
             let is_remembered = |peer: &PeerSummary| self.address_book.get(peer.name).is_some();
-            peers.sort_by_cached_key(|peer| (!is_remembered(peer), mix(mix(own) ^ peer.name.as_u64())));
+            peers.sort_by_cached_key(|peer| {
+                (!is_remembered(peer), mix(mix(own) ^ peer.name.as_u64()))
+            });
             peers.truncate(MAX_REMEMBERED);
         }
         for peer in peers {
             let is_indirect = peer.name != self.config.name && !self.has_tcp_connection(peer.name);
-            let own_list = (is_partial && is_indirect).then(|| self.reported_addresses_of(peer.name, ports));
+            let own_list =
+                (is_partial && is_indirect).then(|| self.reported_addresses_of(peer.name, ports));
             if let Some(addresses) = own_list.as_ref().or(reported.get(&peer.name)) {
                 self.address_book
                     .record_reported(peer.name, &peer.nickname, addresses, unix_now);

@@ -130,7 +130,12 @@ pub trait Channel {
     ///
     /// # Errors
     /// Fails if the channel rejects the message, which closes the connection.
-    fn on_broadcast(&mut self, out: &mut dyn ChannelContext, from: PeerName, payload: &[u8]) -> Relayed;
+    fn on_broadcast(
+        &mut self,
+        out: &mut dyn ChannelContext,
+        from: PeerName,
+        payload: &[u8],
+    ) -> Relayed;
     /// Handles gossip (tag 4) from a neighbour and returns the new data in it, to forward to random neighbours.
     ///
     /// # Errors

@@ -49,7 +49,10 @@ pub(super) struct ChannelCounters(BTreeMap<&'static str, ChannelTraffic>);
 
 impl ChannelCounters {
     fn channel_mut(&mut self, channel: &str) -> &mut ChannelTraffic {
-        let channel = self.0.get_key_value(channel).map_or(OTHERS, |(name, _)| *name);
+        let channel = self
+            .0
+            .get_key_value(channel)
+            .map_or(OTHERS, |(name, _)| *name);
         self.0.entry(channel).or_default()
     }
 
@@ -66,7 +69,9 @@ impl ChannelCounters {
         let sent = match body {
             Body::Digest { .. } => &mut traffic.digests,
             Body::Records(_) => &mut traffic.records,
-            Body::List(_) | Body::Request(_) | Body::Announce { .. } | Body::Full => &mut traffic.lists,
+            Body::List(_) | Body::Request(_) | Body::Announce { .. } | Body::Full => {
+                &mut traffic.lists
+            }
         };
         sent.add(bytes);
     }
@@ -77,8 +82,9 @@ impl ChannelCounters {
 
     /// Counts a received message, except for reconcile messages: their channel is known only after decoding.
     pub(super) fn count_received(&mut self, message: &Message) {
-        let (Message::Gossip(envelope) | Message::Broadcast(envelope) | Message::Unicast { envelope, .. }) =
-            message
+        let (Message::Gossip(envelope)
+        | Message::Broadcast(envelope)
+        | Message::Unicast { envelope, .. }) = message
         else {
             return;
         };

@@ -87,7 +87,8 @@ impl Mesh {
         let isolated = |c: &Connection| c.established && c.remote != newcomer && others(c) <= 1;
         let counts = self.count_by_address(isolated);
         if counts.values().sum::<usize>() > self.config.conn_limit / 2 {
-            let count = |c: &Connection| counts.get(&c.remote_addr.ip()).copied().unwrap_or_default();
+            let count =
+                |c: &Connection| counts.get(&c.remote_addr.ip()).copied().unwrap_or_default();
             let candidates = self.connections.iter().filter(|(_, c)| isolated(c));
             return Some(candidates.max_by_key(|(_, c)| count(c))?.0);
         }

@@ -85,7 +85,8 @@ impl ConnectionTable {
 
     /// Returns whether a connection exists, and its queue has room for a relayed message of this size.
     pub(super) fn has_room_to_relay(&self, conn: ConnId, bytes: usize) -> bool {
-        self.get(conn).is_some_and(|c| c.queue.has_room_to_relay(bytes))
+        self.get(conn)
+            .is_some_and(|c| c.queue.has_room_to_relay(bytes))
     }
 
     /// Returns the number of the connection with a peer.
@@ -105,7 +106,9 @@ impl ConnectionTable {
     }
 
     pub(super) fn iter(&self) -> impl Iterator<Item = (ConnId, &Connection)> {
-        self.by_id.iter().map(|(conn, connection)| (*conn, connection))
+        self.by_id
+            .iter()
+            .map(|(conn, connection)| (*conn, connection))
     }
 
     pub(super) fn iter_mut(&mut self) -> impl Iterator<Item = (ConnId, &mut Connection)> {

@@ -109,7 +109,8 @@ impl Mesh {
             } else {
                 targets::Admission::Refused
             };
-            self.targets.record_answer(call.now, target, remote, admission);
+            self.targets
+                .record_answer(call.now, target, remote, admission);
         }
         if let Err(refusal) = verdict {
             self.refuse(call.now, conn, dialled, &refusal);
@@ -171,8 +172,8 @@ impl Mesh {
                 .get(FEATURE_LOST)
                 .into_iter()
                 .flat_map(|uids| uids.split(' '));
-            let is_dead =
-                old.remote_uid != theirs.uid || lost.any(|uid| u64::from_str_radix(uid, 16) == Ok(old.uid));
+            let is_dead = old.remote_uid != theirs.uid
+                || lost.any(|uid| u64::from_str_radix(uid, 16) == Ok(old.uid));
             let order = (handshake.is_over_udp, uid).cmp(&(old.is_over_udp, old.uid));
             let loses = order.is_gt() && !is_dead;
             let wins = order.is_lt() || is_dead;
@@ -251,7 +252,11 @@ impl Mesh {
     /// Returns the address at which the remote end of a connection presumably listens. Only a peer that was dialled has
     /// shown its port.
     pub(super) fn listen_address(&self, remote: SocketAddr, outbound: bool) -> SocketAddr {
-        let port = if outbound { remote.port() } else { self.config.port };
+        let port = if outbound {
+            remote.port()
+        } else {
+            self.config.port
+        };
         SocketAddr::new(remote.ip().to_canonical(), port)
     }
 
@@ -291,8 +296,13 @@ impl Mesh {
             // The address is of no use to TCP, but `forget` and `rmpeer` need an entry for the peer.
             self.update_address_book(call.unix_now);
         } else {
-            self.address_book
-                .record_connection(remote, nickname, listen_addr, requested, call.unix_now);
+            self.address_book.record_connection(
+                remote,
+                nickname,
+                listen_addr,
+                requested,
+                call.unix_now,
+            );
             if let Some(target) = dialled {
                 self.address_book.record_dialled(remote, target);
             }
@@ -307,11 +317,17 @@ impl Mesh {
         let near = self.peers.set_neighbour(remote, true);
         self.short_ids_changed(call.now, effect.as_slice());
         self.short_ids_changed(call.now, &[near]);
-        let restarted = self.peers.get(remote).is_some_and(|p| p.uid != features.uid);
+        let restarted = self
+            .peers
+            .get(remote)
+            .is_some_and(|p| p.uid != features.uid);
         let unreached = self.routes.next_hop(remote, Edges::Established).is_none();
         let uid = handshake.our_conn_id ^ features.conn_id;
         let unix = u64::try_from(call.unix_now).unwrap_or_default();
-        let reconciles = features.extra.get(FEATURE).is_some_and(|f| f == FEATURE_VALUE);
+        let reconciles = features
+            .extra
+            .get(FEATURE)
+            .is_some_and(|f| f == FEATURE_VALUE);
         let mut connection = Connection {
             remote,
             remote_addr,
@@ -378,7 +394,12 @@ impl Mesh {
     pub(super) fn send_full_channels(&mut self, call: &mut Call<'_>, conn: ConnId) {
         for name in call.channels.names() {
             if let Some(data) = self.full_state(call, name) {
-                self.put(call, conn, (Arc::from(name), Slot::Gossip), Item::Data(data));
+                self.put(
+                    call,
+                    conn,
+                    (Arc::from(name), Slot::Gossip),
+                    Item::Data(data),
+                );
             }
         }
     }
@@ -432,7 +453,12 @@ impl Mesh {
         }
     }
 
-    pub(super) fn remove_connection(&mut self, call: &mut Call<'_>, conn: ConnId, error: ConnectionError) {
+    pub(super) fn remove_connection(
+        &mut self,
+        call: &mut Call<'_>,
+        conn: ConnId,
+        error: ConnectionError,
+    ) {
         let Some(connection) = self.connections.remove(conn) else {
             return;
         };
@@ -456,9 +482,10 @@ impl Mesh {
         self.out.push(Output::Removed { conn, remote });
         match connection.dialled {
             Some(target) if is_released => self.targets.record_release(call.now, target),
-            Some(target) => self
-                .targets
-                .record_end(call.now, target, AttemptEnd::Lost, error, &mut self.rng),
+            Some(target) => {
+                self.targets
+                    .record_end(call.now, target, AttemptEnd::Lost, error, &mut self.rng)
+            }
             None => {}
         }
         self.collect_garbage(call);

@@ -156,7 +156,12 @@ impl Mesh {
     /// Creates a mesh that contains only this peer.
     #[must_use]
     pub fn new(config: Config, now: Now) -> Self {
-        let own = PeerSummary::unpublished(config.name, &config.nickname, config.uid, Some(config.short_id));
+        let own = PeerSummary::unpublished(
+            config.name,
+            &config.nickname,
+            config.uid,
+            Some(config.short_id),
+        );
         let peers = Peers::new(own);
         Self {
             rng: SmallRng::seed_from_u64(config.seed),
@@ -335,12 +340,14 @@ impl Mesh {
 
     fn connect(&mut self, now: Now, peers: Vec<ResolvedPeer>) {
         for peer in &peers {
-            self.address_book.allow_dialling(peer.addr.ip().to_canonical());
+            self.address_book
+                .allow_dialling(peer.addr.ip().to_canonical());
         }
         let is_explicit = self.peers.is_partial() && peers.len() <= MIN_NEIGHBOURS;
         if is_explicit {
             for peer in &peers {
-                self.neighbours.seek(now, canonical(self.targets.address(peer)));
+                self.neighbours
+                    .seek(now, canonical(self.targets.address(peer)));
             }
         }
         self.targets.connect(now, peers);
@@ -364,7 +371,11 @@ impl Mesh {
             self.requests.check,
             self.udp.deadline,
         ];
-        timers.into_iter().flatten().chain([self.timers.gossip]).min()
+        timers
+            .into_iter()
+            .flatten()
+            .chain([self.timers.gossip])
+            .min()
     }
 
     fn run_timers(&mut self, call: &mut Call<'_>) {
@@ -449,7 +460,9 @@ impl Mesh {
     /// Schedules a topology update after a change of the local record.
     pub(super) fn schedule_update(&mut self, now: Now, about: Option<PeerName>) {
         let peers = u32::try_from(self.peers.len()).unwrap_or(u32::MAX);
-        let delay = UPDATE_DELAY_PER_PEER.saturating_mul(peers).min(UPDATE_DELAY);
+        let delay = UPDATE_DELAY_PER_PEER
+            .saturating_mul(peers)
+            .min(UPDATE_DELAY);
         self.timers.update.get_or_insert(now + delay);
         self.timers.changed_peers.extend(about);
     }
@@ -472,7 +485,10 @@ impl Mesh {
         if effects.iter().any(|e| e.changed) {
             self.out.push(Output::ShortIdsChanged);
         }
-        if effects.iter().any(|e| e.displaced == Some(self.config.name)) {
+        if effects
+            .iter()
+            .any(|e| e.displaced == Some(self.config.name))
+        {
             self.reassign_short_id(now);
         }
     }
@@ -516,7 +532,9 @@ impl Mesh {
             if kept { None } else { indirect }
         };
         let Some(id) = id else {
-            tracing::debug!("no short ID is free: keeping the current one, although other peers claim it");
+            tracing::debug!(
+                "no short ID is free: keeping the current one, although other peers claim it"
+            );
             return;
         };
         self.lifecycle.short_id_changed_at = Some(now);

@@ -191,8 +191,11 @@ impl TcpCipher {
     pub fn seal(&mut self, message: &mut [u8]) -> Result<[u8; TAG], Exhausted> {
         let number = self.next.ok_or(Exhausted)?;
         let nonce = self.nonce(number).into();
-        let tag = with_wiped_stack(|| self.secretbox().encrypt_in_place_detached(&nonce, b"", message))
-            .map_err(|_| Exhausted)?;
+        let tag = with_wiped_stack(|| {
+            self.secretbox()
+                .encrypt_in_place_detached(&nonce, b"", message)
+        })
+        .map_err(|_| Exhausted)?;
         self.next = number.checked_add(1);
         Ok(tag.into())
     }
@@ -373,6 +376,9 @@ mod tests {
         let key = SessionKey::new([0x77; 32]);
         let cipher = TcpCipher::new(&key, true);
         let printed = format!("{:?} {:?} {:?} {:?}", wombat(), alice(), key, cipher);
-        assert_eq!(printed, "Password(..) KeyPair(..) SessionKey(..) TcpCipher(..)");
+        assert_eq!(
+            printed,
+            "Password(..) KeyPair(..) SessionKey(..) TcpCipher(..)"
+        );
     }
 }

@@ -67,7 +67,10 @@ pub(super) struct Dialling {
 impl Dialling {
     /// Time at which the next alternative or poll is due.
     pub(super) fn next_deadline(&self) -> Option<Now> {
-        let open = self.rounds.values().filter(|round| !round.untried.is_empty());
+        let open = self
+            .rounds
+            .values()
+            .filter(|round| !round.untried.is_empty());
         let due = open.map(|round| round.next_at.max(self.paused_until));
         due.chain(self.poll_at).min()
     }
@@ -86,7 +89,8 @@ impl Mesh {
             round.untried.clear();
         }
         let conn = self.connections.id_of(peer);
-        if (conn.is_some() || uid == self.config.uid) && self.dialling.taken.len() < MAX_DISCOVERED {
+        if (conn.is_some() || uid == self.config.uid) && self.dialling.taken.len() < MAX_DISCOVERED
+        {
             self.dialling.taken.insert(target, conn);
         }
     }
@@ -122,11 +126,16 @@ impl Mesh {
         }
         remembered.retain(|address| !discovered.contains(address));
         // A partial mesh merely tries the peers that no traffic needs.
-        reported.retain(|peer, _| !self.peers.is_partial() || self.neighbours.needed.contains(peer));
+        reported
+            .retain(|peer, _| !self.peers.is_partial() || self.neighbours.needed.contains(peer));
         let reported = reported.into_values().flatten();
-        self.dialling.reported = reported.filter(|address| discovered.contains(address)).collect();
+        self.dialling.reported = reported
+            .filter(|address| discovered.contains(address))
+            .collect();
         self.targets.remember(call.now, remembered, &links);
-        let dialled = self.targets.refresh(call.now, &links, discovered, &mut self.rng);
+        let dialled = self
+            .targets
+            .refresh(call.now, &links, discovered, &mut self.rng);
         self.update_rounds(call.now, wanted, &dialled);
         self.out
             .extend(dialled.into_iter().map(|target| Output::Dial { target }));
@@ -154,10 +163,13 @@ impl Mesh {
             let reported = reported.get(&peer);
             let mut addresses = self.candidates(peer, reported, ports);
             // A neighbour may have had another name before. But peers behind one NAT router do share an address.
-            addresses.retain(|one| !in_use.contains(one) || reported.is_some_and(|all| all.contains(one)));
+            addresses.retain(|one| {
+                !in_use.contains(one) || reported.is_some_and(|all| all.contains(one))
+            });
             addresses.retain(|one| !self.dialling.taken.contains_key(one));
             // Zones are not remembered, as interfaces have other indexes after a reboot.
-            addresses.retain(|one| !is_link_local(one.ip()) && self.targets.has_family_of(*one, links));
+            addresses
+                .retain(|one| !is_link_local(one.ip()) && self.targets.has_family_of(*one, links));
             wanted.insert(peer, addresses);
         }
         wanted
@@ -176,7 +188,9 @@ impl Mesh {
                 continue;
             };
             let mut round = earlier.remove(&peer).unwrap_or_default();
-            round.untried.retain(|address| alternatives.contains(address));
+            round
+                .untried
+                .retain(|address| alternatives.contains(address));
             let has_news = alternatives
                 .iter()
                 .any(|address| !round.addresses.contains(address));
@@ -215,7 +229,9 @@ impl Mesh {
                 continue;
             }
             // A target has a schedule of its own.
-            round.untried.retain(|address| !self.targets.contains(*address));
+            round
+                .untried
+                .retain(|address| !self.targets.contains(*address));
             let Some(&target) = round.untried.front() else {
                 continue;
             };

@@ -27,7 +27,11 @@ impl Mesh {
 
     /// Chooses random neighbours for the periodic gossip of a channel. One whose latest checksum equals the local one
     /// needs no digest, and the channel is told that it agrees.
-    pub(super) fn neighbours_to_compare(&mut self, call: &mut Call<'_>, channel: &str) -> Vec<PeerName> {
+    pub(super) fn neighbours_to_compare(
+        &mut self,
+        call: &mut Call<'_>,
+        channel: &str,
+    ) -> Vec<PeerName> {
         let mut chosen = self.random_neighbours(self.config.name);
         let agrees = |name: PeerName| {
             let connection = self.connections.with_peer(name);

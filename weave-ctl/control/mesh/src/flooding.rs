@@ -53,7 +53,11 @@ impl Mesh {
         keys: impl Iterator<Item = u64>,
         from: Option<ConnId>,
     ) {
-        let changes = self.flooding.changes.entry(Arc::clone(channel)).or_default();
+        let changes = self
+            .flooding
+            .changes
+            .entry(Arc::clone(channel))
+            .or_default();
         changes.extend(keys.map(|key| (key, from)));
     }
 

@@ -34,9 +34,14 @@ pub fn message(data: &[u8]) {
     let Ok(Some(message)) = Message::decode(data) else {
         return;
     };
-    assert_eq!(Message::decode(&message.encode()), Ok(Some(message.clone())));
+    assert_eq!(
+        Message::decode(&message.encode()),
+        Ok(Some(message.clone()))
+    );
     match message {
-        Message::Gossip(envelope) | Message::Broadcast(envelope) if envelope.channel == "topology" => {
+        Message::Gossip(envelope) | Message::Broadcast(envelope)
+            if envelope.channel == "topology" =>
+        {
             topology(&envelope.payload);
         }
         _ => {}
@@ -78,7 +83,15 @@ pub fn reconcile(data: &[u8]) {
 pub fn reconcile_packets() -> Vec<Vec<u8>> {
     let versions = || {
         [1, 300, u64::MAX]
-            .map(|key| (key, Version { number: key, tag: 7 }))
+            .map(|key| {
+                (
+                    key,
+                    Version {
+                        number: key,
+                        tag: 7,
+                    },
+                )
+            })
             .into()
     };
     let list = List {
@@ -179,7 +192,14 @@ pub(crate) mod tests {
     fn gob() {
         run(
             super::gob,
-            &["ipam-accepted", "ipam-ring", "db-owned", "dns-two", "features"].map(vector),
+            &[
+                "ipam-accepted",
+                "ipam-ring",
+                "db-owned",
+                "dns-two",
+                "features",
+            ]
+            .map(vector),
         );
     }
 

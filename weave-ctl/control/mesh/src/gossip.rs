@@ -205,7 +205,9 @@ impl Mesh {
         }
         let hop = self.routes.next_hop(to, Edges::All);
         let hop = hop.ok_or(UnicastError::NoRoute(to))?;
-        self.connections.id_of(hop).ok_or(UnicastError::NotConnected(hop))
+        self.connections
+            .id_of(hop)
+            .ok_or(UnicastError::NotConnected(hop))
     }
 
     pub(super) fn neighbour(&self, conn: ConnId) -> Option<Neighbour> {
@@ -243,7 +245,9 @@ impl Mesh {
                 self.on_collision_report(call.now, *holder);
                 Ok(())
             }
-            Message::Gossip(envelope) | Message::Broadcast(envelope) | Message::Unicast { envelope, .. }
+            Message::Gossip(envelope)
+            | Message::Broadcast(envelope)
+            | Message::Unicast { envelope, .. }
                 if call
                     .channels
                     .get(&envelope.channel)
@@ -254,7 +258,9 @@ impl Mesh {
             }
             Message::Gossip(envelope) => self.on_gossip(call, conn, from, envelope),
             Message::Broadcast(envelope) => self.on_broadcast(call, conn, envelope),
-            Message::Unicast { to, envelope, raw } => self.on_unicast(call, conn, to, envelope, raw),
+            Message::Unicast { to, envelope, raw } => {
+                self.on_unicast(call, conn, to, envelope, raw)
+            }
             Message::Reconcile(payload) => {
                 self.on_reconcile(call, conn, &payload);
                 Ok(())
@@ -282,7 +288,9 @@ impl Mesh {
         from: PeerName,
         envelope: Envelope,
     ) -> Result<(), Rejected> {
-        let Envelope { channel, payload, .. } = envelope;
+        let Envelope {
+            channel, payload, ..
+        } = envelope;
         let relay = Relay::Gossip { except: from };
         if channel == TOPOLOGY {
             let (changed, _) = self.apply_topology(call, &payload);
@@ -291,14 +299,17 @@ impl Mesh {
             }
             return Ok(());
         }
-        let handled = self.with_channel(call, &channel, |c, context| c.on_gossip(context, &payload));
+        let handled =
+            self.with_channel(call, &channel, |c, context| c.on_gossip(context, &payload));
         if let Some(handled) = handled {
             let relay = self.relay_for_full_state(call, &channel, from);
             if let Some(data) = handled? {
                 self.relay_data(call, &channel, relay, data);
             }
         } else if let Some(name) = self.relayed_channel_name(call.now, &channel)
-            && let Some(payload) = self.relayed_channels.insert_if_new(call.now, &name, &payload)
+            && let Some(payload) = self
+                .relayed_channels
+                .insert_if_new(call.now, &name, &payload)
             && self.may_relay(call.now, conn)
         {
             self.relay(call, name, relay, Item::Relayed(VecDeque::from([payload])));
@@ -341,7 +352,12 @@ impl Mesh {
         } else if let Some(name) = self.relayed_channel_name(call.now, &channel)
             && self.may_relay(call.now, conn)
         {
-            self.relay(call, name, relay, Item::Relayed(VecDeque::from([payload.into()])));
+            self.relay(
+                call,
+                name,
+                relay,
+                Item::Relayed(VecDeque::from([payload.into()])),
+            );
         }
         Ok(())
     }
@@ -377,7 +393,10 @@ impl Mesh {
         }
         if channel == TOPOLOGY {
             // No peer sends topology unicasts, and the neighbour that relayed this one is not to blame.
-            self.skip_topology(format_args!("a unicast of {} bytes from {source}", payload.len()));
+            self.skip_topology(format_args!(
+                "a unicast of {} bytes from {source}",
+                payload.len()
+            ));
             return Ok(());
         }
         self.with_channel(call, &channel, |c, context| {
@@ -476,7 +495,10 @@ impl Mesh {
         self.short_ids_changed(now, &applied.short_ids);
         self.on_topology_received(now);
         if let Some((version, uid)) = applied.foreign_record {
-            tracing::info!(version, "overtaking a record of this peer that it has not made");
+            tracing::info!(
+                version,
+                "overtaking a record of this peer that it has not made"
+            );
             self.peers.change_own(|own| own.version = version);
             // Delayed, because a live clone publishes a newer record in turn.
             self.timers.update.get_or_insert(now + UPDATE_DELAY);
@@ -495,7 +517,12 @@ impl Mesh {
     pub(super) fn send_update(&mut self, call: &mut Call<'_>) {
         let mut names = std::mem::take(&mut self.timers.changed_peers);
         names.insert(self.config.name);
-        self.relay(call, TOPOLOGY.into(), self.to_any_neighbour(), Item::Peers(names));
+        self.relay(
+            call,
+            TOPOLOGY.into(),
+            self.to_any_neighbour(),
+            Item::Peers(names),
+        );
     }
 
     /// Sends the full state of every channel, each to a new random choice of neighbours.
@@ -509,8 +536,11 @@ impl Mesh {
         self.relay(call, TOPOLOGY.into(), relay, Item::AllPeers);
         for name in call.channels.names() {
             // Collecting the full state would read all records.
-            if all_agree && let Some(records) = call.channels.get(name).and_then(|c| c.reconcile()) {
-                self.connections.peers().for_each(|peer| records.up_to_date(peer));
+            if all_agree && let Some(records) = call.channels.get(name).and_then(|c| c.reconcile())
+            {
+                self.connections
+                    .peers()
+                    .for_each(|peer| records.up_to_date(peer));
             } else if let Some(data) = self.full_state(call, name) {
                 self.relay(call, name.into(), relay, Item::Data(data));
             }
@@ -524,12 +554,20 @@ impl Mesh {
     }
 
     pub(super) fn full_state(&mut self, call: &mut Call<'_>, channel: &str) -> Option<GossipData> {
-        self.with_channel(call, channel, |channel, context| channel.full_state(context))
-            .flatten()
+        self.with_channel(call, channel, |channel, context| {
+            channel.full_state(context)
+        })
+        .flatten()
     }
 
     /// Forwards an item now, or after the recalculation of routes if one is pending.
-    pub(super) fn relay(&mut self, call: &mut Call<'_>, channel: Arc<str>, relay: Relay, item: Item) {
+    pub(super) fn relay(
+        &mut self,
+        call: &mut Call<'_>,
+        channel: Arc<str>,
+        relay: Relay,
+        item: Item,
+    ) {
         if self.is_flooding() && self.flood_item(&channel, &item) {
             return;
         }
@@ -540,12 +578,16 @@ impl Mesh {
         // After a peer has joined, news of the topology comes from all neighbours. It goes on to one choice of neighbours,
         // and not to another choice for each sender.
         let relay = match relay {
-            Relay::Gossip { .. } if *channel == *TOPOLOGY && self.pending_gossip.has_gossip(&channel) => {
+            Relay::Gossip { .. }
+                if *channel == *TOPOLOGY && self.pending_gossip.has_gossip(&channel) =>
+            {
                 self.to_any_neighbour()
             }
             relay => relay,
         };
-        let is_full = self.pending_gossip.add((channel, relay), item, call.channels);
+        let is_full = self
+            .pending_gossip
+            .add((channel, relay), item, call.channels);
         if is_full {
             self.recalculate(call);
         }

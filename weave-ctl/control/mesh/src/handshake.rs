@@ -19,7 +19,15 @@ pub const STREAM: u8 = 0xf0;
 /// Returns the header that both sides send first: protocol name, lowest and highest version.
 #[must_use]
 pub const fn header(versions: &RangeInclusive<u8>) -> [u8; 7] {
-    [b'w', b'e', b'a', b'v', b'e', *versions.start(), *versions.end()]
+    [
+        b'w',
+        b'e',
+        b'a',
+        b'v',
+        b'e',
+        *versions.start(),
+        *versions.end(),
+    ]
 }
 
 /// Header of a host without a key.
@@ -76,7 +84,9 @@ fn advice(theirs: u8, ours: u8) -> &'static str {
         (KEYS, _) => {
             ": that cluster uses host keys; run 'weave stop', and 'weave join' with a token from 'weave invite'"
         }
-        (_, KEYS) => ": that host has no key; it needs 'weave join' with a token from 'weave invite'",
+        (_, KEYS) => {
+            ": that host has no key; it needs 'weave join' with a token from 'weave invite'"
+        }
         _ => "",
     }
 }
@@ -197,14 +207,19 @@ const CONN_ID: &str = "ConnID";
 const SHORT_ID: &str = "ShortID";
 const TRUSTED: &str = "Trusted";
 const OVERLAYS: &str = "Overlays";
-const KNOWN: [&str; 8] = [FLAVOUR, NAME, NICKNAME, UID, CONN_ID, SHORT_ID, TRUSTED, OVERLAYS];
+const KNOWN: [&str; 8] = [
+    FLAVOUR, NAME, NICKNAME, UID, CONN_ID, SHORT_ID, TRUSTED, OVERLAYS,
+];
 
 impl Features {
     /// Returns the dialect of the peer that has sent these features.
     #[must_use]
     pub fn dialect(&self) -> Dialect {
         let (key, version) = DIALECT;
-        if !self.extra.contains_key(crate::channel::FEATURE_IMPLEMENTATION) {
+        if !self
+            .extra
+            .contains_key(crate::channel::FEATURE_IMPLEMENTATION)
+        {
             Dialect::WeaveNet
         } else if self.extra.get(key).is_some_and(|theirs| theirs == version) {
             Dialect::Weave
@@ -225,7 +240,11 @@ impl Features {
             (TRUSTED, self.trusted.to_string()),
         ];
         map.extend(self.short_id.map(|id| (SHORT_ID, id.get().to_string())));
-        map.extend(self.overlays.as_ref().map(|names| (OVERLAYS, names.join(" "))));
+        map.extend(
+            self.overlays
+                .as_ref()
+                .map(|names| (OVERLAYS, names.join(" "))),
+        );
         let unknown = self
             .extra
             .iter()
@@ -269,7 +288,9 @@ impl Features {
             // The map is sorted, so the selection is always the same.
             extra: map
                 .iter()
-                .filter(|(key, value)| !KNOWN.contains(key) && key.len() + value.len() <= MAX_EXTRA_BYTES)
+                .filter(|(key, value)| {
+                    !KNOWN.contains(key) && key.len() + value.len() <= MAX_EXTRA_BYTES
+                })
                 .map(|(key, value)| ((*key).to_owned(), (*value).to_owned()))
                 .take(MAX_EXTRA)
                 .collect(),
@@ -397,7 +418,10 @@ mod tests {
 
     #[test]
     fn flags() {
-        assert_eq!((check_flag(0, false), check_flag(1, true)), (Ok(()), Ok(())));
+        assert_eq!(
+            (check_flag(0, false), check_flag(1, true)),
+            (Ok(()), Ok(()))
+        );
         let text = |flag, password| check_flag(flag, password).unwrap_err().to_string();
         assert_eq!(
             text(1, false),
@@ -478,8 +502,11 @@ mod tests {
             ("ShortID", "x"),
             ("Trusted", "x"),
         ];
-        let error =
-            |pairs: &[(&str, &str)]| Features::decode(&encode_strings(pairs)).unwrap_err().to_string();
+        let error = |pairs: &[(&str, &str)]| {
+            Features::decode(&encode_strings(pairs))
+                .unwrap_err()
+                .to_string()
+        };
         assert_eq!(error(&bad[1..]), "field PeerNameFlavour is missing");
         assert_eq!(error(&bad), "field ConnID is missing");
         let mut pairs = [&bad[..], &[("ConnID", "x")]].concat();

@@ -53,7 +53,13 @@ impl Mesh {
     }
 
     /// Handles the heartbeat of a weave peer. `clock` is in Unix seconds.
-    pub(super) fn on_checksum(&mut self, call: &mut Call<'_>, conn: ConnId, clock: i64, checksum: u64) {
+    pub(super) fn on_checksum(
+        &mut self,
+        call: &mut Call<'_>,
+        conn: ConnId,
+        clock: i64,
+        checksum: u64,
+    ) {
         let Some(connection) = self.connections.get_mut(conn).filter(|c| c.reconciles) else {
             return;
         };

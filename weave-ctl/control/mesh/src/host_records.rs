@@ -56,7 +56,11 @@ pub struct HostRecord<T> {
 
 /// Encodes a JSON object as a line without its line feed, signed if there are keys.
 #[must_use]
-pub fn encode(record: &impl Serialize, subject: Subject, keys: Option<&dyn signing::Keys>) -> String {
+pub fn encode(
+    record: &impl Serialize,
+    subject: Subject,
+    keys: Option<&dyn signing::Keys>,
+) -> String {
     let mut line = serde_json::to_string(record).unwrap_or_default();
     let Some(keys) = keys else { return line };
     line.pop();
@@ -308,7 +312,8 @@ impl<T: Content> HostRecords<T> {
     /// Returns whether a peer without room has replaced this host's record. That stands until the next [`Self::set_own`].
     fn is_own_fallback(&self, new: &Stored<T>) -> bool {
         let version = self.stored(self.name).map(|own| own.record.version);
-        version == Some(new.record.version) && self.own.fallback().as_ref() == Some(&new.record.content)
+        version == Some(new.record.version)
+            && self.own.fallback().as_ref() == Some(&new.record.content)
     }
 
     /// Overtakes a record in this host's name that would win against its own.
@@ -316,7 +321,8 @@ impl<T: Content> HostRecords<T> {
         let version = received.record.version;
         let next = match self.stored(self.name) {
             Some(own) => {
-                let differs = !(own.is_fallback && own.beats(&received)) && own.line != received.line;
+                let differs =
+                    !(own.is_fallback && own.beats(&received)) && own.line != received.line;
                 correction(own.record.version, version, differs, u64::MAX)
             }
             None => Some(version.wrapping_add(1)),
@@ -354,7 +360,9 @@ impl<C: HostChannel> RecordSet for C {
     fn receive(&mut self, out: &mut dyn ChannelContext, payload: &[u8]) -> (Keys, Keys) {
         let mut valid = Keys::new();
         let mut new = Keys::new();
-        let lines = payload.split(|byte| *byte == b'\n').flat_map(str::from_utf8);
+        let lines = payload
+            .split(|byte| *byte == b'\n')
+            .flat_map(str::from_utf8);
         for received in lines.filter_map(Stored::parse) {
             let peer = received.record.peer;
             let counts = out.is_known(peer) || self.outlives_peer(peer);
@@ -362,7 +370,11 @@ impl<C: HostChannel> RecordSet for C {
                 continue;
             }
             let is_verified = self.hosts().line(peer) == Some(&received.line);
-            if !is_verified && out.locked_keys().is_some_and(|keys| !received.is_genuine(keys)) {
+            if !is_verified
+                && out
+                    .locked_keys()
+                    .is_some_and(|keys| !received.is_genuine(keys))
+            {
                 continue;
             }
             valid.insert(peer.as_u64());

@@ -103,7 +103,9 @@ impl Message {
         Ok(match *tag {
             HEARTBEAT => Some(decode_checksum(payload).unwrap_or(Self::Heartbeat)),
             GOSSIP => decode_envelope(payload, *tag)?.map(|(_, envelope)| Self::Gossip(envelope)),
-            BROADCAST => decode_envelope(payload, *tag)?.map(|(_, envelope)| Self::Broadcast(envelope)),
+            BROADCAST => {
+                decode_envelope(payload, *tag)?.map(|(_, envelope)| Self::Broadcast(envelope))
+            }
             UNICAST => decode_envelope(payload, *tag)?.map(|(to, envelope)| {
                 let raw = Some(body.to_vec());
                 Self::Unicast { to, envelope, raw }
@@ -113,8 +115,14 @@ impl Message {
                 Self::OverlayControl { index, tag, data }
             }),
             RECONCILE => Some(Self::Reconcile(payload.to_vec())),
-            NAME_TAKEN => NameHolder::decode(payload)?.map(|holder| Self::NameTaken(Box::new(holder))),
-            PASSWORD => payload.try_into().ok().map(Proof::from_bytes).map(Self::Password),
+            NAME_TAKEN => {
+                NameHolder::decode(payload)?.map(|holder| Self::NameTaken(Box::new(holder)))
+            }
+            PASSWORD => payload
+                .try_into()
+                .ok()
+                .map(Proof::from_bytes)
+                .map(Self::Password),
             KEY => String::from_utf8(payload.to_vec()).ok().map(Self::Key),
             RELEASE => Some(Self::Release),
             _ => None,
@@ -180,7 +188,9 @@ fn decode_envelope(payload: &[u8], tag: u8) -> Result<Option<(PeerName, Envelope
 
 fn encode_envelope(tag: u8, to: Option<PeerName>, envelope: &Envelope) -> Vec<u8> {
     let mut encoder = Encoder::new();
-    encoder.encode_with(&Type::String, |out| put_bytes(out, envelope.channel.as_bytes()));
+    encoder.encode_with(&Type::String, |out| {
+        put_bytes(out, envelope.channel.as_bytes())
+    });
     for peer in [envelope.source].into_iter().chain(to) {
         encoder.encode_with(&Type::Uint, |out| put_uint(out, peer.as_u64()));
     }
@@ -303,9 +313,9 @@ mod tests {
             ("ff", None),
             (
                 "12 000102030405060708090a0b0c0d0e0f101112131415161718191a1b1c1d1e1f",
-                Some(Message::Password(Proof::from_bytes(std::array::from_fn(|n| {
-                    n as u8
-                })))),
+                Some(Message::Password(Proof::from_bytes(std::array::from_fn(
+                    |n| n as u8,
+                )))),
             ),
             ("12 0001", None),
             // Source zero; source of more than 48 bits; destination zero.
@@ -330,7 +340,10 @@ mod tests {
                 "05 030c0000 03060001 030a0000",
                 GobError::WrongType("destination"),
             ),
-            ("04 030c0000 03040001 030a0000", GobError::WrongType("source")),
+            (
+                "04 030c0000 03040001 030a0000",
+                GobError::WrongType("source"),
+            ),
             ("04 030c0005", GobError::Truncated),
         ] {
             assert_eq!(Message::decode(&unhex(hex)), Err(error), "{hex}");

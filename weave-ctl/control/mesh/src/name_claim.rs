@@ -137,7 +137,14 @@ impl Claim {
                 instance,
                 uid,
             } = *claim;
-            (Reverse(chosen), standing, Reverse(stake), since, instance, uid)
+            (
+                Reverse(chosen),
+                standing,
+                Reverse(stake),
+                since,
+                instance,
+                uid,
+            )
         };
         self.stake != Stake::Chosen && other.is_none_or(|other| order(self) > order(other))
     }
@@ -243,14 +250,26 @@ mod tests {
     fn the_peer_with_the_weaker_claim_yields() {
         use Stake::{Chosen, Containers, Nothing, Space};
         for (what, keeps, yields) in [
-            ("less to lose", claim(Space, 9, 9, 9), claim(Nothing, 1, 1, 1)),
-            ("no containers", claim(Containers, 9, 9, 9), claim(Space, 1, 1, 1)),
+            (
+                "less to lose",
+                claim(Space, 9, 9, 9),
+                claim(Nothing, 1, 1, 1),
+            ),
+            (
+                "no containers",
+                claim(Containers, 9, 9, 9),
+                claim(Space, 1, 1, 1),
+            ),
             (
                 "not chosen by hand",
                 claim(Chosen, 9, 9, 9),
                 claim(Containers, 1, 1, 1),
             ),
-            ("the later name", claim(Space, 5, 9, 9), claim(Space, 6, 1, 1)),
+            (
+                "the later name",
+                claim(Space, 5, 9, 9),
+                claim(Space, 6, 1, 1),
+            ),
             (
                 "same time: the higher instance",
                 claim(Space, 5, 3, 9),
@@ -282,9 +301,11 @@ mod tests {
             Standing::Alone,
             Standing::Joining,
         ]);
-        (stake, standing, 0..3_u64, 0..3_u64, 0..3_u64).prop_map(|(s, standing, since, i, uid)| Claim {
-            standing,
-            ..claim(s, since, i, uid)
+        (stake, standing, 0..3_u64, 0..3_u64, 0..3_u64).prop_map(|(s, standing, since, i, uid)| {
+            Claim {
+                standing,
+                ..claim(s, since, i, uid)
+            }
         })
     }
 

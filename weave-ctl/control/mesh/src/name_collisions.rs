@@ -71,7 +71,9 @@ pub enum Outcome {
     TheyYield,
     #[error("launch one of the two hosts with another --name")]
     NobodyYields,
-    #[error("both names were given with --name: launch one of the two hosts with another one, or without")]
+    #[error(
+        "both names were given with --name: launch one of the two hosts with another one, or without"
+    )]
     BothChosen,
     /// The name is bound to this host's key.
     #[error(
@@ -152,7 +154,9 @@ impl Mesh {
 
     fn our_claim(&self) -> Option<Claim> {
         let standing = self.standing();
-        self.name_conflict.ours.map(|ours| Claim { standing, ..ours })
+        self.name_conflict
+            .ours
+            .map(|ours| Claim { standing, ..ours })
     }
 
     /// Handles a topology record that another process published in this peer's name. Repeated records come
@@ -172,7 +176,8 @@ impl Mesh {
         rival.last = now;
         rival.times = rival.times.saturating_add(1);
         self.name_conflict.rival = Some(rival);
-        let is_alive = rival.times >= RIVAL_RECORDS && now.saturating_sub(rival.first) >= CONFIRMED_AFTER;
+        let is_alive =
+            rival.times >= RIVAL_RECORDS && now.saturating_sub(rival.first) >= CONFIRMED_AFTER;
         if is_alive {
             let chosen = self.is_name_fixed();
             let yields = !chosen && self.config.uid > uid;
@@ -275,7 +280,10 @@ impl Mesh {
             }
         }
         let place = address.map_or_else(String::new, |address| format!(" at {address}"));
-        let why = format!("host {nickname}{place} had the same name {}", self.config.name);
+        let why = format!(
+            "host {nickname}{place} had the same name {}",
+            self.config.name
+        );
         tracing::warn!(error = %why, %outcome, "duplicate peer name");
         let collision = Collision {
             nickname,
@@ -285,7 +293,8 @@ impl Mesh {
             outcome,
         };
         seen.insert(ip, collision);
-        if detection.yields && (detection.confirmed || now.saturating_sub(first) >= CONFIRMED_AFTER) {
+        if detection.yields && (detection.confirmed || now.saturating_sub(first) >= CONFIRMED_AFTER)
+        {
             self.out.push(Output::NameTaken(why));
         }
     }
@@ -294,7 +303,9 @@ impl Mesh {
         match theirs {
             _ if yields => Outcome::WeYield,
             None => Outcome::NobodyYields,
-            Some(theirs) if self.is_name_fixed() && theirs.stake == Stake::Chosen => Outcome::BothChosen,
+            Some(theirs) if self.is_name_fixed() && theirs.stake == Stake::Chosen => {
+                Outcome::BothChosen
+            }
             Some(_) => Outcome::TheyYield,
         }
     }

@@ -177,7 +177,11 @@ fn one_of_two_colliding_peers_yields_and_both_retry() {
                 .to_string()
                 .contains("peer names collision")
         );
-        assert!(matches!(status.retry, Some(Retry::In(_))), "{:?}", status.retry);
+        assert!(
+            matches!(status.retry, Some(Retry::In(_))),
+            "{:?}",
+            status.retry
+        );
         let seen: Vec<_> = mesh.collisions(seconds(599)).collect();
         assert_eq!(seen.len(), 1);
         assert_eq!(seen[0].nickname, format!("host{}", theirs.uid));
@@ -190,7 +194,12 @@ fn one_of_two_colliding_peers_yields_and_both_retry() {
 fn weave_net_and_chosen_names_never_yield() {
     let mut ours = mesh(SHARED, claim(Stake::Containers, 5, 1, 21));
     let weave_net = || handshake(1, 22, None, false);
-    assert!(gives_up(&ours.handle(Now::ZERO, 0, weave_net(), &mut NoChannels)));
+    assert!(gives_up(&ours.handle(
+        Now::ZERO,
+        0,
+        weave_net(),
+        &mut NoChannels
+    )));
     let mut ours = mesh(SHARED, claim(Stake::Chosen, 5, 1, 21));
     for at in [0, 20, 40] {
         assert!(!gives_up(&ours.handle(
@@ -232,7 +241,10 @@ fn a_common_neighbour_informs_both_peers() {
         assert!(added(&accept_peer(&mut third, 0, 1, resident)));
         let outputs = accept_peer(&mut third, 1, 2, newcomer);
         let closed = |o: &Output| matches!(o, Output::Close { conn: ConnId(2), reason } if reason.contains("names collision"));
-        assert!(!added(&outputs) && outputs.iter().any(closed), "{outputs:?}");
+        assert!(
+            !added(&outputs) && outputs.iter().any(closed),
+            "{outputs:?}"
+        );
         let resident_stays = third.connection_to(PeerName::from_u64(SHARED).unwrap());
         assert_eq!(resident_stays, Some(ConnId(1)), "nobody is kicked out");
         let to_newcomer = final_message(&outputs).unwrap();
@@ -300,7 +312,11 @@ fn unrelated_reports_are_ignored() {
     };
     let other = claim(Stake::Space, 1, 9, 22);
     for at in [0, 11, 22] {
-        assert!(!gives_up(&deliver(&mut mesh, at, &holder(SHARED + 1, other))));
+        assert!(!gives_up(&deliver(
+            &mut mesh,
+            at,
+            &holder(SHARED + 1, other)
+        )));
         assert!(
             !gives_up(&deliver(&mut mesh, at, &holder(SHARED, ours))),
             "ourselves"
@@ -319,7 +335,10 @@ fn a_restart_is_not_a_collision() {
     // The same process connects a second time; this must not hide the earlier process.
     accept_peer(&mut third, 2, 0, after);
     let again = accept_peer(&mut third, 3, 4, before);
-    assert!(!added(&again) && final_message(&again).is_some(), "{again:?}");
+    assert!(
+        !added(&again) && final_message(&again).is_some(),
+        "{again:?}"
+    );
 }
 
 #[test]

@@ -64,7 +64,10 @@ impl PendingLookups {
 
     /// Returns the names to look up now; each is answered by [`PendingLookups::failed`] or [`PendingLookups::remove`].
     pub(crate) fn due(&mut self, now: Now) -> Vec<String> {
-        let due = self.0.iter_mut().filter(|l| l.try_at.is_some_and(|at| at <= now));
+        let due = self
+            .0
+            .iter_mut()
+            .filter(|l| l.try_at.is_some_and(|at| at <= now));
         due.map(|lookup| {
             lookup.try_at = None;
             lookup.text.clone()
@@ -90,7 +93,11 @@ mod tests {
         lookups.add(now, "host".to_owned());
         for _ in 0..20 {
             assert_eq!(lookups.due(now), ["host"]);
-            assert_eq!((lookups.due(now).len(), lookups.next()), (0, None), "under way");
+            assert_eq!(
+                (lookups.due(now).len(), lookups.next()),
+                (0, None),
+                "under way"
+            );
             lookups.failed(now, "host", "unknown".to_owned());
             let next = lookups.next().unwrap_or_default();
             assert!(next > now && next <= now + LONGEST_PAUSE);

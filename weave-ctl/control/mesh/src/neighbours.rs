@@ -128,7 +128,8 @@ impl Mesh {
     /// applies, and a peer that publishes none, like Weave Net, keeps the mesh full. Must precede the first input.
     pub fn set_full_mesh_limit(&mut self, limit: usize) {
         let limit = u32::try_from(limit).unwrap_or(u32::MAX);
-        self.peers.change_own(|own| own.full_mesh_limit = Some(limit));
+        self.peers
+            .change_own(|own| own.full_mesh_limit = Some(limit));
     }
 
     /// Returns whether each peer connects to only a few others, and floods share one spanning tree. It depends on the
@@ -156,7 +157,9 @@ impl Mesh {
         let count = self.connections.len();
         // Many hosts join through the same one, which can release only those that have enough others.
         let is_entry = |c: &Connection| {
-            now < c.added_at + SETTLED_AFTER && c.dialled.is_some_and(|target| self.targets.is_direct(target))
+            now < c.added_at + SETTLED_AFTER
+                && c.dialled
+                    .is_some_and(|target| self.targets.is_direct(target))
         };
         let entries = usize::from(self.connections.values().any(is_entry));
         let lacking = (MIN_NEIGHBOURS + entries).saturating_sub(count);
@@ -166,7 +169,11 @@ impl Mesh {
             return;
         }
         let earlier = self.neighbours.chosen.peers.clone();
-        if self.neighbours.chosen.advance(now, LONGEST_NEIGHBOUR_INTERVAL) {
+        if self
+            .neighbours
+            .chosen
+            .advance(now, LONGEST_NEIGHBOUR_INTERVAL)
+        {
             let is_candidate = |peer: &&PeerSummary| {
                 peer.name != self.config.name && self.connections.id_of(peer.name).is_none()
             };
@@ -198,13 +205,17 @@ impl Mesh {
         lost.sort_by_key(|peer| Reverse((peer.lost.is_none(), peer.seen)));
         let limit = self.peers.full_mesh_limit();
         let is_large = self.peers.len() + lost.len() > limit;
-        let has_many_direct = self.config.discovery && self.targets.direct_addresses().count() > limit;
+        let has_many_direct =
+            self.config.discovery && self.targets.direct_addresses().count() > limit;
         let sought = &mut self.neighbours.sought;
         if !is_large || lost.is_empty() && !has_many_direct {
             *sought = Sample::default();
         } else if sought.advance(now, LONGEST_SEARCH_INTERVAL) {
-            sought.peers =
-                BTreeSet::from_iter(self.address_book.names().sample(&mut self.rng, MIN_NEIGHBOURS));
+            sought.peers = BTreeSet::from_iter(
+                self.address_book
+                    .names()
+                    .sample(&mut self.rng, MIN_NEIGHBOURS),
+            );
             let direct = self.targets.direct_addresses();
             sought.direct = BTreeSet::from_iter(direct.sample(&mut self.rng, MIN_NEIGHBOURS));
             for address in self.peers.iter().flat_map(|peer| &peer.addresses) {

@@ -62,7 +62,13 @@ impl Mesh {
     }
 
     /// Puts an item into a slot of a connection's queue without conversion.
-    pub(super) fn put_item(&mut self, conn: ConnId, key: Key, item: Item, channel: Option<&mut dyn Channel>) {
+    pub(super) fn put_item(
+        &mut self,
+        conn: ConnId,
+        key: Key,
+        item: Item,
+        channel: Option<&mut dyn Channel>,
+    ) {
         let Some(connection) = self.connections.get_mut(conn) else {
             return;
         };
@@ -84,7 +90,12 @@ impl Mesh {
 
     /// Returns the next message body to write on a connection (tag first, not encrypted); slots are encoded now.
     /// `None` means that nothing is pending until the next [`Output::Ready`]. `unix_now` is in seconds.
-    pub fn poll_send(&mut self, conn: ConnId, unix_now: i64, channels: &mut dyn Channels) -> Option<Vec<u8>> {
+    pub fn poll_send(
+        &mut self,
+        conn: ConnId,
+        unix_now: i64,
+        channels: &mut dyn Channels,
+    ) -> Option<Vec<u8>> {
         loop {
             let connection = self.connections.get_mut(conn)?;
             let Some(next) = connection.queue.pop() else {
@@ -164,7 +175,12 @@ impl Mesh {
     }
 
     /// Encodes as many peers as fit into one message; the others return to the slot.
-    fn encode_peers(&mut self, conn: ConnId, key: &Key, mut names: BTreeSet<PeerName>) -> Option<Vec<u8>> {
+    fn encode_peers(
+        &mut self,
+        conn: ConnId,
+        key: &Key,
+        mut names: BTreeSet<PeerName>,
+    ) -> Option<Vec<u8>> {
         let mut size = 0;
         let mut now: Vec<&PeerSummary> = Vec::new();
         while size < TOPOLOGY_CHUNK
@@ -192,8 +208,12 @@ impl Mesh {
 #[must_use]
 pub fn has_local_state(body: &[u8], us: PeerName, channel: &str) -> bool {
     match Message::decode(body) {
-        Ok(Some(Message::Gossip(envelope) | Message::Broadcast(envelope))) => envelope.channel == channel,
-        Ok(Some(Message::Unicast { envelope, .. })) => envelope.channel == channel && envelope.source == us,
+        Ok(Some(Message::Gossip(envelope) | Message::Broadcast(envelope))) => {
+            envelope.channel == channel
+        }
+        Ok(Some(Message::Unicast { envelope, .. })) => {
+            envelope.channel == channel && envelope.source == us
+        }
         Ok(Some(Message::Reconcile(bytes))) => {
             Packet::decode(&bytes).is_ok_and(|packet| packet.channel == channel)
         }

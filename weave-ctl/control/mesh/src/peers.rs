@@ -143,7 +143,12 @@ impl Peers {
             return true;
         };
         let signature = summary.signature.as_ref();
-        keys.accepts(summary.name, Subject::Topology, &signed_bytes(summary), signature)
+        keys.accepts(
+            summary.name,
+            Subject::Topology,
+            &signed_bytes(summary),
+            signature,
+        )
     }
 
     /// Returns the record of a peer.
@@ -295,7 +300,8 @@ impl Peers {
             if name == self.own {
                 let differs = summary.uid != known.uid;
                 let foreign =
-                    records::correction(known.version, summary.version, differs, u64::MAX).is_some();
+                    records::correction(known.version, summary.version, differs, u64::MAX)
+                        .is_some();
                 let later = |(version, _)| order(summary.version, version).is_gt();
                 if foreign && applied.foreign_record.is_none_or(later) {
                     applied.foreign_record = Some((summary.version, summary.uid));
@@ -321,7 +327,9 @@ impl Peers {
             // A newcomer's ID matters only once it has a route. A large mesh would otherwise compute its tables twice.
             let can_wait = |claimed: &Effect| old_id.is_none() && claimed.displaced.is_none();
             let claimed = claimed.filter(|claimed| !(self.is_partial() && can_wait(claimed)));
-            applied.short_ids.extend(released.into_iter().chain(claimed));
+            applied
+                .short_ids
+                .extend(released.into_iter().chain(claimed));
         }
         truncate_text(&mut summary.nickname, MAX_NICKNAME);
         let links = std::mem::take(&mut summary.connections);
@@ -395,7 +403,10 @@ impl Peers {
         for peer in &removed {
             self.totals.remove(peer);
             self.history.remove(&peer.name);
-            effects.extend(peer.short_id.map(|id| self.short_ids.release(id, peer.name)));
+            effects.extend(
+                peer.short_id
+                    .map(|id| self.short_ids.release(id, peer.name)),
+            );
         }
         (removed, effects)
     }
@@ -507,22 +518,30 @@ mod tests {
     fn foreign_records_in_the_local_name_are_reported() {
         let mut peers = Peers::new(summary(1, 11, 5, None, &[]));
         assert_eq!(
-            peers.apply(vec![summary(1, 11, 5, None, &[])]).foreign_record,
+            peers
+                .apply(vec![summary(1, 11, 5, None, &[])])
+                .foreign_record,
             None,
             "our own"
         );
         assert_eq!(
-            peers.apply(vec![summary(1, 11, 99, None, &[])]).foreign_record,
+            peers
+                .apply(vec![summary(1, 11, 99, None, &[])])
+                .foreign_record,
             Some((99, 11)),
             "in our name, but not from us"
         );
         assert_eq!(
-            peers.apply(vec![summary(1, 12, 4, None, &[])]).foreign_record,
+            peers
+                .apply(vec![summary(1, 12, 4, None, &[])])
+                .foreign_record,
             None,
             "older than we are"
         );
         assert_eq!(
-            peers.apply(vec![summary(1, 12, 5, None, &[])]).foreign_record,
+            peers
+                .apply(vec![summary(1, 12, 5, None, &[])])
+                .foreign_record,
             Some((5, 12))
         );
         assert_eq!(peers.get(name(1)).unwrap().uid, 11);

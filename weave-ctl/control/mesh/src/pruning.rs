@@ -50,7 +50,10 @@ impl Mesh {
 
     /// Schedules a round of pruning, if one may be needed.
     pub(super) fn schedule_pruning(&mut self, now: Now) {
-        if self.timers.prune.is_none() && self.connections.len() > MAX_NEIGHBOURS && self.may_prune() {
+        if self.timers.prune.is_none()
+            && self.connections.len() > MAX_NEIGHBOURS
+            && self.may_prune()
+        {
             self.timers.prune = Some(now + self.rng.random_range(INTERVAL..INTERVAL * 2));
         }
     }
@@ -66,7 +69,10 @@ impl Mesh {
     /// Returns whether either end has opened the connection with a neighbour for its traffic.
     fn is_on_demand(&self, neighbour: PeerName) -> bool {
         let reports = |from, to| {
-            let link = self.peers.get(from).and_then(|peer| peer.connection_with(to));
+            let link = self
+                .peers
+                .get(from)
+                .and_then(|peer| peer.connection_with(to));
             link.is_some_and(|link| link.on_demand)
         };
         reports(self.config.name, neighbour) || reports(neighbour, self.config.name)
@@ -97,7 +103,12 @@ impl Mesh {
         }
         spare.shuffle(&mut self.rng);
         // Floods are lost until all peers know the new tree.
-        spare.sort_by_key(|(_, name)| (self.routes.is_in_shared_tree(*name), !self.is_on_demand(*name)));
+        spare.sort_by_key(|(_, name)| {
+            (
+                self.routes.is_in_shared_tree(*name),
+                !self.is_on_demand(*name),
+            )
+        });
 
         // No peer counts fewer connections of this one, so none that this one relies on relies on it in turn.
         let settled = self.connections.values().filter(|c| is_settled(c));
@@ -113,7 +124,9 @@ impl Mesh {
         }
         spare.retain(|(_, name)| {
             let left = parts.get(name).and_then(|part| links.get_mut(part));
-            left.filter(|left| **left > 1).map(|left| *left -= 1).is_some()
+            left.filter(|left| **left > 1)
+                .map(|left| *left -= 1)
+                .is_some()
         });
         for (conn, _) in spare.into_iter().take(surplus) {
             self.mark_released(now, conn);
@@ -123,7 +136,10 @@ impl Mesh {
 
     /// Divides the neighbours that pass a filter into parts, which are connected through other peers that pass it. Returns
     /// the part of each, by the name of one of its members.
-    pub(super) fn parts_among(&self, passes: impl Fn(&PeerSummary) -> bool) -> BTreeMap<PeerName, PeerName> {
+    pub(super) fn parts_among(
+        &self,
+        passes: impl Fn(&PeerSummary) -> bool,
+    ) -> BTreeMap<PeerName, PeerName> {
         let member = |name: PeerName| {
             self.peers
                 .get(name)
@@ -139,8 +155,9 @@ impl Mesh {
                 }
                 let established = peer.connections.iter().filter(|link| link.established);
                 let others = established.filter_map(|link| member(link.name));
-                worklist
-                    .extend(others.filter(|p| p.is_established_with(peer.name) && reached.insert(p.name)));
+                worklist.extend(
+                    others.filter(|p| p.is_established_with(peer.name) && reached.insert(p.name)),
+                );
             }
         }
         parts

@@ -80,7 +80,9 @@ impl Item {
                 old.extend(new);
                 Item::Relayed(old)
             }
-            (Item::Data(old), Item::Data(new), Some(channel)) => Item::Data(channel.merge(old, new)),
+            (Item::Data(old), Item::Data(new), Some(channel)) => {
+                Item::Data(channel.merge(old, new))
+            }
             (Item::Changes(old, mut keys), Item::Changes(new, more), Some(channel)) => {
                 keys.extend(more);
                 Item::Changes(channel.merge(old, new), keys)
@@ -164,13 +166,20 @@ impl Queue {
     ) -> Result<bool, Overflow> {
         let (payloads, bytes) = item.relayed();
         let relays = payloads > 0;
-        if relays && (self.relayed.0 + payloads > MAX_RELAYED || self.relayed.1 + bytes > MAX_RELAYED_BYTES) {
+        if relays
+            && (self.relayed.0 + payloads > MAX_RELAYED
+                || self.relayed.1 + bytes > MAX_RELAYED_BYTES)
+        {
             return Ok(false);
         }
         let item = match self.slots.remove(&key) {
             Some(old) => old.merge(item, channel),
             None if self.slots.len() >= MAX_SLOTS => {
-                return if relays { Ok(false) } else { Err(self.overflow()) };
+                return if relays {
+                    Ok(false)
+                } else {
+                    Err(self.overflow())
+                };
             }
             None => item,
         };
@@ -192,7 +201,10 @@ impl Queue {
         }
         self.slots_next = false;
         let after = self.served.take().map_or(Bound::Unbounded, Bound::Excluded);
-        let mut turns = self.slots.range((after, Bound::Unbounded)).chain(&self.slots);
+        let mut turns = self
+            .slots
+            .range((after, Bound::Unbounded))
+            .chain(&self.slots);
         let key = turns.next()?.0.clone();
         let mut item = self.slots.remove(&key)?;
         if let Item::Relayed(list) = &mut item
@@ -235,7 +247,9 @@ mod tests {
     }
 
     fn names(list: &[u64]) -> BTreeSet<PeerName> {
-        list.iter().map(|n| PeerName::from_u64(*n).unwrap()).collect()
+        list.iter()
+            .map(|n| PeerName::from_u64(*n).unwrap())
+            .collect()
     }
 
     fn drain(queue: &mut Queue) -> Vec<String> {
@@ -243,7 +257,9 @@ mod tests {
             .map(|next| match next {
                 Next::Body(body) => format!("{body:?}"),
                 Next::Heartbeat => "heartbeat".to_owned(),
-                Next::Slot((channel, _), Item::Peers(names)) => format!("{channel} {}", names.len()),
+                Next::Slot((channel, _), Item::Peers(names)) => {
+                    format!("{channel} {}", names.len())
+                }
                 Next::Slot((channel, _), Item::AllPeers) => format!("{channel} all"),
                 Next::Slot((channel, _), Item::Relayed(list)) => format!("{channel} {:?}", list[0]),
                 Next::Slot((channel, _), _) => channel.to_string(),
@@ -264,8 +280,12 @@ mod tests {
         queue
             .put(key("t", Slot::Gossip), Item::Peers(names(&[2, 3])), None)
             .unwrap();
-        queue.put(key("x", Slot::Gossip), relayed(&[7]), None).unwrap();
-        queue.put(key("x", Slot::Gossip), relayed(&[8]), None).unwrap();
+        queue
+            .put(key("x", Slot::Gossip), relayed(&[7]), None)
+            .unwrap();
+        queue
+            .put(key("x", Slot::Gossip), relayed(&[8]), None)
+            .unwrap();
         for n in 1..=4 {
             queue.push(vec![n]).unwrap();
         }
@@ -273,10 +293,21 @@ mod tests {
         queue.push_heartbeat();
         assert_eq!(
             drain(&mut queue),
-            ["heartbeat", "[1]", "t 3", "[2]", "x [7]", "[3]", "x [8]", "[4]"]
+            [
+                "heartbeat",
+                "[1]",
+                "t 3",
+                "[2]",
+                "x [7]",
+                "[3]",
+                "x [8]",
+                "[4]"
+            ]
         );
         assert!(queue.is_empty());
-        queue.put(key("t", Slot::Gossip), Item::AllPeers, None).unwrap();
+        queue
+            .put(key("t", Slot::Gossip), Item::AllPeers, None)
+            .unwrap();
         queue
             .put(key("t", Slot::Gossip), Item::Peers(names(&[1])), None)
             .unwrap();
@@ -303,7 +334,12 @@ mod tests {
     #[test]
     fn excess_relayed_gossip_is_dropped() {
         let mut queue = Queue::default();
-        let many = |n: usize| key("x", Slot::Broadcast(PeerName::from_u64(n as u64 + 1).unwrap()));
+        let many = |n: usize| {
+            key(
+                "x",
+                Slot::Broadcast(PeerName::from_u64(n as u64 + 1).unwrap()),
+            )
+        };
         for n in 0..3 * MAX_RELAYED {
             assert_eq!(queue.put(many(n), relayed(&[1]), None), Ok(n < MAX_RELAYED));
         }

@@ -24,7 +24,8 @@ pub trait RecordSet {
     /// Checksum of all versions; see [`Reconcile::checksum`].
     fn sum(&self) -> Checksum {
         let keys = self.keys().into_iter();
-        keys.filter_map(|key| Some((key, self.version(key)?))).collect()
+        keys.filter_map(|key| Some((key, self.version(key)?)))
+            .collect()
     }
     /// Keys of the records that have changed and have not been announced to neighbours that reconcile.
     fn unannounced(&mut self) -> &mut Keys;
@@ -83,7 +84,12 @@ impl<T: RecordSet> Channel for T {
         Ok(())
     }
 
-    fn on_broadcast(&mut self, out: &mut dyn ChannelContext, _: PeerName, payload: &[u8]) -> Relayed {
+    fn on_broadcast(
+        &mut self,
+        out: &mut dyn ChannelContext,
+        _: PeerName,
+        payload: &[u8],
+    ) -> Relayed {
         let (valid, _) = self.receive(out, payload);
         Ok(pass_on(self.unannounced(), valid))
     }
@@ -139,7 +145,8 @@ impl<T: RecordSet> Reconcile for T {
 
     fn versions(&self) -> Versions {
         let keys = self.keys().into_iter();
-        keys.filter_map(|key| Some((key, self.version(key)?))).collect()
+        keys.filter_map(|key| Some((key, self.version(key)?)))
+            .collect()
     }
 
     fn checksum(&self) -> Checksum {

@@ -168,7 +168,10 @@ impl Shares {
     /// Updates the standing of all other peers. Returns whether any has changed.
     pub fn review(&mut self, standing: impl Fn(PeerName) -> Standing) -> bool {
         self.origins.retain(|_, (used, _)| *used > 0);
-        let others = self.origins.iter().filter(|(origin, _)| **origin != self.own);
+        let others = self
+            .origins
+            .iter()
+            .filter(|(origin, _)| **origin != self.own);
         let changed = others.filter(|(origin, (_, known))| standing(**origin) != *known);
         let changed: Vec<PeerName> = changed.map(|(origin, _)| *origin).collect();
         for origin in &changed {

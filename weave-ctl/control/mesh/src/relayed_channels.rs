@@ -57,8 +57,8 @@ impl RelayedChannels {
             return None;
         }
         while let Some((at, _)) = self.order.front() {
-            let full =
-                self.order.len() >= MAX_REMEMBERED || self.bytes + payload.len() > MAX_REMEMBERED_BYTES;
+            let full = self.order.len() >= MAX_REMEMBERED
+                || self.bytes + payload.len() > MAX_REMEMBERED_BYTES;
             if !full && now.saturating_sub(*at) <= RETENTION {
                 break;
             }
@@ -88,8 +88,14 @@ mod tests {
         let mut table = RelayedChannels::default();
         let x = table.channel(at(0), "x").unwrap();
         let y = table.channel(at(0), "y").unwrap();
-        assert_eq!(table.insert_if_new(at(0), &x, b"1").as_deref(), Some(&b"1"[..]));
-        assert!(table.insert_if_new(at(0), &y, b"1").is_some(), "another channel");
+        assert_eq!(
+            table.insert_if_new(at(0), &x, b"1").as_deref(),
+            Some(&b"1"[..])
+        );
+        assert!(
+            table.insert_if_new(at(0), &y, b"1").is_some(),
+            "another channel"
+        );
         assert!(table.insert_if_new(at(30), &x, b"1").is_none());
         assert!(
             table.insert_if_new(at(31), &x, b"1").is_none(),
@@ -123,7 +129,11 @@ mod tests {
             (MAX_REMEMBERED, MAX_REMEMBERED)
         );
         for n in 0..4 {
-            assert!(table.insert_if_new(at(100), &x, &vec![n; 10 << 20]).is_some());
+            assert!(
+                table
+                    .insert_if_new(at(100), &x, &vec![n; 10 << 20])
+                    .is_some()
+            );
         }
         assert!(table.bytes <= MAX_REMEMBERED_BYTES);
         assert_eq!(

@@ -157,7 +157,11 @@ impl Routes {
     ///
     /// Floods get lost while the peers disagree about the tree, so it avoids the connections that come and go with traffic.
     fn span(&self, own: u32, on_demand: &Graph) -> SharedTree {
-        let root = self.unicast.iter().position(Option::is_some).unwrap_or_default();
+        let root = self
+            .unicast
+            .iter()
+            .position(Option::is_some)
+            .unwrap_or_default();
         let parents = search_avoiding(&self.established, root as u32, on_demand);
         let parent = |peer: u32| parents.get(peer as usize).copied().flatten();
         let tree = self
@@ -166,7 +170,9 @@ impl Routes {
         let neighbours = tree.neighbours(own).iter();
         SharedTree {
             hops: search(&tree, own, None).hops,
-            neighbours: neighbours.filter_map(|hop| self.name_of_hop(*hop)).collect(),
+            neighbours: neighbours
+                .filter_map(|hop| self.name_of_hop(*hop))
+                .collect(),
         }
     }
 
@@ -186,7 +192,10 @@ impl Routes {
     /// Other reachable peers, each with the first hop of floods towards it. In a full mesh that is the hop of unicasts, as
     /// both come from the same search.
     pub(crate) fn flood_branches(&self) -> impl Iterator<Item = (PeerName, PeerName)> {
-        let hops = self.shared_tree.as_ref().map_or(&self.unicast, |tree| &tree.hops);
+        let hops = self
+            .shared_tree
+            .as_ref()
+            .map_or(&self.unicast, |tree| &tree.hops);
         let hops = self.names.iter().zip(hops);
         hops.filter_map(|(to, hop)| Some((*to, self.name_of_hop((*hop)?)?)))
     }
@@ -268,14 +277,22 @@ impl Routes {
             let found = search(graph, origin_number as u32, Some(own));
             let unreached = |q: &&u32| found.hops.get(**q as usize).is_some_and(Option::is_none);
             let is_reached = found.hops.get(own as usize).is_some_and(Option::is_some);
-            let list = if is_reached { graph.neighbours(own) } else { &[] };
+            let list = if is_reached {
+                graph.neighbours(own)
+            } else {
+                &[]
+            };
             let name = |q: u32| names.get(q as usize).copied();
             Tree {
                 from: found
                     .parents
                     .get(own as usize)
                     .and_then(|parent| name((*parent)?)),
-                to: list.iter().filter(unreached).filter_map(|q| name(*q)).collect(),
+                to: list
+                    .iter()
+                    .filter(unreached)
+                    .filter_map(|q| name(*q))
+                    .collect(),
             }
         });
         Some(tree)
@@ -420,7 +437,13 @@ mod tests {
     /// Worked example of wire.md 4.4.
     #[test]
     fn worked_example() {
-        let links = [('A', "BC"), ('B', "AD"), ('C', "AD"), ('D', "BCE"), ('E', "D")];
+        let links = [
+            ('A', "BC"),
+            ('B', "AD"),
+            ('C', "AD"),
+            ('D', "BCE"),
+            ('E', "D"),
+        ];
         for (own, unicast, broadcast) in [
             ('A', "-BCBB", ["BC", "C", "B", "", ""]),
             ('B', "A-ADD", ["D", "AD", "", "A", "A"]),
@@ -456,7 +479,8 @@ mod tests {
         for _ in 0..50 {
             let count = rng.random_range(2..12);
             let all: Vec<char> = ('A'..='Z').take(count).collect();
-            let mut links: BTreeMap<char, String> = all.iter().map(|c| (*c, String::new())).collect();
+            let mut links: BTreeMap<char, String> =
+                all.iter().map(|c| (*c, String::new())).collect();
             for (at, a) in all.iter().enumerate() {
                 for b in all.get(at + 1..).unwrap() {
                     if !rng.random_bool(0.3) {
@@ -483,7 +507,11 @@ mod tests {
                         .filter(|(_, there)| there.get(origin).is_some_and(|t| t.to.contains(own)))
                         .map(|(name, _)| *name)
                         .collect();
-                    assert_eq!(tree.from.into_iter().collect::<Vec<_>>(), senders, "{links:?}");
+                    assert_eq!(
+                        tree.from.into_iter().collect::<Vec<_>>(),
+                        senders,
+                        "{links:?}"
+                    );
                 }
             }
         }
@@ -492,7 +520,10 @@ mod tests {
     /// Lower-case letters stand for connections that are reported, but not established.
     #[test]
     fn data_requires_both_ends_and_gossip_one() {
-        let mut routes = Routes::compute(&peers('A', &[('A', "Bc"), ('B', "a"), ('C', "A")]), name('A'));
+        let mut routes = Routes::compute(
+            &peers('A', &[('A', "Bc"), ('B', "a"), ('C', "A")]),
+            name('A'),
+        );
         assert_eq!(routes.next_hop(name('B'), Edges::Established), None);
         assert_eq!(routes.next_hop(name('C'), Edges::Established), None);
         assert_eq!(routes.next_hop(name('B'), Edges::All), Some(name('B')));
@@ -509,7 +540,13 @@ mod tests {
 
     #[test]
     fn weights_count_the_peers_behind_a_neighbour() {
-        let links = [('A', "BC"), ('B', "AD"), ('C', "AD"), ('D', "BCE"), ('E', "D")];
+        let links = [
+            ('A', "BC"),
+            ('B', "AD"),
+            ('C', "AD"),
+            ('D', "BCE"),
+            ('E', "D"),
+        ];
         let routes = Routes::compute(&peers('A', &links), name('A'));
         assert_eq!(routes.weights(), [(name('B'), 3), (name('C'), 1)]);
         assert_eq!(routes.gossip_entries(), 5);

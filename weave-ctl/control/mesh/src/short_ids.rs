@@ -48,7 +48,8 @@ const DERIVED_IDS: u64 = 16;
 fn derived(peer: PeerName) -> impl Iterator<Item = ShortId> {
     let first = u64::from(ShortId::PREFERRED.start);
     let count = ShortId::PREFERRED.len() as u64;
-    (0..DERIVED_IDS).filter_map(move |index| ShortId::new(first + mix(peer.as_u64() << 16 | index) % count))
+    (0..DERIVED_IDS)
+        .filter_map(move |index| ShortId::new(first + mix(peer.as_u64() << 16 | index) % count))
 }
 
 impl Default for ShortIds {
@@ -70,7 +71,10 @@ impl ShortIds {
 
     /// Returns the rank of a claim on hosts to which neither claimant is near. The lowest prevails.
     fn common_rank(&self, id: ShortId, peer: PeerName) -> (bool, PeerName) {
-        (self.prefers_derived && derived(peer).all(|own| own != id), peer)
+        (
+            self.prefers_derived && derived(peer).all(|own| own != id),
+            peer,
+        )
     }
 
     /// Returns the rank of a claim on this host.
@@ -84,8 +88,8 @@ impl ShortIds {
         let owner = self.owner(id);
         let changed = owner.is_none_or(|owner| self.rank(id, peer) < self.rank(id, owner));
         // An owner that keeps the ID here may lose it on other hosts.
-        let displaced =
-            owner.filter(|owner| changed || self.common_rank(id, peer) < self.common_rank(id, *owner));
+        let displaced = owner
+            .filter(|owner| changed || self.common_rank(id, peer) < self.common_rank(id, *owner));
         if owner == Some(peer) {
             return Effect::default();
         }
@@ -104,7 +108,8 @@ impl ShortIds {
     /// Returns the peers that claim a short ID without owning it.
     fn others(&self, id: ShortId) -> impl Iterator<Item = PeerName> {
         let slot = self.slots.get(usize::from(id.get()));
-        slot.into_iter().flat_map(|slot| slot.others.iter().copied())
+        slot.into_iter()
+            .flat_map(|slot| slot.others.iter().copied())
     }
 
     /// Removes the claim of a peer that has left or changed its short ID.
@@ -157,19 +162,30 @@ impl ShortIds {
     #[must_use]
     pub(crate) fn is_contested(&self, id: ShortId, peer: PeerName) -> bool {
         let rank = self.common_rank(id, peer);
-        self.owner(id) != Some(peer) || self.others(id).any(|other| self.common_rank(id, other) < rank)
+        self.owner(id) != Some(peer)
+            || self
+                .others(id)
+                .any(|other| self.common_rank(id, other) < rank)
     }
 
     /// Returns whether more short IDs are claimed than in any real cluster.
     #[must_use]
     pub(crate) fn is_crowded(&self) -> bool {
-        self.slots.iter().filter(|slot| slot.owner.is_some()).count() > ShortId::COUNT / 2
+        self.slots
+            .iter()
+            .filter(|slot| slot.owner.is_some())
+            .count()
+            > ShortId::COUNT / 2
     }
 
     /// Picks a random short ID that no neighbour owns, for use when none is free.
     pub(crate) fn pick_indirect(&self, rng: &mut SmallRng) -> Option<ShortId> {
         let indirect = |slot: &Slot| slot.owner.is_none_or(|owner| !self.near.contains(&owner));
-        let all = self.slots.iter().enumerate().filter(|(_, slot)| indirect(slot));
+        let all = self
+            .slots
+            .iter()
+            .enumerate()
+            .filter(|(_, slot)| indirect(slot));
         let all: Vec<usize> = all.map(|(number, _)| number).collect();
         ShortId::new(*all.choose(rng)? as u64)
     }
@@ -271,7 +287,9 @@ mod tests {
         assert!(table.set_near(peer(9001), true, Some(id(8))).changed);
         assert_eq!(table.owner(id(8)), Some(peer(9001)));
         assert_eq!(table.pick_free(&mut rng), None);
-        assert!((0..100).all(|_| ![id(7), id(8)].contains(&table.pick_indirect(&mut rng).unwrap())));
+        assert!(
+            (0..100).all(|_| ![id(7), id(8)].contains(&table.pick_indirect(&mut rng).unwrap()))
+        );
         assert!(table.set_near(peer(9001), false, Some(id(8))).changed);
         assert_eq!(table.owner(id(8)), Some(peer(9)));
     }

@@ -60,10 +60,22 @@ pub trait Keys: Debug + Send + Sync {
     /// Signs bytes with this host's key.
     fn sign(&self, subject: Subject, bytes: &[u8]) -> Signature;
     /// Returns whether the member with this name has signed the bytes.
-    fn is_signed_by(&self, peer: PeerName, subject: Subject, bytes: &[u8], signature: &Signature) -> bool;
+    fn is_signed_by(
+        &self,
+        peer: PeerName,
+        subject: Subject,
+        bytes: &[u8],
+        signature: &Signature,
+    ) -> bool;
 
     /// Returns whether bytes count as those of a peer: before the lock always, and then only with its signature.
-    fn accepts(&self, peer: PeerName, subject: Subject, bytes: &[u8], signature: Option<&Signature>) -> bool {
+    fn accepts(
+        &self,
+        peer: PeerName,
+        subject: Subject,
+        bytes: &[u8],
+        signature: Option<&Signature>,
+    ) -> bool {
         !self.is_locked()
             || signature.is_some_and(|signature| self.is_signed_by(peer, subject, bytes, signature))
     }

@@ -116,14 +116,17 @@ impl Mesh {
             connecting: self.targets.has_pending_first_attempt(),
             missing: self.targets.has_unreached_direct_peer(),
             absent: !self.absent_addresses().is_empty(),
-            growing: !self.timers.changed_peers.is_empty() || self.lifecycle.grew_at.is_some_and(recent),
+            growing: !self.timers.changed_peers.is_empty()
+                || self.lifecycle.grew_at.is_some_and(recent),
         }
     }
 
     /// Returns whether a peer is a neighbour that runs Weave Net.
     #[must_use]
     pub fn is_weave_net(&self, peer: PeerName) -> bool {
-        let neighbour = self.connection_to(peer).and_then(|conn| self.neighbour(conn));
+        let neighbour = self
+            .connection_to(peer)
+            .and_then(|conn| self.neighbour(conn));
         neighbour.is_some_and(|neighbour| neighbour.is_weave_net)
     }
 
@@ -197,7 +200,10 @@ impl Mesh {
             let link = neighbour.connection_with(peer.name)?;
             Some(link.remote_addr.parse::<SocketAddr>().ok()?.ip())
         };
-        let others = include_indirect.then(|| self.peers.iter()).into_iter().flatten();
+        let others = include_indirect
+            .then(|| self.peers.iter())
+            .into_iter()
+            .flatten();
         let direct = self.target_addresses().map(|address| address.ip());
         direct
             .chain(self.address_book.peer_addresses(include_indirect))
@@ -239,7 +245,10 @@ impl Mesh {
             !self.targets.is_direct(address) && !self.dialling.reported.contains(&address)
         };
         let is_hidden = |address| !self.connections.is_empty() && is_guess(address);
-        let targets = self.targets.iter().filter(|(address, _)| !is_hidden(*address));
+        let targets = self
+            .targets
+            .iter()
+            .filter(|(address, _)| !is_hidden(*address));
         let targets = targets.filter_map(|(address, target)| {
             let state = match (target.state, &target.error) {
                 (State::Waiting, Some(_)) => ConnectionState::Failed,

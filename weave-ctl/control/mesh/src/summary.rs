@@ -31,7 +31,12 @@ pub struct PeerSummary {
 
 impl PeerSummary {
     /// Returns a record that its peer has not published yet, which has version 0 and no connections.
-    pub(crate) fn unpublished(name: PeerName, nickname: &str, uid: u64, short_id: Option<ShortId>) -> Self {
+    pub(crate) fn unpublished(
+        name: PeerName,
+        nickname: &str,
+        uid: u64,
+        short_id: Option<ShortId>,
+    ) -> Self {
         Self {
             name,
             nickname: nickname.to_owned(),
@@ -63,13 +68,16 @@ impl PeerSummary {
     /// Returns whether this peer reports an established connection with `other`. Requires sorted connections.
     #[must_use]
     pub fn is_established_with(&self, other: PeerName) -> bool {
-        self.connection_with(other).is_some_and(|link| link.established)
+        self.connection_with(other)
+            .is_some_and(|link| link.established)
     }
 
     /// Returns this peer's connection with `other`. Requires sorted connections.
     #[must_use]
     pub(crate) fn connection_with(&self, other: PeerName) -> Option<&ConnectionSummary> {
-        let found = self.connections.binary_search_by_key(&other, |link| link.name);
+        let found = self
+            .connections
+            .binary_search_by_key(&other, |link| link.name);
         self.connections.get(found.ok()?)
     }
 }
@@ -145,7 +153,10 @@ pub fn encode_topology<'a>(peers: impl IntoIterator<Item = &'a PeerSummary>) -> 
 /// Peers and connections whose name is zero or not six bytes long are skipped and counted in `skipped`: Weave Net
 /// relays them, so they must not end the connection. If the payload ends before a peer's list of connections, that peer
 /// is ignored. Any other deviation is an error.
-pub(crate) fn decode_topology(payload: &[u8], skipped: &mut u64) -> Result<Vec<PeerSummary>, GobError> {
+pub(crate) fn decode_topology(
+    payload: &[u8],
+    skipped: &mut u64,
+) -> Result<Vec<PeerSummary>, GobError> {
     let mut decoder = Decoder::new(payload);
     let mut peers = Vec::new();
     while let Some(peer) = decoder.next_value()?

@@ -104,7 +104,10 @@ fn worked_example() {
 
 #[test]
 fn a_last_summary_without_connections_is_ignored() {
-    assert_eq!(decode_topology(&vector("topology-foreign"), &mut 0).unwrap(), []);
+    assert_eq!(
+        decode_topology(&vector("topology-foreign"), &mut 0).unwrap(),
+        []
+    );
     let mut stream = vector("topology-two");
     stream.truncate(stream.len() - 5); // 04 ff88 00 00
     assert_eq!(decode_topology(&stream, &mut 0).unwrap(), [host1()]);
@@ -141,7 +144,9 @@ fn bad_names_and_short_ids_cost_only_themselves() {
     ] {
         let mut skipped = 0;
         let peers = decode_topology(&encode_raw(peer, connection, short_id), &mut skipped).unwrap();
-        let found = peers.first().map(|p| (p.short_id.is_some(), p.connections.len()));
+        let found = peers
+            .first()
+            .map(|p| (p.short_id.is_some(), p.connections.len()));
         assert_eq!((found, skipped), (expected, skips));
     }
 }
@@ -170,7 +175,10 @@ fn the_number_of_connections_is_bounded() {
             }
         });
         let payload = encoder.finish();
-        assert_eq!(decode_topology(&payload, &mut 0).is_ok(), count < MAX_VALUES / 2);
+        assert_eq!(
+            decode_topology(&payload, &mut 0).is_ok(),
+            count < MAX_VALUES / 2
+        );
     }
 }
 
@@ -215,7 +223,10 @@ fn captured_topologies() {
                 let mut skipped = 0;
                 let peers = decode_topology(&envelope.payload, &mut skipped).unwrap();
                 assert_eq!(skipped, 0);
-                assert_eq!(decode_topology(&encode_topology(&peers), &mut 0).unwrap(), peers);
+                assert_eq!(
+                    decode_topology(&encode_topology(&peers), &mut 0).unwrap(),
+                    peers
+                );
                 for peer in peers {
                     assert_eq!(peer.nickname, format!("host{}", peer.name.to_bytes()[5]));
                     assert!(peer.uid != 0 && peer.short_id.is_some());
@@ -226,7 +237,11 @@ fn captured_topologies() {
         }
     }
     assert!(established > 0);
-    let names = ["7a:00:00:00:00:01", "7a:00:00:00:00:02", "7a:00:00:00:00:03"];
+    let names = [
+        "7a:00:00:00:00:01",
+        "7a:00:00:00:00:02",
+        "7a:00:00:00:00:03",
+    ];
     assert_eq!(seen, names.map(str::to_owned).into());
 }
 
@@ -339,13 +354,18 @@ fn foreign_and_damaged_streams_decode_or_fail() {
         let mut encoder = Encoder::new();
         for _ in 0..rng.random_range(1..4) {
             let peer = foreign_struct(&mut rng, &PEER_FIELDS);
-            let connection: &Type = Box::leak(Box::new(foreign_struct(&mut rng, &CONNECTION_FIELDS)));
+            let connection: &Type =
+                Box::leak(Box::new(foreign_struct(&mut rng, &CONNECTION_FIELDS)));
             for _ in 0..rng.random_range(1..3) {
                 for (ty, other) in [
                     (&peer, Type::Uint),
                     (&Type::Slice(connection), Type::Slice(&Type::Uint)),
                 ] {
-                    let ty = if rng.random_range(0..40) == 0 { &other } else { ty };
+                    let ty = if rng.random_range(0..40) == 0 {
+                        &other
+                    } else {
+                        ty
+                    };
                     encoder.encode_with(ty, |out| put_random(out, ty, &mut rng));
                 }
             }

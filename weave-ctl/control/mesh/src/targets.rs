@@ -220,7 +220,10 @@ impl Targets {
     /// Direct peers as given by the user, in order of their addition; unresolved ones at the end.
     pub(crate) fn direct(&self) -> impl Iterator<Item = &str> {
         let unresolved = self.unresolved.iter().map(|lookup| lookup.text.as_str());
-        self.direct.iter().map(|d| d.text.as_str()).chain(unresolved)
+        self.direct
+            .iter()
+            .map(|d| d.text.as_str())
+            .chain(unresolved)
     }
 
     /// Address at which a direct peer is dialled.
@@ -238,16 +241,22 @@ impl Targets {
     /// Number of direct peers that may still be tried.
     #[must_use]
     pub(crate) fn active(&self) -> usize {
-        let failed_permanently = |addr: &_| self.targets.get(addr).is_some_and(|t| t.try_at.is_none());
-        let active = self.direct_addresses().filter(|addr| !failed_permanently(addr));
+        let failed_permanently =
+            |addr: &_| self.targets.get(addr).is_some_and(|t| t.try_at.is_none());
+        let active = self
+            .direct_addresses()
+            .filter(|addr| !failed_permanently(addr));
         active.count() + self.unresolved.iter().count()
     }
 
     /// Returns whether the first attempt to some direct or remembered peer is still pending.
     #[must_use]
     pub(crate) fn has_pending_first_attempt(&self) -> bool {
-        let untried = |t: &Target| t.answered.is_none() && t.error.is_none() && t.state != State::Suspended;
-        let mut known = self.direct_addresses().chain(self.remembered.iter().copied());
+        let untried =
+            |t: &Target| t.answered.is_none() && t.error.is_none() && t.state != State::Suspended;
+        let mut known = self
+            .direct_addresses()
+            .chain(self.remembered.iter().copied());
         known.any(|addr| self.targets.get(&addr).is_some_and(untried))
             || self.unresolved.iter().any(|lookup| lookup.error.is_none())
     }
@@ -255,8 +264,12 @@ impl Targets {
     /// Returns whether some direct peer is still tried and has never answered.
     #[must_use]
     pub(crate) fn has_unreached_direct_peer(&self) -> bool {
-        let silent = |t: &Target| t.answered.is_none() && t.state != State::Suspended && t.try_at.is_some();
-        let mut direct = self.direct.iter().map(|d| self.targets.get(&self.address(d)));
+        let silent =
+            |t: &Target| t.answered.is_none() && t.state != State::Suspended && t.try_at.is_some();
+        let mut direct = self
+            .direct
+            .iter()
+            .map(|d| self.targets.get(&self.address(d)));
         direct.any(|target| target.is_some_and(silent)) || self.unresolved.iter().next().is_some()
     }
 
@@ -310,7 +323,12 @@ impl Targets {
 
     /// Sets the former addresses of peers that are unreachable. They are retried at longer intervals unless
     /// this peer has no connection.
-    pub(crate) fn remember(&mut self, now: Now, remembered: BTreeSet<SocketAddr>, links: &[OpenConnection]) {
+    pub(crate) fn remember(
+        &mut self,
+        now: Now,
+        remembered: BTreeSet<SocketAddr>,
+        links: &[OpenConnection],
+    ) {
         let alone = links.is_empty();
         for (addr, target) in &mut self.targets {
             let has_returned = self.remembered.contains(addr) && !remembered.contains(addr);
@@ -330,16 +348,26 @@ impl Targets {
     /// Returns whether this host can reach addresses of this one's family.
     #[must_use]
     pub(crate) fn has_family_of(&self, addr: SocketAddr, links: &[OpenConnection]) -> bool {
-        !self.families.excludes(addr) || links.iter().any(|link| link.addr.is_ipv4() == addr.is_ipv4())
+        !self.families.excludes(addr)
+            || links
+                .iter()
+                .any(|link| link.addr.is_ipv4() == addr.is_ipv4())
     }
 
     /// Retries failed targets soon, because the host's network has changed.
     pub(crate) fn retry_soon(&mut self, now: Now) {
-        if self.retried_at.is_some_and(|at| now < at + RETRY_SOON_INTERVAL) {
+        if self
+            .retried_at
+            .is_some_and(|at| now < at + RETRY_SOON_INTERVAL)
+        {
             return;
         }
         self.retried_at = Some(now);
-        for target in self.targets.values_mut().filter(|target| target.try_at.is_some()) {
+        for target in self
+            .targets
+            .values_mut()
+            .filter(|target| target.try_at.is_some())
+        {
             match target.state {
                 State::Waiting => target.retry_now(now),
                 // A running attempt may still fail because of the old network state.
@@ -371,7 +399,13 @@ impl Targets {
     }
 
     /// Records that a peer has answered at the target.
-    pub(crate) fn record_answer(&mut self, now: Now, addr: SocketAddr, by: PeerName, admission: Admission) {
+    pub(crate) fn record_answer(
+        &mut self,
+        now: Now,
+        addr: SocketAddr,
+        by: PeerName,
+        admission: Admission,
+    ) {
         if let Some(target) = self.targets.get_mut(&addr) {
             if target.answered.replace(by).is_none() {
                 self.dials.give_back(DIAL_RATE);
@@ -430,11 +464,14 @@ impl Targets {
                 target.retry_now(now);
             }
             AttemptEnd::Unanswered if is_urgent => {
-                let longest = LONGEST_LONELY_INTERVAL + Duration::from_secs(self.direct.len() as u64);
+                let longest =
+                    LONGEST_LONELY_INTERVAL + Duration::from_secs(self.direct.len() as u64);
                 target.interval = target.interval.min(longest);
                 target.back_off(now, rng);
             }
-            AttemptEnd::Unanswered | AttemptEnd::Failed | AttemptEnd::Lost => target.back_off(now, rng),
+            AttemptEnd::Unanswered | AttemptEnd::Failed | AttemptEnd::Lost => {
+                target.back_off(now, rng)
+            }
         }
     }
 
@@ -449,7 +486,11 @@ impl Targets {
         let connected: BTreeSet<SocketAddr> = links.iter().map(|l| l.addr).collect();
         // A quarter of the limit stays free, so that a new peer that knows only this one can still join.
         let room = self.room(links.len());
-        let mut valid = if room > 0 { discovered } else { BTreeSet::new() };
+        let mut valid = if room > 0 {
+            discovered
+        } else {
+            BTreeSet::new()
+        };
         valid.extend(&self.remembered);
         let mut direct = BTreeSet::new();
         for peer in &self.direct {
@@ -467,9 +508,13 @@ impl Targets {
             }
         }
         let due = |t: &Target| {
-            matches!(t.state, State::Waiting | State::Suspended) && t.try_at.is_some_and(|at| at <= now)
+            matches!(t.state, State::Waiting | State::Suspended)
+                && t.try_at.is_some_and(|at| at <= now)
         };
-        let attempts = self.targets.values().filter(|t| t.state == State::Attempting);
+        let attempts = self
+            .targets
+            .values()
+            .filter(|t| t.state == State::Attempting);
         // Only half of the room is used, because about as many peers dial this one as it dials itself.
         let max_attempts = match room {
             0 => MAX_RESERVE_ATTEMPTS,
@@ -492,8 +537,9 @@ impl Targets {
         }
         let mut dial = Vec::new();
         let is_idle = |target: &Target| matches!(target.state, State::Waiting | State::Suspended);
-        self.targets
-            .retain(|addr, target| !is_idle(target) || valid.contains(addr) || direct.contains(addr));
+        self.targets.retain(|addr, target| {
+            !is_idle(target) || valid.contains(addr) || direct.contains(addr)
+        });
         for (addr, target) in &mut self.targets {
             if !is_idle(target) {
                 continue;
@@ -509,7 +555,9 @@ impl Targets {
                     target.error = Some(limit_reached(self.limit));
                     target.back_off(now, rng);
                 } else if !chosen.contains(addr)
-                    || !direct.contains(addr) && target.answered.is_none() && !self.dials.take(now, DIAL_RATE)
+                    || !direct.contains(addr)
+                        && target.answered.is_none()
+                        && !self.dials.take(now, DIAL_RATE)
                 {
                     target.try_at = Some(now + FIRST_INTERVAL);
                 } else {
@@ -547,16 +595,22 @@ impl Targets {
         }
     }
 
-    fn needs_dialling(&self, peer: &ResolvedPeer, addr: SocketAddr, links: &[OpenConnection]) -> bool {
+    fn needs_dialling(
+        &self,
+        peer: &ResolvedPeer,
+        addr: SocketAddr,
+        links: &[OpenConnection],
+    ) -> bool {
         let answered = self.targets.get(&addr).and_then(|t| t.answered);
         // Beyond the rule of Weave Net: a peer that has dialled this one is not dialled in turn, which would
         // only repeat the tie-break of wire.md 2.8 for ever.
         // Behind NAT, the one that has dialled may be another peer than the one that answers.
-        let same_peer = |link: &OpenConnection| answered.map_or(!peer.port_given, |name| name == link.remote);
+        let same_peer =
+            |link: &OpenConnection| answered.map_or(!peer.port_given, |name| name == link.remote);
         // The same for a peer that is connected at another of its addresses.
-        !links
-            .iter()
-            .any(|l| !l.outbound && l.addr.ip() == addr.ip() && same_peer(l) || answered == Some(l.remote))
+        !links.iter().any(|l| {
+            !l.outbound && l.addr.ip() == addr.ip() && same_peer(l) || answered == Some(l.remote)
+        })
     }
 
     /// Ports known to be used by peers of this cluster: the local one, those of direct peers, and those where
@@ -572,7 +626,10 @@ impl Targets {
 /// Returns the error for a reached connection limit (wire.md 2.8).
 #[must_use]
 pub(crate) fn limit_reached(limit: usize) -> ConnectionError {
-    ConnectionError::new(ErrorKind::Limit, format!("Connection limit reached ({limit})"))
+    ConnectionError::new(
+        ErrorKind::Limit,
+        format!("Connection limit reached ({limit})"),
+    )
 }
 
 /// Address at which a peer connected to another peer can be dialled (wire.md 5.1). Only plausible addresses

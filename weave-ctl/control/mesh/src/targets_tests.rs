@@ -202,8 +202,11 @@ fn forget_and_replace() {
     let mut w = World::new(0);
     w.connect(0, &["10.0.0.1", "10.0.0.2"]);
     w.dials(0);
-    w.targets
-        .forget(&["10.0.0.1:6783".to_owned(), "10.0.0.2".to_owned(), "x".to_owned()]);
+    w.targets.forget(&[
+        "10.0.0.1:6783".to_owned(),
+        "10.0.0.2".to_owned(),
+        "x".to_owned(),
+    ]);
     assert_eq!(
         w.targets.direct().collect::<Vec<_>>(),
         ["10.0.0.1"],
@@ -249,7 +252,10 @@ fn the_number_of_discovered_targets_is_limited() {
 fn implausible_addresses_from_the_topology_are_ignored() {
     let ports = BTreeSet::from([PORT, 7000]);
     let dialable = |text, out| dialable_address(text, out, PORT, &ports).map(|a| a.to_string());
-    assert_eq!(dialable("10.0.0.1:7000", true).as_deref(), Some("10.0.0.1:7000"));
+    assert_eq!(
+        dialable("10.0.0.1:7000", true).as_deref(),
+        Some("10.0.0.1:7000")
+    );
     assert_eq!(
         dialable("10.0.0.1:40123", false).as_deref(),
         Some("10.0.0.1:6783"),
@@ -296,7 +302,10 @@ fn a_direct_peer_is_dialled_at_its_new_address() {
     w.targets.connect(at(0), vec![named("10.0.0.1")]);
     assert_eq!(w.dials(0), ["10.0.0.1:6783"]);
     let texts = |w: &World, text: &str| w.targets.direct_at(addr(text)).count();
-    assert_eq!((texts(&w, "10.0.0.1:6783"), texts(&w, "10.0.0.2:6783")), (1, 0));
+    assert_eq!(
+        (texts(&w, "10.0.0.1:6783"), texts(&w, "10.0.0.2:6783")),
+        (1, 0)
+    );
     w.targets.update_address(&named("10.0.0.2"));
     w.fails(at(1), "10.0.0.1:6783", AttemptEnd::Failed);
     assert_eq!(w.dials(1), ["10.0.0.2:6783"], "at once");
@@ -313,8 +322,8 @@ fn dials_to_discovered_addresses_are_rate_limited() {
     let mut w = World::new(0);
     let mut dialled = 0;
     for second in 0..600 {
-        let found =
-            (0..256_u32).map(|n| SocketAddr::from((((10 << 24) + second * 256 + n).to_be_bytes(), PORT)));
+        let found = (0..256_u32)
+            .map(|n| SocketAddr::from((((10 << 24) + second * 256 + n).to_be_bytes(), PORT)));
         let now = at(second.into());
         for target in w.targets.refresh(now, &[], found.collect(), &mut w.rng) {
             dialled += 1;
@@ -327,7 +336,10 @@ fn dials_to_discovered_addresses_are_rate_limited() {
             );
         }
     }
-    assert!((1000..=256 + 1200).contains(&dialled), "{dialled} in ten minutes");
+    assert!(
+        (1000..=256 + 1200).contains(&dialled),
+        "{dialled} in ten minutes"
+    );
 }
 
 #[test]
@@ -339,5 +351,7 @@ fn a_connected_peer_that_is_given_again_is_not_missing() {
         .targets
         .record_answer(at(0), addr("10.0.0.1:6783"), peer(1), Admission::Admitted);
     world.connect(1, &["10.0.0.1"]);
-    assert!(!world.targets.has_unreached_direct_peer() && !world.targets.has_pending_first_attempt());
+    assert!(
+        !world.targets.has_unreached_direct_peer() && !world.targets.has_pending_first_attempt()
+    );
 }

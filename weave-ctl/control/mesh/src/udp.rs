@@ -185,7 +185,9 @@ impl Mesh {
 
     /// Acts on expired timers and on changes of the topology.
     pub(super) fn poll_udp(&mut self, call: &mut Call<'_>) {
-        self.udp.published.retain(|conn| self.connections.contains(*conn));
+        self.udp
+            .published
+            .retain(|conn| self.connections.contains(*conn));
         let over_udp = self.connections.iter().filter(|(_, c)| c.is_over_udp);
         for conn in Vec::from_iter(over_udp.map(|(conn, _)| conn)) {
             self.check_udp_connection(call, conn);
@@ -238,9 +240,10 @@ impl Mesh {
             .get(peer)
             .into_iter()
             .flat_map(|record| &record.connections);
-        let over_tcp =
-            links.filter(|link| link.remote_addr != TOPOLOGY_ADDRESS && link.name != self.config.name);
-        let mut coordinators = Vec::from_iter(over_tcp.map(|link| link.name).take(MAX_COORDINATORS));
+        let over_tcp = links
+            .filter(|link| link.remote_addr != TOPOLOGY_ADDRESS && link.name != self.config.name);
+        let mut coordinators =
+            Vec::from_iter(over_tcp.map(|link| link.name).take(MAX_COORDINATORS));
         let earlier = self.udp.saved.get(&peer);
         match earlier {
             Some(earlier)
@@ -285,7 +288,9 @@ impl Mesh {
             SECOND_DIAL_DELAY
         };
         let delay = first.saturating_mul(2_u32.saturating_pow(direct.dials));
-        let next = *direct.dial_at.get_or_insert(now + delay.min(MAX_DIAL_DELAY));
+        let next = *direct
+            .dial_at
+            .get_or_insert(now + delay.min(MAX_DIAL_DELAY));
         let target = direct.address;
         self.udp.wake_at(next);
         if is_due {
@@ -298,7 +303,8 @@ impl Mesh {
         if self.peers.get(peer).is_some() {
             return self.has_tcp_connection(peer);
         }
-        let is_forbidden = self.address_book.get(peer).is_some() && !self.address_book.may_dial(peer);
+        let is_forbidden =
+            self.address_book.get(peer).is_some() && !self.address_book.may_dial(peer);
         is_forbidden || !self.peers.is_welcome(peer) || saved.day < unix_now / DAY - RETENTION
     }
 
@@ -325,8 +331,10 @@ impl Mesh {
             due: call.now + SEARCH_DELAY,
         });
         if search.due <= call.now {
-            let has_just_started = !saved.is_from_this_run && call.now < search.since + SILENT_AFTER_START;
-            let may_have_lost_port = has_just_started || call.unix_now.rem_euclid(RARE_SILENCE) < 2 * TURN;
+            let has_just_started =
+                !saved.is_from_this_run && call.now < search.since + SILENT_AFTER_START;
+            let may_have_lost_port =
+                has_just_started || call.unix_now.rem_euclid(RARE_SILENCE) < 2 * TURN;
             let is_fast = call.now < search.since + FAST_SEARCH;
             let is_first_turn = call.unix_now.rem_euclid(2 * TURN) < TURN;
             let is_own_turn = is_first_turn == (self.config.name < peer);

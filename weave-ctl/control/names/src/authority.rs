@@ -17,7 +17,8 @@ use crate::entry::{Id, NameScope};
 
 /// Generic top-level domains that no project is likely to be named after. Newer ones, such as `shop`, are common project names.
 const TOP_LEVEL_DOMAINS: [&str; 13] = [
-    "arpa", "biz", "com", "corp", "edu", "gov", "info", "int", "internal", "lan", "local", "net", "org",
+    "arpa", "biz", "com", "corp", "edu", "gov", "info", "int", "internal", "lan", "local", "net",
+    "org",
 ];
 
 /// Reason why something of a host does not count, with what the host lacks.
@@ -56,7 +57,10 @@ fn is_special(address: IpAddr) -> bool {
                 || ip.is_broadcast()
         }
         IpAddr::V6(ip) => {
-            ip.is_unspecified() || ip.is_loopback() || ip.is_unicast_link_local() || ip.is_multicast()
+            ip.is_unspecified()
+                || ip.is_loopback()
+                || ip.is_unicast_link_local()
+                || ip.is_multicast()
         }
     }
 }
@@ -124,7 +128,8 @@ impl Authority {
         let mut changed = BTreeSet::new();
         for (one, other) in [(self, earlier), (earlier, self)] {
             let owners = one.allowed.owners.iter();
-            let moved = owners.filter(|(prefix, owner)| other.allowed.owners.get(prefix) != Some(owner));
+            let moved =
+                owners.filter(|(prefix, owner)| other.allowed.owners.get(prefix) != Some(owner));
             changed.extend(moved.map(|(_, owner)| *owner));
             if Arc::ptr_eq(&one.members, &other.members) {
                 continue;

@@ -119,7 +119,11 @@ impl Container {
 }
 
 /// Removes the values of a key that `is_gone` selects, and with the last one the key.
-fn unlist<K: std::hash::Hash + Eq, V>(index: &mut HashMap<K, Vec<V>>, key: &K, is_gone: impl Fn(&V) -> bool) {
+fn unlist<K: std::hash::Hash + Eq, V>(
+    index: &mut HashMap<K, Vec<V>>,
+    key: &K,
+    is_gone: impl Fn(&V) -> bool,
+) {
     if let Some(list) = index.get_mut(key) {
         list.retain(|value| !is_gone(value));
         if list.is_empty() {
@@ -147,7 +151,10 @@ impl Containers {
             return;
         };
         if !container.id.is_empty() {
-            self.by_id.entry(container.id.clone()).or_default().push(key);
+            self.by_id
+                .entry(container.id.clone())
+                .or_default()
+                .push(key);
         }
         for address in container.addresses() {
             self.by_address.entry(*address).or_default().push(key);
@@ -218,7 +225,10 @@ impl Containers {
         let Some(container) = self.find(asker) else {
             return true;
         };
-        let mut networks = self.parts(container).into_iter().flat_map(|part| &part.networks);
+        let mut networks = self
+            .parts(container)
+            .into_iter()
+            .flat_map(|part| &part.networks);
         networks.any(|one| one.is_weave) && self.nameservers(asker).is_empty()
     }
 
@@ -255,9 +265,10 @@ impl Containers {
     /// accepts the form `NAME.NETWORK`.
     #[must_use]
     pub fn has_name(&self, head: &[u8]) -> bool {
-        let is_qualified_name = splits(head)
-            .into_iter()
-            .any(|(name, suffix)| self.networks_with(name).any(|network| spells(suffix, network)));
+        let is_qualified_name = splits(head).into_iter().any(|(name, suffix)| {
+            self.networks_with(name)
+                .any(|network| spells(suffix, network))
+        });
 
         is_qualified_name || self.networks_with(head).next().is_some()
     }

@@ -61,7 +61,10 @@ impl NameScope {
     pub fn mark(&self, container: &str) -> String {
         match self {
             Self::WeaveNet => container.to_owned(),
-            scope => format!("{container}{SCOPE_MARK}{}", scope.project().unwrap_or_default()),
+            scope => format!(
+                "{container}{SCOPE_MARK}{}",
+                scope.project().unwrap_or_default()
+            ),
         }
     }
 
@@ -238,7 +241,9 @@ impl Id {
     /// keeps Weave Net from answering them.
     pub(super) fn wire_form(&self) -> (Address, Cow<'_, str>) {
         let addr = match self.addr {
-            IpAddr::V4(addr) if Tags::network_text(&self.container).is_some() => addr.to_ipv6_mapped(),
+            IpAddr::V4(addr) if Tags::network_text(&self.container).is_some() => {
+                addr.to_ipv6_mapped()
+            }
             IpAddr::V4(addr) => return (addr.into(), Cow::Borrowed(&*self.hostname)),
             IpAddr::V6(addr) => addr,
         };
@@ -440,14 +445,26 @@ mod tests {
         ids.sort();
         let text: Vec<String> = ids
             .iter()
-            .map(|id| format!("{} {} {}", &id.hostname[..3], id.origin.as_u64(), id.container))
+            .map(|id| {
+                format!(
+                    "{} {} {}",
+                    &id.hostname[..3],
+                    id.origin.as_u64(),
+                    id.container
+                )
+            })
             .collect();
         assert_eq!(
             text,
-            ["ONE 1 a", "one 1 a", "One 1 a", "one 1 b", "one 2 a", "two 1 a"]
+            [
+                "ONE 1 a", "one 1 a", "One 1 a", "one 1 b", "one 2 a", "two 1 a"
+            ]
         );
         let first = Id::lower_bound("one.weave.local.");
-        assert!(ids.iter().all(|id| (first < *id) == (*id.lower >= *first.lower)));
+        assert!(
+            ids.iter()
+                .all(|id| (first < *id) == (*id.lower >= *first.lower))
+        );
     }
 
     #[test]

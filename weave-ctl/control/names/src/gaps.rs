@@ -64,7 +64,9 @@ impl Gaps {
             Self::Everything => true,
             Self::OtherPeers(Expected {
                 addresses, ranges, ..
-            }) => addresses.contains(&address) || ranges.iter().any(|range| range.contains(address)),
+            }) => {
+                addresses.contains(&address) || ranges.iter().any(|range| range.contains(address))
+            }
             Self::Nothing => false,
         }
     }

@@ -57,14 +57,26 @@ fn full_gossip() -> GossipData {
 
 /// Encodes a message. `timestamp` is in Unix seconds.
 fn encode(timestamp: i64, entries: Vec<(&Id, State)>) -> Vec<u8> {
-    let mut entries = Vec::from_iter(entries.into_iter().map(|(id, state)| (id.wire_form(), id, state)));
+    let mut entries = Vec::from_iter(
+        entries
+            .into_iter()
+            .map(|(id, state)| (id.wire_form(), id, state)),
+    );
     // Weave Net expects this order: hostname with its letter case first.
-    entries.sort_by(|((addr, name), id, _), ((other_addr, other_name), other, _)| {
-        let other = (other_name, other.origin(), other.marked_container(), other_addr);
-        (name, id.origin(), id.marked_container(), addr).cmp(&other)
-    });
+    entries.sort_by(
+        |((addr, name), id, _), ((other_addr, other_name), other, _)| {
+            let other = (
+                other_name,
+                other.origin(),
+                other.marked_container(),
+                other_addr,
+            );
+            (name, id.origin(), id.marked_container(), addr).cmp(&other)
+        },
+    );
     let write_entry =
-        |out: &mut Vec<u8>, ((addr, hostname), id, state): ((Address, Cow<'_, str>), &Id, State)| {
+        |out: &mut Vec<u8>,
+         ((addr, hostname), id, state): ((Address, Cow<'_, str>), &Id, State)| {
             Fields::new(out)
                 .bytes(id.marked_container().as_bytes())
                 .uint(id.origin().as_u64())
@@ -223,17 +235,31 @@ impl Channel for Names {
         super::names::LIMITS
     }
 
-    fn on_unicast(&mut self, _: &mut dyn ChannelContext, _: PeerName, _: &[u8]) -> Result<(), Rejected> {
+    fn on_unicast(
+        &mut self,
+        _: &mut dyn ChannelContext,
+        _: PeerName,
+        _: &[u8],
+    ) -> Result<(), Rejected> {
         Ok(())
     }
 
-    fn on_broadcast(&mut self, out: &mut dyn ChannelContext, _: PeerName, payload: &[u8]) -> Relayed {
-        let result = self.receive(out, payload, Author::Unknown).unwrap_or_default();
+    fn on_broadcast(
+        &mut self,
+        out: &mut dyn ChannelContext,
+        _: PeerName,
+        payload: &[u8],
+    ) -> Relayed {
+        let result = self
+            .receive(out, payload, Author::Unknown)
+            .unwrap_or_default();
         Ok((!result.present.is_empty()).then(|| partial_gossip(result.present)))
     }
 
     fn on_gossip(&mut self, out: &mut dyn ChannelContext, payload: &[u8]) -> Relayed {
-        let result = self.receive(out, payload, Author::Neighbour).unwrap_or_default();
+        let result = self
+            .receive(out, payload, Author::Neighbour)
+            .unwrap_or_default();
         Ok((!result.merged.is_empty()).then(|| partial_gossip(result.merged)))
     }
 
@@ -243,7 +269,9 @@ impl Channel for Names {
 
     fn merge(&self, old: GossipData, new: GossipData) -> GossipData {
         match (old.downcast_ref(), new.downcast_ref()) {
-            (Some(Queued::Some(a)), Some(Queued::Some(b))) => partial_gossip(a.union(b).cloned().collect()),
+            (Some(Queued::Some(a)), Some(Queued::Some(b))) => {
+                partial_gossip(a.union(b).cloned().collect())
+            }
             _ => full_gossip(),
         }
     }
@@ -260,7 +288,11 @@ impl Channel for Names {
     }
 
     fn encode_for(&mut self, neighbour: Neighbour, unix_now: i64, data: &GossipData) -> Vec<u8> {
-        let skew = self.clocks.get(&neighbour.name).copied().unwrap_or_default();
+        let skew = self
+            .clocks
+            .get(&neighbour.name)
+            .copied()
+            .unwrap_or_default();
         self.encode(unix_now.saturating_add(skew), data)
     }
 

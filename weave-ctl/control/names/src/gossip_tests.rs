@@ -69,7 +69,15 @@ fn captured_messages_are_decoded() {
     for (name, container, origin, addr, hostname, state, sent) in [
         ("one", "c1", 1, 0x0a20_0001, "one.weave.local.", (0, 0), at),
         ("two", "c2", 2, 0x0a28_0001, "two.weave.local.", (0, 0), at),
-        ("two-B", "c2", 2, 0x0a28_0001, "Two-B.weave.local.", (0, 0), at),
+        (
+            "two-B",
+            "c2",
+            2,
+            0x0a28_0001,
+            "Two-B.weave.local.",
+            (0, 0),
+            at,
+        ),
         (
             "two-gone",
             "c2",
@@ -126,15 +134,22 @@ fn gossip_relays_new_entries_and_broadcasts_relay_all() {
         names.on_gossip(&mut out, &other).unwrap().is_none(),
         "nothing new"
     );
-    let relayed = names.on_broadcast(&mut out, peer(1), &other).unwrap().unwrap();
-    assert_eq!(decode(&names.encode(UNIX, &relayed)).unwrap().entries, [three]);
+    let relayed = names
+        .on_broadcast(&mut out, peer(1), &other)
+        .unwrap()
+        .unwrap();
+    assert_eq!(
+        decode(&names.encode(UNIX, &relayed)).unwrap().entries,
+        [three]
+    );
     names.on_unicast(&mut out, peer(1), &gossip).unwrap();
     assert!(out.broadcasts.is_empty());
 
     // Pending messages for a connection are merged into one.
     let all = names.full_state(&mut out).unwrap();
-    let count =
-        |names: &mut Names, data: &GossipData| decode(&names.encode(UNIX, data)).unwrap().entries.len();
+    let count = |names: &mut Names, data: &GossipData| {
+        decode(&names.encode(UNIX, data)).unwrap().entries.len()
+    };
     assert_eq!(count(&mut names, &all), 3);
     let both = names.merge(news.clone(), relayed);
     assert_eq!(count(&mut names, &both), 1);
@@ -156,7 +171,11 @@ fn duplicate_entries_are_merged_and_invalid_ones_skipped() {
     );
     let payload = encode(
         UNIX,
-        vec![(&three.0, three.1), (&later.0, later.1), (&three.0, three.1)],
+        vec![
+            (&three.0, three.1),
+            (&later.0, later.1),
+            (&three.0, three.1),
+        ],
     );
     assert!(names.on_gossip(&mut out, &payload).unwrap().is_some());
     assert_eq!(names.entries().collect::<Vec<_>>(), [(&later.0, later.1)]);
@@ -167,7 +186,12 @@ fn duplicate_entries_are_merged_and_invalid_ones_skipped() {
     payload[at] = b' ';
     assert!(names.on_gossip(&mut out, &payload).unwrap().is_none());
     assert_eq!(names.skipped(), 1);
-    assert!(names.on_broadcast(&mut out, peer(1), b"junk").unwrap().is_none());
+    assert!(
+        names
+            .on_broadcast(&mut out, peer(1), b"junk")
+            .unwrap()
+            .is_none()
+    );
     assert_eq!((names.skipped(), names.entries().count()), (2, 1));
 }
 
@@ -198,7 +222,9 @@ fn clock_differences_do_not_end_connections() {
     };
     assert_eq!(time(&mut names, Some(other)), UNIX);
     // The neighbour's clock has been corrected.
-    names.on_gossip(&mut out, &encode(UNIX + 5, Vec::new())).unwrap();
+    names
+        .on_gossip(&mut out, &encode(UNIX + 5, Vec::new()))
+        .unwrap();
     assert_eq!(time(&mut names, out.neighbour), UNIX);
 }
 

@@ -203,21 +203,27 @@ impl Names {
     }
 
     /// As [`Self::names`], and the entries that don't count here but are wanted.
-    pub fn names_including(&self, is_wanted: impl Fn(&Id) -> bool) -> impl Iterator<Item = (&Id, State)> {
+    pub fn names_including(
+        &self,
+        is_wanted: impl Fn(&Id) -> bool,
+    ) -> impl Iterator<Item = (&Id, State)> {
         self.entries()
             .filter(move |(id, _)| !is_internal(id) && (self.counts(id) || is_wanted(id)))
     }
 
     /// Returns all entries in storage order, tombstones included.
     pub fn entries(&self) -> impl Iterator<Item = (&Id, State)> {
-        self.entries.iter().map(|(id, stored)| (&**id, stored.state))
+        self.entries
+            .iter()
+            .map(|(id, stored)| (&**id, stored.state))
     }
 
     /// Returns the entries of a lower-cased hostname in storage order, tombstones included, and then the retained ones.
     fn named<'a>(&'a self, lower: &'a str) -> impl Iterator<Item = (&'a Id, State)> {
         let from = self.entries.range::<Id, _>(Id::lower_bound(lower)..);
-        let current =
-            from.map_while(move |(id, stored)| (**id.lower() == *lower).then_some((&**id, stored.state)));
+        let current = from.map_while(move |(id, stored)| {
+            (**id.lower() == *lower).then_some((&**id, stored.state))
+        });
         current.chain(self.retained_named(lower))
     }
 
@@ -258,7 +264,8 @@ impl Names {
     pub fn take_changes(&mut self) -> Vec<(Arc<Id>, bool)> {
         let ours = std::mem::take(&mut self.local_changes).into_iter();
         let is_registered = |id: &Id| self.is_live(id) || self.withheld.ids.contains(id);
-        ours.map(|id| (Arc::clone(&id), is_registered(&id))).collect()
+        ours.map(|id| (Arc::clone(&id), is_registered(&id)))
+            .collect()
     }
 
     /// Marks the names of these peers as changed, because the peers have become reachable or unreachable.
@@ -266,8 +273,13 @@ impl Names {
         if origins.is_empty() {
             return;
         }
-        let current = origins.iter().filter_map(|origin| self.by_origin.get(origin));
-        let retained = self.retained.keys().filter(|id| origins.contains(&id.origin()));
+        let current = origins
+            .iter()
+            .filter_map(|origin| self.by_origin.get(origin));
+        let retained = self
+            .retained
+            .keys()
+            .filter(|id| origins.contains(&id.origin()));
         let theirs = current.flatten().chain(retained);
         self.changed_answers
             .names
@@ -290,7 +302,9 @@ impl Names {
     /// A name with a single label gets the local domain appended.
     pub fn qualify(&self, name: &str) -> Option<String> {
         let dotted = format!("{}.", name.strip_suffix('.').unwrap_or(name));
-        if dotted.eq_ignore_ascii_case(&self.domain) || strip_domain(&dotted, &self.domain).is_some() {
+        if dotted.eq_ignore_ascii_case(&self.domain)
+            || strip_domain(&dotted, &self.domain).is_some()
+        {
             return Some(dotted);
         }
         let bare = dotted.trim_end_matches('.');
@@ -389,9 +403,15 @@ impl Names {
 
     /// Replaces the entries of a container with ones that tell this readiness. The new ones are announced first, so that no
     /// host lacks the names meanwhile.
-    pub fn set_readiness(&mut self, out: &mut dyn ChannelContext, container: &str, readiness: Readiness) {
+    pub fn set_readiness(
+        &mut self,
+        out: &mut dyn ChannelContext,
+        container: &str,
+        readiness: Readiness,
+    ) {
         let is_unready = readiness == Readiness::Unready;
-        let is_outdated = |id: &&Arc<Id>| id.container() == container && id.tags().is_unready != is_unready;
+        let is_outdated =
+            |id: &&Arc<Id>| id.container() == container && id.tags().is_unready != is_unready;
         let registered = self.own().chain(&self.withheld.ids);
         let outdated = Vec::from_iter(registered.filter(is_outdated).cloned());
         let mut replaced = Ids::new();
@@ -402,7 +422,12 @@ impl Names {
             };
             // In a full table, the old entry is better than none.
             if self
-                .insert(out, &tags.mark(container, &id.scope()), id.ip(), id.hostname())
+                .insert(
+                    out,
+                    &tags.mark(container, &id.scope()),
+                    id.ip(),
+                    id.hostname(),
+                )
                 .is_ok()
             {
                 replaced.insert(id);
@@ -439,7 +464,10 @@ impl Names {
 
     /// Returns the time since the deletion of an entry, accurate to one tick; zero for a live entry.
     pub(super) fn age(&self, id: &Id) -> Duration {
-        let dead = self.entries.get(id).filter(|stored| !stored.state.is_live());
+        let dead = self
+            .entries
+            .get(id)
+            .filter(|stored| !stored.state.is_live());
         dead.map_or(Duration::ZERO, |stored| {
             TOMBSTONE_LIFE.saturating_sub(stored.expires.saturating_sub(self.latest))
         })
@@ -465,7 +493,9 @@ impl Names {
             self.mark_answer_changed(id);
         }
         self.drop_signature(id);
-        let before = self.entries.insert(Arc::clone(id), Stored { state, expires });
+        let before = self
+            .entries
+            .insert(Arc::clone(id), Stored { state, expires });
         let key = id.key();
         self.checksum.add(key, state.record_version());
         if let Some(before) = before {
@@ -502,7 +532,10 @@ impl Names {
     }
 
     fn index_address(&mut self, id: &Arc<Id>) {
-        self.by_addr.entry(id.ip()).or_default().insert(Arc::clone(id));
+        self.by_addr
+            .entry(id.ip())
+            .or_default()
+            .insert(Arc::clone(id));
     }
 
     fn unindex_address(&mut self, id: &Id) {
@@ -516,7 +549,10 @@ impl Names {
 
     /// Forgets the tombstones that expire by this time.
     fn remove_tombstones(&mut self, until: Now) {
-        let tombstones = self.entries.iter().filter(|(_, stored)| !stored.state.is_live());
+        let tombstones = self
+            .entries
+            .iter()
+            .filter(|(_, stored)| !stored.state.is_live());
         let expired = tombstones.filter(|(_, stored)| stored.expires <= until);
         for id in Vec::from_iter(expired.map(|(id, _)| Arc::clone(id))) {
             self.remove_entry(&id);

@@ -18,7 +18,10 @@ impl Names {
             self.by_addr.values().map(BTreeSet::len).sum::<usize>(),
             all + self.retained.len()
         );
-        assert_eq!(self.by_origin.values().map(BTreeSet::len).sum::<usize>(), all);
+        assert_eq!(
+            self.by_origin.values().map(BTreeSet::len).sum::<usize>(),
+            all
+        );
         let versions = self.versions();
         assert_eq!(self.checksum, versions.into_iter().collect());
         assert_eq!(self.shares.used(), all);
@@ -95,9 +98,15 @@ fn versions_increase_with_deletions_and_registrations() {
         name: Some("one.weave.local".to_owned()),
         ..filter
     };
-    names.register(&mut out, "c1", ip(1), "one.weave.local").unwrap();
-    names.register(&mut out, "c1", ip(1), "one.weave.local.").unwrap();
-    names.register(&mut out, "c1", ip(1), "one.example.com").unwrap();
+    names
+        .register(&mut out, "c1", ip(1), "one.weave.local")
+        .unwrap();
+    names
+        .register(&mut out, "c1", ip(1), "one.weave.local.")
+        .unwrap();
+    names
+        .register(&mut out, "c1", ip(1), "one.example.com")
+        .unwrap();
     assert_eq!(hostnames(&names), [("one.weave.local.", state(0, 0))]);
     // Filters are case-sensitive, unlike lookups.
     let other = Some("ONE.weave.local".to_owned());
@@ -114,7 +123,9 @@ fn versions_increase_with_deletions_and_registrations() {
     assert_eq!(names.remove(&mut out, &one(Filter::default())), 1);
     assert_eq!(names.remove(&mut out, &one(Filter::default())), 0);
     assert_eq!(hostnames(&names), [("one.weave.local.", state(1, UNIX))]);
-    names.register(&mut out, "c1", ip(1), "one.weave.local").unwrap();
+    names
+        .register(&mut out, "c1", ip(1), "one.weave.local")
+        .unwrap();
     assert_eq!(hostnames(&names), [("one.weave.local.", state(2, 0))]);
     // Only changes are broadcast.
     assert_eq!(out.broadcasts.len(), 3);
@@ -126,7 +137,12 @@ fn versions_increase_with_deletions_and_registrations() {
 fn filter_fields_are_combined() {
     let mut names = names();
     let mut out = context();
-    for (container, addr, name) in [("c1", 1, "a"), ("c1", 2, "a"), ("c1", 2, "b"), ("c2", 1, "a")] {
+    for (container, addr, name) in [
+        ("c1", 1, "a"),
+        ("c1", 2, "a"),
+        ("c1", 2, "b"),
+        ("c2", 1, "a"),
+    ] {
         names.register(&mut out, container, ip(addr), name).unwrap();
     }
     let filter = |container: Option<&str>, addr: Option<u8>, name: Option<&str>| Filter {
@@ -134,9 +150,18 @@ fn filter_fields_are_combined() {
         addr: addr.map(ip),
         name: name.map(str::to_owned),
     };
-    assert_eq!(names.remove(&mut out, &filter(Some("c1"), Some(2), Some("b"))), 1);
-    assert_eq!(names.remove(&mut out, &filter(Some("c1"), Some(2), None)), 1);
-    assert_eq!(names.remove(&mut out, &filter(None, None, Some("a.example."))), 0);
+    assert_eq!(
+        names.remove(&mut out, &filter(Some("c1"), Some(2), Some("b"))),
+        1
+    );
+    assert_eq!(
+        names.remove(&mut out, &filter(Some("c1"), Some(2), None)),
+        1
+    );
+    assert_eq!(
+        names.remove(&mut out, &filter(None, None, Some("a.example."))),
+        0
+    );
     assert_eq!(names.remove(&mut out, &filter(None, None, Some("a"))), 2);
     assert_eq!(out.broadcasts.len(), 4 + 3, "one message for each call");
 }
@@ -170,8 +195,12 @@ fn deleted_names_are_not_answered() {
         received(1, "c", "One.weave.local.", state(0, 0)),
         &mut result,
     );
-    names.register(&mut out, "c", ip(1), "one.weave.local").unwrap();
-    names.register(&mut out, "c", ip(1), "zwei.weave.local").unwrap();
+    names
+        .register(&mut out, "c", ip(1), "one.weave.local")
+        .unwrap();
+    names
+        .register(&mut out, "c", ip(1), "zwei.weave.local")
+        .unwrap();
     let origins = |names: &Names| {
         names
             .answers("one.weave.local.")
@@ -183,7 +212,10 @@ fn deleted_names_are_not_answered() {
     assert_eq!(changed.addrs, BTreeSet::from([ip(1)]));
     assert_eq!(changed.names.len(), 2);
     assert_eq!(names.take_changed_answers(), ChangedAnswers::default());
-    assert_eq!(names.reverse(ip(1)).map(Id::hostname), Some("one.weave.local."));
+    assert_eq!(
+        names.reverse(ip(1)).map(Id::hostname),
+        Some("one.weave.local.")
+    );
     names.remove(
         &mut out,
         &Filter {
@@ -191,7 +223,10 @@ fn deleted_names_are_not_answered() {
             ..Filter::default()
         },
     );
-    assert_eq!(names.reverse(ip(1)).map(Id::hostname), Some("One.weave.local."));
+    assert_eq!(
+        names.reverse(ip(1)).map(Id::hostname),
+        Some("One.weave.local.")
+    );
     let before = origins(&names);
     names.on_peer_removed(&mut out, peer(1), "");
     assert_eq!(origins(&names), before, "the peer may only be restarting");
@@ -203,7 +238,10 @@ fn deleted_names_are_not_answered() {
     assert!(names.entries().all(|(id, _)| id.origin() != peer(1)));
     names.mark_departed(&out, peer(1));
     assert_eq!(origins(&names), []);
-    assert_eq!(names.reverse(ip(1)).map(Id::hostname), Some("zwei.weave.local."));
+    assert_eq!(
+        names.reverse(ip(1)).map(Id::hostname),
+        Some("zwei.weave.local.")
+    );
     assert_eq!(names.reverse(ip(2)), None);
     assert_eq!(
         names.take_changed_answers().names,
@@ -220,7 +258,11 @@ fn names_that_a_returning_peer_has_forgotten_end_early() {
     let mut out = context();
     let mut result = MergeResult::default();
     for (origin, container) in [(1, "old"), (2, "away")] {
-        names.merge_entry(&out, received(origin, container, WEB, state(0, 0)), &mut result);
+        names.merge_entry(
+            &out,
+            received(origin, container, WEB, state(0, 0)),
+            &mut result,
+        );
         names.on_peer_removed(&mut out, peer(origin), "");
     }
     names.merge_entry(&out, received(1, "new", WEB, state(0, 0)), &mut result);
@@ -246,7 +288,10 @@ fn own_entries_win_over_received_ones() {
     // The second time, the tombstone is known.
     assert_eq!(merge(&mut names, "old.weave.local.", state(3, 0)), (0, 0));
     // The local state wins over a newer version from another peer.
-    assert_eq!(merge(&mut names, "old.weave.local.", state(4, UNIX + 1)), (1, 0));
+    assert_eq!(
+        merge(&mut names, "old.weave.local.", state(4, UNIX + 1)),
+        (1, 0)
+    );
     assert_eq!(hostnames(&names), [("old.weave.local.", state(5, UNIX))]);
     names.register(&mut out, "c", ip(1), "new").unwrap();
     let mut result = MergeResult::default();
@@ -321,7 +366,11 @@ fn entries_per_peer_are_limited() {
     out.known.extend((10..20).map(peer));
     let mut result = MergeResult::default();
     for n in 0..MAX_PER_ORIGIN + 5 {
-        names.merge_entry(&out, received(1, &n.to_string(), "a.", state(0, 0)), &mut result);
+        names.merge_entry(
+            &out,
+            received(1, &n.to_string(), "a.", state(0, 0)),
+            &mut result,
+        );
     }
     assert_eq!((names.size(), names.skipped()), (MAX_PER_ORIGIN, 5));
     for n in 0..MAX_ENTRIES {
@@ -342,7 +391,9 @@ fn entries_per_peer_are_limited() {
     assert_eq!(names.size(), MAX_ENTRIES + MAX_PENDING);
     // Other peers cannot use up the quota of this host.
     for n in 0..MAX_PER_ORIGIN {
-        names.register(&mut out, &n.to_string(), ip(1), "d").unwrap();
+        names
+            .register(&mut out, &n.to_string(), ip(1), "d")
+            .unwrap();
     }
     assert_eq!(
         names.register(&mut out, "more", ip(1), "d"),
@@ -366,8 +417,16 @@ fn forged_entries_are_corrected_at_every_version() {
             }
             // The other peer receives the forged entry first, then the correction.
             let forged = state(version, if registered { 9 } else { 0 });
-            theirs.merge_entry(&out, received(0, "c", name, forged), &mut MergeResult::default());
-            ours.merge_entry(&out, received(0, "c", name, forged), &mut MergeResult::default());
+            theirs.merge_entry(
+                &out,
+                received(0, "c", name, forged),
+                &mut MergeResult::default(),
+            );
+            ours.merge_entry(
+                &out,
+                received(0, "c", name, forged),
+                &mut MergeResult::default(),
+            );
             let corrected = ours.entries().next().unwrap().1;
             theirs.merge_entry(
                 &out,
@@ -408,7 +467,10 @@ fn records_match_the_specification() {
         .map(|at| u8::from_str_radix(&hex[2 * at..2 * at + 2], 16).unwrap())
         .collect();
     let result = names.apply(&mut out, origin, &bytes).unwrap();
-    assert_eq!(hostnames(&names), [("one.weave.local.", state(1, 1_600_000_001))]);
+    assert_eq!(
+        hostnames(&names),
+        [("one.weave.local.", state(1, 1_600_000_001))]
+    );
     let (key, version) = names.versions().pop_first().unwrap();
     assert_eq!(
         (key, version.number, version.tag),
@@ -430,8 +492,13 @@ fn peers_know_the_ipv6_ranges_of_each_other() {
     let message = theirs.encode(UNIX, &all);
     ours.on_gossip(&mut out, &message).unwrap();
     let known = ours.ipv6_ranges();
-    let implied = known[&peer(1)].implied("10.32.0.5/12".parse().unwrap()).unwrap();
-    assert_eq!((known.len(), implied.ip().to_string()), (1, "fd77::5".to_owned()));
+    let implied = known[&peer(1)]
+        .implied("10.32.0.5/12".parse().unwrap())
+        .unwrap();
+    assert_eq!(
+        (known.len(), implied.ip().to_string()),
+        (1, "fd77::5".to_owned())
+    );
     // The entry of a range is not an ordinary name: it is not listed, not saved, and not matched by a filter.
     assert_eq!(ours.names().count(), 1);
     assert!(theirs.take_changes().is_empty());
@@ -475,7 +542,10 @@ fn withheld_names_stay_registered_and_return_unless_they_were_removed() {
     assert_eq!(published(&names), ["b"]);
     let saved = names.take_changes();
     assert_eq!(
-        saved.iter().filter(|(_, is_registered)| *is_registered).count(),
+        saved
+            .iter()
+            .filter(|(_, is_registered)| *is_registered)
+            .count(),
         4
     );
 

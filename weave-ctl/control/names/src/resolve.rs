@@ -97,7 +97,9 @@ pub(crate) fn spells(mut head: &[u8], text: &str) -> bool {
 
 /// Returns the head that spells a text; empty if there is none.
 fn head_of(text: &str) -> Vec<u8> {
-    let mut head = wire(&text.to_ascii_lowercase()).unwrap_or_default().into_vec();
+    let mut head = wire(&text.to_ascii_lowercase())
+        .unwrap_or_default()
+        .into_vec();
     head.pop();
     head
 }
@@ -115,7 +117,9 @@ fn text_of(mut head: &[u8]) -> String {
 }
 
 fn is_project(suffix: &[u8], scope: &NameScope) -> bool {
-    scope.project().is_some_and(|project| spells(suffix, project))
+    scope
+        .project()
+        .is_some_and(|project| spells(suffix, project))
 }
 
 /// Returns `NAME` if a head is `NAME.PROJECT` for the project of this scope.
@@ -180,7 +184,8 @@ impl<'a> Search<'a> {
             return false;
         }
 
-        !self.yields_to_outside(answer) && (is_single_label(head) || self.admits_dotted(head, answer))
+        !self.yields_to_outside(answer)
+            && (is_single_label(head) || self.admits_dotted(head, answer))
     }
 
     /// Returns whether a host with a scope offers a name that the asker's project has a use for. While that project's own service
@@ -191,7 +196,8 @@ impl<'a> Search<'a> {
         }
 
         let mut links = view.places.iter().flat_map(|place| place.links);
-        let is_link_alias = links.any(|link| spells(head, &link.alias) && !spells(head, &link.target));
+        let is_link_alias =
+            links.any(|link| spells(head, &link.alias) && !spells(head, &link.target));
         let is_declared = view.project_names.iter().any(|name| spells(head, name));
 
         is_link_alias || is_declared || self.was_in_project(head, view.scope)
@@ -213,7 +219,9 @@ impl<'a> Search<'a> {
         let scope = self.view.map(|view| view.scope);
 
         self.wanted.rival == OutsideRival::Exists
-            && !self.zone.may_hide(answer, &text_of(self.wanted.head), scope)
+            && !self
+                .zone
+                .may_hide(answer, &text_of(self.wanted.head), scope)
     }
 
     /// Returns whether the asker gets an entry whose name has dots. Whoever may use a named network can choose any name there,
@@ -237,13 +245,19 @@ impl<'a> Search<'a> {
             .iter()
             .filter(|place| place.kind != Kind::Named(network));
         answer.scope == *view.scope && view.scope.project().is_some()
-            || !others.any(|place| suffixes.iter().any(|(_, suffix)| spells(suffix, place.name)))
+            || !others.any(|place| {
+                suffixes
+                    .iter()
+                    .any(|(_, suffix)| spells(suffix, place.name))
+            })
     }
 
     /// Returns whether a suffix may stand for a project or network that the asker has not chosen. Any member can create one, and
     /// through the search list `example.com.weave.local` stands for `example.com`.
     fn may_qualify(&self, suffix: &[u8]) -> bool {
-        let label = suffix.get(1..).and_then(|label| std::str::from_utf8(label).ok());
+        let label = suffix
+            .get(1..)
+            .and_then(|label| std::str::from_utf8(label).ok());
         self.zone.members.is_none()
             || is_single_label(suffix) && label.is_some_and(|label| !is_public_suffix(label))
     }
@@ -262,7 +276,9 @@ impl<'a> Search<'a> {
                 if let Kind::Named(network) = place.kind
                     && self.wanted.is_inside
                     && self.may_qualify(suffix)
-                    && self.take(name, |one| one.is_on(network) && is_project(suffix, &one.scope))
+                    && self.take(name, |one| {
+                        one.is_on(network) && is_project(suffix, &one.scope)
+                    })
                 {
                     return true;
                 }
@@ -322,13 +338,18 @@ impl<'a> Search<'a> {
     fn on(&mut self, head: &[u8], place: &Place<'_>, scope: &NameScope) -> bool {
         match place.kind {
             Kind::Named(network) => self.take(head, |one| one.is_on(network)),
-            Kind::Default if self.projects == Projects::Own && !self.has_on_default(head, scope) => false,
+            Kind::Default
+                if self.projects == Projects::Own && !self.has_on_default(head, scope) =>
+            {
+                false
+            }
             Kind::Default => self.on_default(head, scope),
             Kind::Docker if self.wanted.is_inside || !self.wanted.beside_docker => false,
             Kind::Docker => {
                 let only = (self.projects == Projects::Own).then_some(scope);
                 let addresses = self.zone.containers.addresses_on(place.name, head, only);
-                self.found.extend(addresses.into_iter().map(Answer::of_docker));
+                self.found
+                    .extend(addresses.into_iter().map(Answer::of_docker));
                 !self.found.is_empty()
             }
         }
@@ -339,7 +360,8 @@ impl<'a> Search<'a> {
         let zone = self.zone;
         let mut entries = self.entries(head).iter();
 
-        scope.project().is_some() && entries.any(|one| one.scope == *scope && zone.is_on_default(one))
+        scope.project().is_some()
+            && entries.any(|one| one.scope == *scope && zone.is_on_default(one))
     }
 
     /// Takes the answers of one scope on the default network, and those of Weave Net's hosts.
@@ -350,7 +372,8 @@ impl<'a> Search<'a> {
         let zone = self.zone;
         let is_inside = self.wanted.is_inside;
         let is_full_name = |one: &Answer| without_project(head, &one.scope).is_some();
-        let is_candidate = |one: &&Answer| zone.is_on_default(one) && (is_inside || !is_full_name(one));
+        let is_candidate =
+            |one: &&Answer| zone.is_on_default(one) && (is_inside || !is_full_name(one));
         let all = self.entries(head).iter().filter(is_candidate);
         let named = all.clone().find(|one| is_full_name(one));
         let chosen = named.or_else(|| all.clone().find(|one| one.scope == *own));
@@ -394,14 +417,17 @@ impl<'a> Search<'a> {
             let mut entries = self.entries(name).iter();
             let prefers_network = entries.any(|one| is_on_network(one) && !is_limited(one));
             if prefers_network && self.take(name, is_on_network)
-                || self.take(name, |one| zone.is_active(one) && is_project(suffix, &one.scope))
+                || self.take(name, |one| {
+                    zone.is_active(one) && is_project(suffix, &one.scope)
+                })
                 || self.take(name, is_on_network)
             {
                 keep_one_network(self.found);
                 return true;
             }
         }
-        if !is_single_label(head) || !self.take(head, |one| zone.is_active(one) && !is_limited(one)) {
+        if !is_single_label(head) || !self.take(head, |one| zone.is_active(one) && !is_limited(one))
+        {
             return false;
         }
         let mut pairs = self.found.iter().zip(self.found.iter().skip(1));
@@ -413,7 +439,8 @@ impl<'a> Search<'a> {
     /// Returns whether the answer may depend on who asks.
     fn needs_asker(&mut self) -> bool {
         let head = self.wanted.head;
-        if !self.wanted.is_outside() || self.wanted.beside_docker && !self.entries(head).is_empty() {
+        if !self.wanted.is_outside() || self.wanted.beside_docker && !self.entries(head).is_empty()
+        {
             return true;
         }
         let networks = &self.zone.networks;
@@ -421,7 +448,9 @@ impl<'a> Search<'a> {
             let mut all = networks.in_force();
             all.any(|one| spells(suffix, one.network.name.as_str()))
         };
-        splits(head).into_iter().any(|(_, suffix)| is_network(suffix))
+        splits(head)
+            .into_iter()
+            .any(|(_, suffix)| is_network(suffix))
     }
 
     fn run(&mut self, asker: Asker, view: &'a View<'a>) -> Outcome {
@@ -539,7 +568,12 @@ impl Zone {
     ///
     /// # Errors
     /// The reason why there is none.
-    pub fn name_of(&self, address: IpAddr, asker: Asker, domain: &[u8]) -> Result<Vec<u8>, Outcome> {
+    pub fn name_of(
+        &self,
+        address: IpAddr,
+        asker: Asker,
+        domain: &[u8],
+    ) -> Result<Vec<u8>, Outcome> {
         let view = View::of(self, asker);
         let Some(entry) = self.reverse(address) else {
             if self.gaps.may_name(address) {
@@ -606,7 +640,11 @@ impl Zone {
             };
             let mut allowed = Vec::new();
             self.search(wanted, &mut allowed).for_container(&view);
-            let is_allowed = |one: &Answer| allowed.iter().any(|other| self.is_same_container(one, other));
+            let is_allowed = |one: &Answer| {
+                allowed
+                    .iter()
+                    .any(|other| self.is_same_container(one, other))
+            };
             if !possible.iter().all(is_allowed) {
                 names.push([head.as_slice(), &[0]].concat());
             }
@@ -624,7 +662,9 @@ impl Zone {
             // Other drivers may have names on other hosts, as Swarm's does.
             !one.is_weave
                 || one.links.iter().any(|link| spells(head, &link.alias))
-                || suffixes.iter().any(|(_, suffix)| spells(suffix, &one.network))
+                || suffixes
+                    .iter()
+                    .any(|(_, suffix)| spells(suffix, &one.network))
         };
         let may_answer = !wanted.is_outside()
             || self.awaits_docker
@@ -644,7 +684,9 @@ impl Zone {
         let mut direct = Vec::new();
         for place in places {
             match place.links.iter().rfind(|link| spells(head, &link.alias)) {
-                Some(link) => linked.push(self.local_answers(&head_of(&link.target), domain, place)),
+                Some(link) => {
+                    linked.push(self.local_answers(&head_of(&link.target), domain, place))
+                }
                 None => direct.push(self.local_answers(head, domain, place)),
             }
         }
@@ -659,8 +701,9 @@ impl Zone {
         match place.kind {
             Kind::Named(network) => local.filter(|one| one.is_on(network)).cloned().collect(),
             Kind::Default => {
-                let is_known =
-                    |one: &&Answer| self.is_on_default(one) && without_project(head, &one.scope).is_none();
+                let is_known = |one: &&Answer| {
+                    self.is_on_default(one) && without_project(head, &one.scope).is_none()
+                };
                 local.filter(is_known).cloned().collect()
             }
             Kind::Docker => {
@@ -673,7 +716,10 @@ impl Zone {
     /// Returns whether two answers are equal, or lead to one container of this host.
     fn is_same_container(&self, a: &Answer, b: &Answer) -> bool {
         let id = |answer: &Answer| {
-            let address = answer.addr.map(IpAddr::V4).or(answer.ipv6.map(IpAddr::V6))?;
+            let address = answer
+                .addr
+                .map(IpAddr::V4)
+                .or(answer.ipv6.map(IpAddr::V6))?;
             let container = self.containers.find(Asker::Address(address))?;
             Some(container.id.as_str()).filter(|id| !id.is_empty())
         };
@@ -712,7 +758,10 @@ impl Zone {
 /// Leaves out the replicas that are not ready, unless there are no others: those of a database must find each other to
 /// become healthy.
 fn keep_ready(answers: &mut Vec<Answer>) {
-    if answers.iter().any(|one| one.reachable && !one.tags.is_unready) {
+    if answers
+        .iter()
+        .any(|one| one.reachable && !one.tags.is_unready)
+    {
         answers.retain(|one| !one.tags.is_unready);
     }
 }

@@ -59,7 +59,11 @@ fn zone() -> Zone {
     ] {
         add(&mut zone, name, end, project, tagged);
     }
-    zone.networks = Arc::new(Networks::new(None, None, [BACK, FRONT, WIKI].map(entry).into()));
+    zone.networks = Arc::new(Networks::new(
+        None,
+        None,
+        [BACK, FRONT, WIKI].map(entry).into(),
+    ));
     for (key, id, end) in [
         ("inner", "i", "1.9"),
         ("both", "b", "1.8"),
@@ -381,6 +385,8 @@ fn dockers_server_is_skipped_only_if_it_would_pass_the_name_on() {
     assert!(!is_skipped("tasks.web", |one| one
         .networks
         .push(Membership::default())));
-    assert!(!is_skipped("example.org", |one| one.nameservers.push(ip("0.54"))));
+    assert!(!is_skipped("example.org", |one| one
+        .nameservers
+        .push(ip("0.54"))));
     assert!(!is_skipped("example.org", |one| one.forwarders.clear()));
 }

@@ -49,7 +49,8 @@ impl SearchList {
                     domains = plain.take(MAX_DOMAINS).collect();
                 }
                 Some("options") => {
-                    let mut values = words.filter_map(|word| word.strip_prefix("ndots:")?.parse().ok());
+                    let mut values =
+                        words.filter_map(|word| word.strip_prefix("ndots:")?.parse().ok());
                     ndots = values.next_back().unwrap_or(ndots);
                 }
                 _ => {}
@@ -179,7 +180,11 @@ mod tests {
     fn ndots_decides_whether_the_search_domains_come_first() {
         for (options, name, expected) in [
             ("", "Wiki", "wiki.a.example wiki.b.example wiki"),
-            ("", "wiki.eng", "wiki.eng wiki.eng.a.example wiki.eng.b.example"),
+            (
+                "",
+                "wiki.eng",
+                "wiki.eng wiki.eng.a.example wiki.eng.b.example",
+            ),
             ("ndots:0", "wiki", "wiki wiki.a.example wiki.b.example"),
             (
                 "ndots:2",
@@ -188,7 +193,8 @@ mod tests {
             ),
             ("ndots:2", "wiki.eng.", "wiki.eng"),
         ] {
-            let search = SearchList::parse(&format!("search a.example b.example.\noptions {options}"));
+            let search =
+                SearchList::parse(&format!("search a.example b.example.\noptions {options}"));
             assert_eq!(search.candidates(name).join(" "), expected);
         }
     }

@@ -10,7 +10,9 @@ use std::time::Duration;
 use proptest::prelude::*;
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
-use weave_mesh::channel::{Channel, ChannelContext, GossipData, Membership, Neighbour, UnicastError};
+use weave_mesh::channel::{
+    Channel, ChannelContext, GossipData, Membership, Neighbour, UnicastError,
+};
 use weave_mesh::reconcile::{Reconcile, Versions};
 use weave_types::Now;
 use weave_types::name::PeerName;
@@ -124,15 +126,18 @@ impl World {
         } else {
             7200
         };
-        let peers = weave_net_flags.iter().enumerate().map(|(n, &is_weave_net)| Peer {
-            names: Names::new(peer(n), "weave.local"),
-            is_weave_net,
-            skew: rng.random_range(-max_skew..=max_skew),
-            group: 0,
-            known: all.clone(),
-            removed: false,
-            since: Now::ZERO,
-        });
+        let peers = weave_net_flags
+            .iter()
+            .enumerate()
+            .map(|(n, &is_weave_net)| Peer {
+                names: Names::new(peer(n), "weave.local"),
+                is_weave_net,
+                skew: rng.random_range(-max_skew..=max_skew),
+                group: 0,
+                known: all.clone(),
+                removed: false,
+                since: Now::ZERO,
+            });
         let peers = peers.collect();
         Self {
             rng,
@@ -168,7 +173,10 @@ impl World {
             ..FakeContext::default()
         };
         run_step(&mut at.names, &mut out);
-        let sent = out.broadcasts.into_iter().map(|data| (Kind::Broadcast, data));
+        let sent = out
+            .broadcasts
+            .into_iter()
+            .map(|data| (Kind::Broadcast, data));
         let sent: Vec<(Kind, GossipData)> = sent
             .chain(out.gossip.into_iter().map(|data| (Kind::Gossip, data)))
             .collect();
@@ -185,7 +193,8 @@ impl World {
                     continue;
                 }
                 // Announcement, request and reply in one step.
-                let mut wanted: Versions = keys.iter().map(|key| (*key, Default::default())).collect();
+                let mut wanted: Versions =
+                    keys.iter().map(|key| (*key, Default::default())).collect();
                 let (kind, payload) = if is_weave_net || self.peers[to].is_weave_net {
                     (kind, self.peers[n].names.encode(unix, &data))
                 } else {
@@ -249,7 +258,8 @@ impl World {
         }
         for (from, to) in [(a, b), (b, a)] {
             let (kind, payload) = if self.peers[a].is_weave_net || self.peers[b].is_weave_net {
-                let unix = UNIX + self.peers[from].skew + i64::try_from(self.now.as_secs()).unwrap();
+                let unix =
+                    UNIX + self.peers[from].skew + i64::try_from(self.now.as_secs()).unwrap();
                 let names = &mut self.peers[from].names;
                 let data = names.full_state(&mut FakeContext::default()).unwrap();
                 (Kind::Gossip, names.encode(unix, &data))
@@ -318,7 +328,8 @@ impl World {
 
     fn update_membership(&mut self, n: usize) {
         for other in 0..self.peers.len() {
-            let is_reachable = self.peers[other].group == self.peers[n].group && !self.peers[other].removed;
+            let is_reachable =
+                self.peers[other].group == self.peers[n].group && !self.peers[other].removed;
             if is_reachable {
                 self.peers[n].known.insert(peer(other));
             } else if self.peers[n].known.remove(&peer(other)) {

@@ -70,7 +70,9 @@ impl Reconcile for Names {
             let Some(id) = self.id_of_key(key).cloned() else {
                 continue;
             };
-            let Some(state) = self.state(&id) else { continue };
+            let Some(state) = self.state(&id) else {
+                continue;
+            };
             count += 1;
             records.0.extend(signed_bytes(&id, state));
             records.uint(self.age(&id).as_secs());
@@ -90,7 +92,12 @@ impl Reconcile for Names {
         out.0
     }
 
-    fn apply(&mut self, out: &mut dyn ChannelContext, _: PeerName, payload: &[u8]) -> Option<BTreeSet<u64>> {
+    fn apply(
+        &mut self,
+        out: &mut dyn ChannelContext,
+        _: PeerName,
+        payload: &[u8],
+    ) -> Option<BTreeSet<u64>> {
         let (received, skipped) = match decode(payload) {
             Ok(decoded) => decoded,
             Err(error) => {

@@ -95,11 +95,15 @@ impl<'a> View<'a> {
         if let Some(container) = zone.containers.find(asker) {
             view.scope = &container.scope;
             let parts = zone.containers.parts(container);
-            let mut declared = parts.iter().copied().map(|part| part.project_names.as_slice());
+            let mut declared = parts
+                .iter()
+                .copied()
+                .map(|part| part.project_names.as_slice());
             view.project_names = declared.find(|names| !names.is_empty()).unwrap_or_default();
 
             let memberships = parts.iter().copied().flat_map(|part| &part.networks);
-            view.places.extend(memberships.map(|one| Place::of(zone, one)));
+            view.places
+                .extend(memberships.map(|one| Place::of(zone, one)));
             for address in parts.iter().flat_map(|part| &part.attached) {
                 view.join(network_at(zone, *address));
                 view.has_other_exit |= zone.other_exits.contains(address);

@@ -58,7 +58,10 @@ impl Answer {
 
     /// Returns the address that distinguishes the answer from others.
     fn key(&self) -> (Option<Ipv4Addr>, Option<Ipv6Addr>) {
-        (self.addr, if self.addr.is_none() { self.ipv6 } else { None })
+        (
+            self.addr,
+            if self.addr.is_none() { self.ipv6 } else { None },
+        )
     }
 }
 
@@ -127,7 +130,9 @@ impl Zone {
 
     /// Returns all names in wire format, with their answers.
     pub(crate) fn all(&self) -> impl Iterator<Item = (&[u8], &[Answer])> {
-        self.names.iter().map(|(name, answers)| (&**name, &**answers))
+        self.names
+            .iter()
+            .map(|(name, answers)| (&**name, &**answers))
     }
 
     /// Sets the name of an address: hostname, scope and tags of its first live entry, in its original letter case. `None` or an
@@ -136,7 +141,8 @@ impl Zone {
         if let Some((hostname, scope, tags)) = entry
             && let Some(name) = wire(hostname)
         {
-            self.reverse.insert(addr, ReverseEntry { name, scope, tags });
+            self.reverse
+                .insert(addr, ReverseEntry { name, scope, tags });
         } else {
             self.reverse.remove(&addr);
         }
@@ -267,7 +273,10 @@ mod tests {
     fn names_in_wire_format() {
         let long = "a".repeat(63);
         for (text, expected) in [
-            ("Seven.weave.local.", Some(&b"\x05Seven\x05weave\x05local\0"[..])),
+            (
+                "Seven.weave.local.",
+                Some(&b"\x05Seven\x05weave\x05local\0"[..]),
+            ),
             ("seven.weave.local", Some(b"\x05seven\x05weave\x05local\0")),
             (r"a\.b.c.", Some(b"\x03a.b\x01c\0")),
             (r"a\032b.", Some(b"\x03a b\0")),
@@ -313,6 +322,8 @@ mod tests {
         shared.write().set("seven.weave.local.", vec![]);
         shared.write().set_reverse(one, None);
         let zone = shared.read();
-        assert!(zone.names.is_empty() && zone.answers(&key).is_empty() && zone.reverse(one).is_none());
+        assert!(
+            zone.names.is_empty() && zone.answers(&key).is_empty() && zone.reverse(one).is_none()
+        );
     }
 }

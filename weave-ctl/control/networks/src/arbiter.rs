@@ -48,7 +48,8 @@ impl Arbiter {
                 .iter()
                 .any(|entry| entry.network == grant.definition.network)
         };
-        self.grants.retain(|grant| now < grant.until && !is_listed(grant));
+        self.grants
+            .retain(|grant| now < grant.until && !is_listed(grant));
     }
 
     pub(crate) fn decide(

@@ -118,7 +118,9 @@ impl Records {
     pub(crate) fn set_owners(&mut self, out: &dyn ChannelContext, owners: BTreeSet<PeerName>) {
         self.owners = owners;
         let hosts = self.hosts.all().map(|record| record.peer);
-        for peer in Vec::from_iter(hosts.filter(|peer| !out.is_known(*peer) && !self.outlives_peer(*peer))) {
+        for peer in
+            Vec::from_iter(hosts.filter(|peer| !out.is_known(*peer) && !self.outlives_peer(*peer)))
+        {
             self.hosts.forget(peer);
         }
     }

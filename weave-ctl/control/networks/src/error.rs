@@ -26,7 +26,11 @@ pub enum NetworkError {
     #[error(
         "{subnet} overlaps {range}, the allocation range of the default network; choose a subnet outside that or within {pool}, or omit it"
     )]
-    OverlapsDefault { subnet: Cidr, range: Cidr, pool: Cidr },
+    OverlapsDefault {
+        subnet: Cidr,
+        range: Cidr,
+        pool: Cidr,
+    },
     #[error(
         "{0} includes reserved addresses, or those for automatic subnets; choose a smaller private subnet, or omit it"
     )]
@@ -39,7 +43,9 @@ pub enum NetworkError {
     InvalidSubnet(Cidr),
     #[error("{subnet} overlaps {}, the subnet of the network {}; use that network, or another subnet", .network.subnet, .network.name)]
     Overlap { subnet: Cidr, network: Network },
-    #[error("{0} is already in use, for example through WEAVE_CIDR; choose another subnet, or omit it")]
+    #[error(
+        "{0} is already in use, for example through WEAVE_CIDR; choose another subnet, or omit it"
+    )]
     Occupied(Cidr),
     #[error("the network {} already exists with the subnet {}; use that subnet, or another name; {}", .0.name, .0.subnet, change_advice(.0))]
     OtherSubnet(Network),
@@ -80,15 +86,23 @@ pub enum NetworkError {
         "the networks of {host} would have more than {share}; remove unused ones, choose a smaller subnet, or run 'weave grant {host} --no-quota' on an admin"
     )]
     Quota { host: String, share: String },
-    #[error("another host has created the network {0}, so only an admin can remove it: see 'weave hosts'")]
+    #[error(
+        "another host has created the network {0}, so only an admin can remove it: see 'weave hosts'"
+    )]
     NotAdmin(NetworkName),
     #[error("there is no network {0}; 'weave network ls' lists them")]
     Unknown(NetworkName),
     /// `users` says what each host has on the network.
     #[error("the network {name} is in use: {}; remove those first", .users.join(", "))]
-    InUse { name: NetworkName, users: Vec<String> },
+    InUse {
+        name: NetworkName,
+        users: Vec<String>,
+    },
     #[error("the network {name} remains until these hosts respond: {}; repeat the command then, or see 'weave rmpeer --help'", .hosts.join(", "))]
-    NotRemoved { name: NetworkName, hosts: Vec<String> },
+    NotRemoved {
+        name: NetworkName,
+        hosts: Vec<String>,
+    },
 }
 
 fn describe_gateway(network: &Network) -> String {
@@ -111,7 +125,10 @@ pub(crate) fn check_spec(spec: &NetworkSpec, network: &Network) -> Result<(), Ne
     if spec.subnet.is_some_and(|subnet| subnet != network.subnet) {
         return Err(NetworkError::OtherSubnet(network.clone()));
     }
-    if spec.internal.is_some_and(|internal| internal != network.internal) {
+    if spec
+        .internal
+        .is_some_and(|internal| internal != network.internal)
+    {
         return Err(NetworkError::OtherKind(network.clone()));
     }
     if matches!(spec.gateway, GatewayChoice::At(gateway) if Some(gateway) != network.gateway) {
@@ -134,7 +151,11 @@ fn gateway_option(network: &Network) -> String {
 ///
 /// # Errors
 /// If the subnet overlaps a blocked network, or contains a network and more.
-pub fn check_allocation(networks: &Networks, range: Cidr, subnet: Cidr) -> Result<(), NetworkError> {
+pub fn check_allocation(
+    networks: &Networks,
+    range: Cidr,
+    subnet: Cidr,
+) -> Result<(), NetworkError> {
     // The allocator serves these from the half without networks.
     if subnet.includes(range) {
         return Ok(());

@@ -5,7 +5,9 @@ use std::time::Duration;
 
 use weave_types::Now;
 use weave_types::address::Cidr;
-use weave_types::network::{Holder, MAX_NETWORKS, Network, NetworkName, NetworkSpec, Networks, State};
+use weave_types::network::{
+    Holder, MAX_NETWORKS, Network, NetworkName, NetworkSpec, Networks, State,
+};
 
 use crate::channel::{Definition, Use};
 use crate::error::{NetworkError, check_spec};
@@ -54,7 +56,10 @@ impl Holds {
                 && used.holders.contains(holder)
                 && check_spec(spec, network).is_ok()
         };
-        self.uses.values().find(is_it).map(|used| used.definition.clone())
+        self.uses
+            .values()
+            .find(is_it)
+            .map(|used| used.definition.clone())
     }
 
     /// Adds a client's holder to a network, and takes it from other networks with that name.
@@ -69,7 +74,9 @@ impl Holds {
         if *holder == Holder::Addresses {
             self.leases.insert(network, now + LEASE);
         } else {
-            self.release(holder, |other| other.name == network.name && *other != network);
+            self.release(holder, |other| {
+                other.name == network.name && *other != network
+            });
         }
         Ok(())
     }
@@ -80,15 +87,24 @@ impl Holds {
             return Ok(());
         }
         let range = definition.network.subnet.range();
-        if let Some(own) = self.uses.keys().find(|own| own.subnet.range().overlaps(range)) {
+        if let Some(own) = self
+            .uses
+            .keys()
+            .find(|own| own.subnet.range().overlaps(range))
+        {
             return Err(NetworkError::Blocked(own.clone()));
         }
         if self.uses.len() >= MAX_NETWORKS {
             return Err(NetworkError::TooMany);
         }
         let holders = BTreeSet::from([holder]);
-        self.uses
-            .insert(definition.network.clone(), Use { definition, holders });
+        self.uses.insert(
+            definition.network.clone(),
+            Use {
+                definition,
+                holders,
+            },
+        );
         Ok(())
     }
 
@@ -152,7 +168,8 @@ impl Holds {
                 // The operator has agreed neither to a subnet that another member has chosen, nor to another kind of network.
                 // The next command that names the network asks.
                 let other = &winner.network;
-                let is_chosen = table.is_custom(other.subnet) && other.subnet != entry.network.subnet;
+                let is_chosen =
+                    table.is_custom(other.subnet) && other.subnet != entry.network.subnet;
                 if is_chosen || other.internal != entry.network.internal {
                     continue;
                 }

@@ -61,14 +61,20 @@ impl Limits {
             let _ = quota.take(subnet);
         }
 
-        quota.take(network.subnet).map_err(|share| NetworkError::Quota {
-            host: host.nickname.clone(),
-            share,
-        })
+        quota
+            .take(network.subnet)
+            .map_err(|share| NetworkError::Quota {
+                host: host.nickname.clone(),
+                share,
+            })
     }
 
     /// Checks that a network is within a host's scope.
-    pub(crate) fn check_scope(&self, host: PeerName, name: &NetworkName) -> Result<(), NetworkError> {
+    pub(crate) fn check_scope(
+        &self,
+        host: PeerName,
+        name: &NetworkName,
+    ) -> Result<(), NetworkError> {
         if self.may_use(host, name) {
             return Ok(());
         }
@@ -85,7 +91,10 @@ impl Limits {
         let mut record = record.clone();
         let mut quota = AddressQuota::new(self.pool, host);
         record.content.nickname.clone_from(&host.nickname);
-        record.content.uses.sort_by_key(|used| used.definition.created);
+        record
+            .content
+            .uses
+            .sort_by_key(|used| used.definition.created);
         record.content.uses.retain(|used| {
             let network = &used.definition.network;
             host.may_use_network(network.name.as_str()) && quota.take(network.subnet).is_ok()

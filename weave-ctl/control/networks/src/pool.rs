@@ -94,13 +94,18 @@ mod tests {
             ("10.0.0.128/25", 8, 28),
         ] {
             let slots = Pool(pool.parse().unwrap()).slots_for(&"shop".parse().unwrap());
-            assert_eq!((slots.len(), slots[0].prefix_len), (count, prefix_len), "{pool}");
+            assert_eq!(
+                (slots.len(), slots[0].prefix_len),
+                (count, prefix_len),
+                "{pool}"
+            );
         }
     }
 
     #[test]
     fn a_nested_subnet_does_not_hide_the_outer_one() {
-        let subnets = Subnets::from_iter(["10.40.1.0/24", "10.40.0.0/16"].map(|text| text.parse().unwrap()));
+        let subnets =
+            Subnets::from_iter(["10.40.1.0/24", "10.40.0.0/16"].map(|text| text.parse().unwrap()));
         assert!(subnets.overlaps("10.40.8.0/22".parse().unwrap()));
         assert!(!subnets.overlaps("10.41.0.0/22".parse().unwrap()));
     }

@@ -84,7 +84,12 @@ impl AddressQuota {
         let is_in_pool = pool.overlaps(subnet);
         let slot = self.pool.slot_at(pool.addr).size();
 
-        let in_pool = self.used_in_pool + if is_in_pool { subnet.size().max(slot) } else { slot };
+        let in_pool = self.used_in_pool
+            + if is_in_pool {
+                subnet.size().max(slot)
+            } else {
+                slot
+            };
         if in_pool > (pool.size() / fraction.divisor).max(slot) {
             return Err(format!("{} of {pool}", fraction.words));
         }
@@ -113,7 +118,9 @@ impl AddressQuota {
     }
 
     fn take_from_block(&mut self, subnet: Cidr, fraction: Fraction) -> Result<(), String> {
-        let position = PRIVATE_BLOCKS.iter().position(|block| block.includes(subnet));
+        let position = PRIVATE_BLOCKS
+            .iter()
+            .position(|block| block.includes(subnet));
         let block = position.map(|position| PRIVATE_BLOCKS[position]);
         let limit = block.map_or(PUBLIC_SIZE, Cidr::size) / fraction.divisor;
 
@@ -126,7 +133,9 @@ impl AddressQuota {
         let total = *used + spoiled.size();
 
         // A subnet that reaches beyond a private block would take all of it.
-        let covered = PRIVATE_BLOCKS.into_iter().find(|block| subnet.includes(*block));
+        let covered = PRIVATE_BLOCKS
+            .into_iter()
+            .find(|block| subnet.includes(*block));
         if total <= limit && covered.is_none() {
             *used = total;
             self.counted.push(spoiled);

@@ -58,7 +58,8 @@ impl Config {
     fn accepts(&self, table: &Networks, subnet: Cidr) -> bool {
         let upper_half = || network::halves(self.range).map(|[_, upper]| upper);
         let half = network::free_half(self.range, self.default_subnet).or_else(upper_half);
-        is_subnet(subnet) && (table.admits(subnet) || half.is_some_and(|half| half.includes(subnet)))
+        is_subnet(subnet)
+            && (table.admits(subnet) || half.is_some_and(|half| half.includes(subnet)))
     }
 }
 
@@ -88,7 +89,11 @@ impl View<'_> {
 
     /// Returns whether a host may end another one's hold on a network.
     pub(crate) fn may_remove(&self, host: PeerName, holder: PeerName) -> bool {
-        host == holder || self.limits.as_ref().is_none_or(|limits| limits.is_admin(host))
+        host == holder
+            || self
+                .limits
+                .as_ref()
+                .is_none_or(|limits| limits.is_admin(host))
     }
 
     /// Checks that a host may use a network besides those in the table, and the subnets in `further`.
@@ -160,7 +165,9 @@ impl View<'_> {
             .ring
             .into_iter()
             .flat_map(move |ring| ring.within(subnet.range()));
-        parts.map(|(_, entry)| entry.peer).chain(self.arbiter(subnet))
+        parts
+            .map(|(_, entry)| entry.peer)
+            .chain(self.arbiter(subnet))
     }
 }
 
@@ -244,14 +251,23 @@ impl Registry {
     ///
     /// # Errors
     /// If a network is outside this host's scope, or is to be removed and does not exist.
-    pub fn request(&mut self, now: Now, id: RequestId, request: Request) -> Result<(), NetworkError> {
+    pub fn request(
+        &mut self,
+        now: Now,
+        id: RequestId,
+        request: Request,
+    ) -> Result<(), NetworkError> {
         if let Request::Hold(NetworkSpec { name, .. }, ..) = &request
             && let Some(limits) = &self.limits
         {
             limits.check_scope(self.config.name, name)?;
         }
         if let Request::Remove(name) = &request
-            && self.table.all().iter().all(|entry| entry.network.name != *name)
+            && self
+                .table
+                .all()
+                .iter()
+                .all(|entry| entry.network.name != *name)
         {
             return Err(NetworkError::Unknown(name.clone()));
         }
@@ -351,7 +367,11 @@ impl Registry {
         for used in earlier.uses.into_iter().take(MAX_NETWORKS) {
             let subnet = used.definition.network.subnet;
             let is_valid = self.config.accepts(&self.table, subnet);
-            if is_valid && allocator.addresses_in_use().any(|cidr| cidr.network() == subnet) {
+            if is_valid
+                && allocator
+                    .addresses_in_use()
+                    .any(|cidr| cidr.network() == subnet)
+            {
                 // A network that this host knows itself takes precedence.
                 let _ = self.holds.hold(now, used.definition, &Holder::Addresses);
             }
@@ -364,12 +384,16 @@ impl Registry {
             match message {
                 Message::Propose(network) => {
                     let verdict = self.arbiter.decide(out, &view, from, &network);
-                    self.records.send(out, from, Message::Decide(network, verdict));
+                    self.records
+                        .send(out, from, Message::Decide(network, verdict));
                 }
                 Message::Decide(network, verdict) => {
-                    self.requests.on_verdict(out.now(), from, &network, &verdict)
+                    self.requests
+                        .on_verdict(out.now(), from, &network, &verdict)
                 }
-                Message::Remove(name) if view.may_remove(from, view.own) => self.holds.remove(&name),
+                Message::Remove(name) if view.may_remove(from, view.own) => {
+                    self.holds.remove(&name)
+                }
                 Message::Remove(_) => {}
             }
         }

@@ -8,7 +8,9 @@ use weave_mesh::channel::ChannelContext;
 use weave_types::Now;
 use weave_types::address::Cidr;
 use weave_types::name::PeerName;
-use weave_types::network::{GatewayChoice, Holder, MAX_NETWORKS, Network, NetworkName, NetworkSpec, User};
+use weave_types::network::{
+    GatewayChoice, Holder, MAX_NETWORKS, Network, NetworkName, NetworkSpec, User,
+};
 use weave_types::routes::Route;
 
 use crate::arbiter::Verdict;
@@ -129,8 +131,17 @@ impl Requests {
         self.silent.clear();
     }
 
-    pub(crate) fn on_verdict(&mut self, now: Now, from: PeerName, proposed: &Network, verdict: &Verdict) {
-        for Pending { search, send_at, .. } in self.pending.values_mut() {
+    pub(crate) fn on_verdict(
+        &mut self,
+        now: Now,
+        from: PeerName,
+        proposed: &Network,
+        verdict: &Verdict,
+    ) {
+        for Pending {
+            search, send_at, ..
+        } in self.pending.values_mut()
+        {
             let is_answered = |open: &Proposal| open.arbiter == from && open.network == *proposed;
             if !search.proposal.as_ref().is_some_and(is_answered) {
                 continue;
@@ -166,7 +177,8 @@ impl Requests {
             {
                 self.silent.insert(arbiter, now + SILENT_TIME);
             }
-            let responds = |peer| peer == view.own || out.is_known(peer) && !self.silent.contains_key(&peer);
+            let responds =
+                |peer| peer == view.own || out.is_known(peer) && !self.silent.contains_key(&peer);
             match pending.step(now, view, &responds, holds) {
                 Err(error) => self.answers.push((id, Err(error))),
                 Ok(Step::Done(network)) => self.answers.push((id, Ok(network))),
@@ -184,7 +196,8 @@ impl Requests {
 
 /// Returns the time for which a host's verdict is waited for.
 fn verdict_timeout(out: &dyn ChannelContext, arbiter: PeerName) -> Duration {
-    let is_weave_neighbour = || !out.is_weave_net(arbiter) && out.membership().neighbours.contains(&arbiter);
+    let is_weave_neighbour =
+        || !out.is_weave_net(arbiter) && out.membership().neighbours.contains(&arbiter);
     if out.locked_keys().is_some() || is_weave_neighbour() {
         SLOW_ARBITER_TIMEOUT
     } else {
@@ -269,7 +282,9 @@ impl Pending {
             check_given(view, pool, subnet)?;
             check_routes(view, subnet, routes)?;
             // Only Docker can tell that the containers in a subnet were on this network.
-            if view.taken.has(subnet) && !matches!(self.request, Request::Hold(_, Holder::Docker(_), _)) {
+            if view.taken.has(subnet)
+                && !matches!(self.request, Request::Hold(_, Holder::Docker(_), _))
+            {
                 return Err(NetworkError::Occupied(subnet));
             }
         }
@@ -280,7 +295,9 @@ impl Pending {
         // When a cluster moves to host keys, its ring covers only the allocation range until an admin has signed for all
         // other addresses. That can take some seconds, and until then a subnet out there has no arbiter.
         let wanted = spec.subnet.unwrap_or(pool.0);
-        let has_ring = view.ring.is_some_and(|ring| ring.range.contains(wanted.addr));
+        let has_ring = view
+            .ring
+            .is_some_and(|ring| ring.range.contains(wanted.addr));
         if !has_ring && now >= self.since + RING_TIMEOUT {
             return Err(NetworkError::NoRing);
         }
@@ -296,12 +313,19 @@ impl Pending {
             Some(subnet) if self.search.refused.contains(&subnet) => {
                 return Err(NetworkError::Occupied(subnet));
             }
-            Some(subnet) if view.table.is_custom(subnet) || view.owners(subnet).all(responds) => subnet,
+            Some(subnet) if view.table.is_custom(subnet) || view.owners(subnet).all(responds) => {
+                subnet
+            }
             Some(subnet) => return Err(unconfirmed(view, subnet, responds)),
-            None => self.search.choose(view, pool, responds, &spec.name, routes)?,
+            None => self
+                .search
+                .choose(view, pool, responds, &spec.name, routes)?,
         };
         view.arbiter(subnet).ok_or(NetworkError::NoRing)?;
-        let arbiter = view.arbiters(subnet).into_iter().find(|host| responds(*host));
+        let arbiter = view
+            .arbiters(subnet)
+            .into_iter()
+            .find(|host| responds(*host));
         let arbiter = arbiter.ok_or_else(|| unconfirmed(view, subnet, responds))?;
         let network = Network {
             name: spec.name.clone(),
@@ -327,13 +351,21 @@ impl Pending {
     }
 
     fn remove(&self, now: Now, view: &View<'_>, name: NetworkName) -> Result<Step, NetworkError> {
-        let entries = view.table.all().iter().filter(|entry| entry.network.name == name);
+        let entries = view
+            .table
+            .all()
+            .iter()
+            .filter(|entry| entry.network.name == name);
         let hosts = Vec::from_iter(entries.flat_map(|entry| &entry.users));
         let users = Vec::from_iter(hosts.iter().copied().filter_map(describe_use));
         let is_overdue = now >= self.since + REMOVE_TIMEOUT;
         if hosts.is_empty() {
             Ok(Step::Done(None))
-        } else if users.is_empty() && !hosts.iter().all(|host| view.may_remove(view.own, host.peer)) {
+        } else if users.is_empty()
+            && !hosts
+                .iter()
+                .all(|host| view.may_remove(view.own, host.peer))
+        {
             Err(NetworkError::NotAdmin(name))
         } else if is_overdue && users.is_empty() {
             let hosts = hosts.iter().map(|host| host.nickname.clone()).collect();
@@ -353,7 +385,11 @@ impl Pending {
 
 impl Search {
     /// Ends a proposal that has timed out, and returns its arbiter.
-    fn take_overdue(&mut self, now: Now, verdict_timeout: impl Fn(PeerName) -> Duration) -> Option<PeerName> {
+    fn take_overdue(
+        &mut self,
+        now: Now,
+        verdict_timeout: impl Fn(PeerName) -> Duration,
+    ) -> Option<PeerName> {
         let proposal = self
             .proposal
             .take_if(|open| now >= open.since + verdict_timeout(open.arbiter))?;
@@ -373,7 +409,10 @@ impl Search {
         let mut slots = pool.slots_for(name);
         slots.retain(|slot| !view.taken.overlaps(*slot) && !self.refused.contains(slot));
 
-        let arbiters: BTreeSet<PeerName> = slots.iter().filter_map(|slot| view.arbiter(*slot)).collect();
+        let arbiters: BTreeSet<PeerName> = slots
+            .iter()
+            .filter_map(|slot| view.arbiter(*slot))
+            .collect();
         if !arbiters.is_empty() && !arbiters.iter().copied().any(responds) {
             return Err(NetworkError::ReserveUsedUp(view.describe_hosts(arbiters)));
         }
@@ -383,7 +422,8 @@ impl Search {
             // An unreachable host with addresses in the slot may have returned to the network that had it last.
             let is_doubtful = !view.owners(*slot).all(responds);
             let is_slow = self.prefers_own && view.arbiter(*slot) != Some(view.own);
-            let distrust = |limits: &Limits| view.owners(*slot).map(|owner| limits.distrust(owner)).max();
+            let distrust =
+                |limits: &Limits| view.owners(*slot).map(|owner| limits.distrust(owner)).max();
             let is_routed = check_routes(view, *slot, routes).is_err();
             (
                 is_routed,
@@ -416,7 +456,11 @@ fn check_given(view: &View<'_>, Pool(pool): Pool, subnet: Cidr) -> Result<(), Ne
     if !view.table.admits(subnet) {
         let range = view.range;
         return Err(if range.overlaps(subnet) {
-            NetworkError::OverlapsDefault { subnet, range, pool }
+            NetworkError::OverlapsDefault {
+                subnet,
+                range,
+                pool,
+            }
         } else if view.limits.is_none() {
             NetworkError::OutsidePool { subnet, pool }
         } else {
@@ -456,8 +500,16 @@ fn check_routes(view: &View<'_>, subnet: Cidr, routes: &[Route]) -> Result<(), N
 
 /// Checks that the user or an admin has accepted a subnet outside the pool. A member could otherwise take a network's name first,
 /// with the addresses of a server that its containers use.
-fn check_accepted(view: &View<'_>, spec: &NetworkSpec, network: &Network) -> Result<(), NetworkError> {
-    let entries = view.table.all().iter().filter(|entry| entry.network == *network);
+fn check_accepted(
+    view: &View<'_>,
+    spec: &NetworkSpec,
+    network: &Network,
+) -> Result<(), NetworkError> {
+    let entries = view
+        .table
+        .all()
+        .iter()
+        .filter(|entry| entry.network == *network);
     let is_admin = |user: &User| {
         view.limits
             .as_ref()

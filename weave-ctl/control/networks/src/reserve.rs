@@ -56,7 +56,8 @@ pub(crate) fn needs(out: &dyn ChannelContext, view: &View<'_>, allocator: &Alloc
 
 /// Returns the parts of the pool with this prefix length in which there is no network.
 fn free_parts(view: &View<'_>, pool: Pool, prefix_len: u8) -> impl Iterator<Item = Cidr> {
-    pool.parts(prefix_len).filter(|part| !view.taken.overlaps(*part))
+    pool.parts(prefix_len)
+        .filter(|part| !view.taken.overlaps(*part))
 }
 
 /// Returns the number of slots that each host keeps. All reserves together take at most half of the pool.
@@ -115,14 +116,18 @@ impl FreeSlots {
         }
 
         // Only a host without any slot takes from the reserve of another. Two hosts would otherwise trade slots forever.
-        let can_spare =
-            |donor| donor != view.own && out.is_known(donor) && (own == 0 || self.of(donor) > 2 * reserve);
+        let can_spare = |donor| {
+            donor != view.own && out.is_known(donor) && (own == 0 || self.of(donor) > 2 * reserve)
+        };
         if !self.by_arbiter.keys().copied().any(can_spare) {
             return None;
         }
 
         let size_log = u8::try_from((2 * (reserve - own)).ilog2()).ok()?;
-        let shortest = pool.slot_len().saturating_sub(size_log).max(pool.0.prefix_len);
+        let shortest = pool
+            .slot_len()
+            .saturating_sub(size_log)
+            .max(pool.0.prefix_len);
 
         (shortest..pool.slot_len())
             .flat_map(|prefix_len| free_parts(view, pool, prefix_len))

@@ -47,7 +47,10 @@ pub(crate) fn entries<'a>(
     // This host's networks stay apart whatever its options or other hosts say.
     entries.retain(|entry| !entry.local.is_empty() || accepts(entry.network.subnet));
     for entry in &mut entries {
-        entry.created = confirmed.get(&entry.network).copied().unwrap_or(entry.created);
+        entry.created = confirmed
+            .get(&entry.network)
+            .copied()
+            .unwrap_or(entry.created);
     }
     entries.sort_by_key(|entry| (!confirmed.contains_key(&entry.network), entry.created));
     mark_conflicts(&mut entries);

@@ -95,7 +95,9 @@ impl Addresses {
             // An address that is recorded for another owner normally belongs to the same container under another ID,
             // given by Weave Net 2 or an API client. It is a real conflict only if both are attached with this address.
             let owner = self.allocator.owner_of(cidr.addr);
-            if let Some(owner) = owner.filter(|owner| owner.id != *id && !has_address(&owner.id, cidr.addr)) {
+            if let Some(owner) =
+                owner.filter(|owner| owner.id != *id && !has_address(&owner.id, cidr.addr))
+            {
                 tracing::debug!(%cidr, container = %id, owner = %owner.id, "the address is already recorded");
                 continue;
             }
@@ -115,7 +117,9 @@ impl Addresses {
             ContainerLife::Died(id) => self.allocator.container_died(out, id),
             ContainerLife::Destroyed(id) => self.allocator.container_destroyed(id),
             ContainerLife::Running { ids, first: true } => self.allocator.retain_containers(ids),
-            ContainerLife::Running { ids, first: false } => self.allocator.containers_died_except(out, ids),
+            ContainerLife::Running { ids, first: false } => {
+                self.allocator.containers_died_except(out, ids)
+            }
         }
     }
 
@@ -155,8 +159,14 @@ impl Addresses {
 
     /// Returns the parts of the range that this host owns, if they have changed since the last call.
     pub(crate) fn take_own_ranges(&mut self) -> Option<Vec<Cidr>> {
-        let ranges = Vec::from_iter(self.allocator.our_ranges().into_iter().flat_map(Range::cidrs));
-        (std::mem::replace(&mut self.own_ranges, ranges) != self.own_ranges).then(|| self.own_ranges.clone())
+        let ranges = Vec::from_iter(
+            self.allocator
+                .our_ranges()
+                .into_iter()
+                .flat_map(Range::cidrs),
+        );
+        (std::mem::replace(&mut self.own_ranges, ranges) != self.own_ranges)
+            .then(|| self.own_ranges.clone())
     }
 
     /// Returns whether the owners of the range, or the subnets in use on this host, have changed since the last call.

@@ -34,7 +34,9 @@ impl Sources<'_> {
             let prefixes = parts
                 .flat_map(Range::cidrs)
                 .flat_map(|cidr| self.both_families(cidr));
-            allowed.owners.extend(prefixes.map(|prefix| (prefix, owner)));
+            allowed
+                .owners
+                .extend(prefixes.map(|prefix| (prefix, owner)));
         }
         for host in self.members.all() {
             let granted = host
@@ -42,12 +44,16 @@ impl Sources<'_> {
                 .addresses
                 .iter()
                 .flat_map(|prefix| self.granted(*prefix));
-            allowed.grants.extend(granted.map(|prefix| (host.name, prefix)));
+            allowed
+                .grants
+                .extend(granted.map(|prefix| (host.name, prefix)));
             let hidden = self
                 .foreign_subnets(host)
                 .chain(self.unused_subnets(host))
                 .flat_map(|subnet| self.both_families(subnet));
-            allowed.hidden.extend(hidden.map(|prefix| (host.name, prefix)));
+            allowed
+                .hidden
+                .extend(hidden.map(|prefix| (host.name, prefix)));
         }
         allowed.broadcasts = self.broadcasts();
         allowed
@@ -55,11 +61,14 @@ impl Sources<'_> {
 
     /// Returns a subnet, and the IPv6 addresses that it implies.
     fn both_families(&self, subnet: Cidr) -> impl Iterator<Item = IpNetwork> + use<> {
-        let implied = self
-            .ipv6
-            .filter(|range| range.segments().any(|(segment, _)| segment.includes(subnet)));
+        let implied = self.ipv6.filter(|range| {
+            range
+                .segments()
+                .any(|(segment, _)| segment.includes(subnet))
+        });
         let first = implied.and_then(|range| range.implied(subnet));
-        let implied = first.and_then(|first| IpNetwork::new(first.ip().into(), 96 + subnet.prefix_len).ok());
+        let implied =
+            first.and_then(|first| IpNetwork::new(first.ip().into(), 96 + subnet.prefix_len).ok());
         std::iter::once(subnet.into()).chain(implied)
     }
 
@@ -72,7 +81,10 @@ impl Sources<'_> {
             .flat_map(Allocator::managed)
             .flat_map(|subnet| self.both_families(subnet))
         {
-            parts = parts.into_iter().flat_map(|part| without(part, hole)).collect();
+            parts = parts
+                .into_iter()
+                .flat_map(|part| without(part, hole))
+                .collect();
         }
         let implied = ipv4(&parts).flat_map(|subnet| self.both_families(subnet));
         Vec::from_iter(implied.chain(parts.iter().copied()))
@@ -134,7 +146,10 @@ impl Sources<'_> {
         let granted = Vec::from_iter(own.flat_map(|host| host.grants.addresses.iter().copied()));
         let allocator = self.allocator.into_iter();
         let used = allocator.flat_map(|one| one.addresses_in_use().chain([one.default_subnet()]));
-        let named = self.networks.in_force().filter(|entry| !entry.local.is_empty());
+        let named = self
+            .networks
+            .in_force()
+            .filter(|entry| !entry.local.is_empty());
         let subnets = used
             .chain(named.map(|entry| entry.network.subnet))
             .chain(ipv4(&granted));

@@ -6,7 +6,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use weave_membership::passwords::{Passwords, Proofs};
-use weave_membership::roster::{Applicant, Credentials, Fingerprint, PublicKey, Refusal, SecretKey};
+use weave_membership::roster::{
+    Applicant, Credentials, Fingerprint, PublicKey, Refusal, SecretKey,
+};
 use weave_mesh::ConnId;
 use weave_mesh::core::{self as mesh, CompletedHandshake};
 use weave_mesh::crypto::SessionKey;
@@ -168,9 +170,16 @@ impl AddressUse {
     pub fn allows(&self, address: IpAddr) -> bool {
         match (self, address) {
             (Self::Forbidden, _) => false,
-            (Self::Leased { ranges, managed, .. }, IpAddr::V4(address)) => {
+            (
+                Self::Leased {
+                    ranges, managed, ..
+                },
+                IpAddr::V4(address),
+            ) => {
                 let address = u32::from(address);
-                let is_managed = managed.iter().any(|subnet| subnet.range().contains(address));
+                let is_managed = managed
+                    .iter()
+                    .any(|subnet| subnet.range().contains(address));
                 !is_managed || ranges.iter().any(|own| own.contains(address))
             }
             _ => true,

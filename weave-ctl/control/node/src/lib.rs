@@ -38,7 +38,9 @@ pub use node::restore::RestoreHold;
 pub use node::{AddressConfig, Config, Node};
 pub use report::{Detail, NodeReport, ReportedPath};
 pub use request::{Reply, Request, RequestError, RequestId, Targets};
-pub use saving::{InvalidValue, KNOWN_PEERS_KEY, Save, SaveFailure, Saved, UDP_ADDRESSES_KEY, Updates};
+pub use saving::{
+    InvalidValue, KNOWN_PEERS_KEY, Save, SaveFailure, Saved, UDP_ADDRESSES_KEY, Updates,
+};
 pub use trust::{HostKey, TrustRequest};
 pub use weave_membership::nodes::{NodeIdentity, NodeList};
 

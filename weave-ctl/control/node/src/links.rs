@@ -38,7 +38,13 @@ pub(crate) struct Links {
 }
 
 impl Links {
-    pub(crate) fn add(&mut self, conn: ConnId, local: IpAddr, remote: SocketAddr, key: Option<SessionKey>) {
+    pub(crate) fn add(
+        &mut self,
+        conn: ConnId,
+        local: IpAddr,
+        remote: SocketAddr,
+        key: Option<SessionKey>,
+    ) {
         let link = Link {
             local,
             remote,
@@ -51,7 +57,10 @@ impl Links {
     }
 
     /// Returns local address, remote address and key, for the overlays of a connection.
-    pub(crate) fn start(&mut self, conn: ConnId) -> Option<(IpAddr, SocketAddr, Option<SessionKey>)> {
+    pub(crate) fn start(
+        &mut self,
+        conn: ConnId,
+    ) -> Option<(IpAddr, SocketAddr, Option<SessionKey>)> {
         let link = self.by_conn.get_mut(&conn)?;
         Some((link.local, link.remote, link.key.take()))
     }
@@ -63,7 +72,9 @@ impl Links {
     }
 
     pub(crate) fn mark_proven(&mut self, conn: ConnId) {
-        self.by_conn.entry(conn).and_modify(|link| link.is_proven = true);
+        self.by_conn
+            .entry(conn)
+            .and_modify(|link| link.is_proven = true);
     }
 
     /// Notes that the mesh has something to send.
@@ -80,14 +91,16 @@ impl Links {
     /// Returns whether another message may be taken from the mesh, after `taken` that have not been sent or held back
     /// yet. If not, the connection becomes writable again later.
     pub(crate) fn has_room(&mut self, conn: ConnId, taken: usize) -> bool {
-        self.by_conn
-            .get(&conn)
-            .is_some_and(|link| link.unsent + taken < WINDOW && (link.is_proven || self.quota.has_room(conn)))
+        self.by_conn.get(&conn).is_some_and(|link| {
+            link.unsent + taken < WINDOW && (link.is_proven || self.quota.has_room(conn))
+        })
     }
 
     /// Returns whether too many messages of a connection wait for the disk.
     pub(crate) fn holds_too_many(&self, conn: ConnId) -> bool {
-        self.by_conn.get(&conn).is_some_and(|link| link.held > MAX_HELD)
+        self.by_conn
+            .get(&conn)
+            .is_some_and(|link| link.held > MAX_HELD)
     }
 
     /// Counts a message that has been taken from the mesh, and may have to wait for the disk.

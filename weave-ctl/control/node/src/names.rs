@@ -84,7 +84,9 @@ impl ZoneUpdate {
             zone.set(&name, answers);
         }
         for (addr, entry) in self.addresses {
-            let entry = entry.as_ref().map(|id| (id.hostname(), id.scope(), id.tags()));
+            let entry = entry
+                .as_ref()
+                .map(|id| (id.hostname(), id.scope(), id.tags()));
             zone.set_reverse(addr, entry);
         }
     }
@@ -110,7 +112,12 @@ pub(crate) struct NameTable {
 }
 
 impl NameTable {
-    pub(crate) fn new(own: PeerName, domain: &str, ipv6: Option<Ipv6Range>, remote: RemoteNames) -> Self {
+    pub(crate) fn new(
+        own: PeerName,
+        domain: &str,
+        ipv6: Option<Ipv6Range>,
+        remote: RemoteNames,
+    ) -> Self {
         Self {
             names: Names::new(own, domain),
             own,
@@ -197,7 +204,12 @@ impl NameTable {
     }
 
     /// Returns the tags of a name at an address on `network`, which this container has.
-    pub(crate) fn tags(&self, name: &str, network: Option<Network>, container: Option<&Workload>) -> Tags {
+    pub(crate) fn tags(
+        &self,
+        name: &str,
+        network: Option<Network>,
+        container: Option<&Workload>,
+    ) -> Tags {
         let short = strip_domain(name, self.names.domain()).unwrap_or(name);
         let service = container.and_then(|own| own.labels.get(COMPOSE_SERVICE));
         Tags {
@@ -209,7 +221,12 @@ impl NameTable {
     }
 
     /// Sets the readiness of a Docker container, for its present and future names.
-    pub(crate) fn set_readiness(&mut self, out: &mut dyn ChannelContext, id: &str, readiness: Readiness) {
+    pub(crate) fn set_readiness(
+        &mut self,
+        out: &mut dyn ChannelContext,
+        id: &str,
+        readiness: Readiness,
+    ) {
         let is_changed = match readiness {
             Readiness::Ready => self.unready.remove(id),
             Readiness::Unready => self.unready.insert(id.to_owned()),
@@ -227,7 +244,8 @@ impl NameTable {
             let key = key(id.marked_container(), id.ip(), id.hostname());
             let is_marked = is_docker_id(id.container());
             self.removed.extend(is_marked.then(|| key.clone()));
-            self.unsaved.insert(key, is_marked.then_some(Value::Bool(false)));
+            self.unsaved
+                .insert(key, is_marked.then_some(Value::Bool(false)));
         }
     }
 
@@ -253,20 +271,33 @@ impl NameTable {
             ContainerLife::Started(_) | ContainerLife::Destroyed(_) => return,
         }
         self.unready.retain(|id| !has_ended(id));
-        let is_obsolete =
-            |key: &String| decode(key).is_none_or(|(container, ..)| has_ended(NameScope::split(container).0));
-        self.unsaved
-            .extend(self.removed.extract_if(.., is_obsolete).map(|key| (key, None)));
+        let is_obsolete = |key: &String| {
+            decode(key).is_none_or(|(container, ..)| has_ended(NameScope::split(container).0))
+        };
+        self.unsaved.extend(
+            self.removed
+                .extract_if(.., is_obsolete)
+                .map(|key| (key, None)),
+        );
     }
 
     /// Takes the AAAA records from names whose containers lack the implied IPv6 address.
-    pub(crate) fn set_container_ipv6(&mut self, out: &mut dyn ChannelContext, present: &BTreeSet<Ipv6Addr>) {
-        let lacks = |addr| implied(self.ipv6.as_ref(), addr).is_some_and(|ip| !present.contains(&ip));
+    pub(crate) fn set_container_ipv6(
+        &mut self,
+        out: &mut dyn ChannelContext,
+        present: &BTreeSet<Ipv6Addr>,
+    ) {
+        let lacks =
+            |addr| implied(self.ipv6.as_ref(), addr).is_some_and(|ip| !present.contains(&ip));
         self.names.mark_ipv4_only(out, lacks);
     }
 
     /// Sets the peers to which a route leads.
-    pub(crate) fn set_reachable(&mut self, out: &mut dyn ChannelContext, mut routed: BTreeSet<PeerName>) {
+    pub(crate) fn set_reachable(
+        &mut self,
+        out: &mut dyn ChannelContext,
+        mut routed: BTreeSet<PeerName>,
+    ) {
         routed.remove(&self.own);
         let new = self.remote.set_routed(out.now(), routed);
         self.names.update_origins(&new);
@@ -279,7 +310,8 @@ impl NameTable {
             if is_live {
                 self.removed.remove(&key);
             }
-            self.unsaved.insert(key, is_live.then_some(Value::Bool(true)));
+            self.unsaved
+                .insert(key, is_live.then_some(Value::Bool(true)));
         }
     }
 
@@ -316,12 +348,16 @@ impl NameTable {
             let peers = ranges.keys().chain(self.ipv6_ranges.keys()).copied();
             let differ = |peer: &PeerName| ranges.get(peer) != self.ipv6_ranges.get(peer);
             names.update_origins(&peers.filter(differ).collect());
-            changed.names.append(&mut names.take_changed_answers().names);
+            changed
+                .names
+                .append(&mut names.take_changed_answers().names);
             self.ipv6_ranges = ranges;
         }
         let mut update = ZoneUpdate {
             gaps,
-            members: names.authority().map(|authority| Arc::clone(&authority.members)),
+            members: names
+                .authority()
+                .map(|authority| Arc::clone(&authority.members)),
             ..ZoneUpdate::default()
         };
         for name in &changed.names {

@@ -61,8 +61,8 @@ use crate::saving::{Held, Saving, TargetChange, Then};
 use crate::trust::{HostKey, Trust};
 use crate::unicast::{self, Notices, UnicastChannel};
 use crate::{
-    ConnectionCommand, Input, InvalidValue, KNOWN_PEERS_KEY, Output, PeerIdentity, Request, RequestError,
-    RequestId, Save, Saved, Targets, Time, UDP_ADDRESSES_KEY,
+    ConnectionCommand, Input, InvalidValue, KNOWN_PEERS_KEY, Output, PeerIdentity, Request,
+    RequestError, RequestId, Save, Saved, Targets, Time, UDP_ADDRESSES_KEY,
 };
 
 /// Interval of the periodic tasks (control.md 1.10).
@@ -175,7 +175,8 @@ impl Node {
     pub fn new(time: Time, mut config: Config, mut saved: Saved) -> Result<Self, InvalidValue> {
         let mut rng = SmallRng::seed_from_u64(config.seed);
         let known = Some(saved.identity.clone());
-        let identity = PeerIdentity::for_name(known, config.paths.name, time.unix_ms / 1000, &mut rng);
+        let identity =
+            PeerIdentity::for_name(known, config.paths.name, time.unix_ms / 1000, &mut rng);
         let name = identity.name;
         let uid = rng.random_range(1..=u64::MAX);
         let settings = mesh::Config {
@@ -194,9 +195,19 @@ impl Node {
         if config.paths.has_sleeve {
             mesh.set_full_mesh_limit(config.full_mesh_limit);
         }
-        mesh.restore_known_peers(saved.prefixed(KNOWN_PEERS_KEY)?.remove("").unwrap_or_default());
+        mesh.restore_known_peers(
+            saved
+                .prefixed(KNOWN_PEERS_KEY)?
+                .remove("")
+                .unwrap_or_default(),
+        );
         if config.paths.is_encrypted {
-            mesh.restore_udp_addresses(saved.prefixed(UDP_ADDRESSES_KEY)?.remove("").unwrap_or_default());
+            mesh.restore_udp_addresses(
+                saved
+                    .prefixed(UDP_ADDRESSES_KEY)?
+                    .remove("")
+                    .unwrap_or_default(),
+            );
         }
         let mut hold: Option<RestoreHold> = saved.prefixed(RestoreHold::KEY)?.remove("");
         // The roster is saved apart from the other data, so it can outlive the hold.
@@ -204,7 +215,8 @@ impl Node {
             hold.get_or_insert_default();
         }
         let mut saving = Saving::default();
-        let has_old_name = |earlier: &mut Persisted| identity.renamed.is_some() && earlier.peer != name;
+        let has_old_name =
+            |earlier: &mut Persisted| identity.renamed.is_some() && earlier.peer != name;
         if let Some(earlier) = saved.addresses.take_if(has_old_name) {
             let renamed = saved.addresses.insert(earlier.renamed(name));
             let changes = Changes::all(renamed.clone());
@@ -234,7 +246,12 @@ impl Node {
             Addresses::new(allocator)
         });
         let domain = config.domain.as_ref();
-        let mut ranges = Vec::from_iter(config.addresses.iter().map(|addresses| addresses.range.into()));
+        let mut ranges = Vec::from_iter(
+            config
+                .addresses
+                .iter()
+                .map(|addresses| addresses.range.into()),
+        );
         ranges.extend(config.ipv6.map(|range| IpNetwork::V6(range.prefix())));
         mesh.configure_addresses(AddressSettings {
             advertised: config.advertised.clone(),
@@ -253,7 +270,10 @@ impl Node {
             unicast: UnicastChannel::new(unicast::MAX_MESSAGE, Notices::Dropped),
             indirect: UnicastChannel::new(indirect::MAX_MESSAGE, Notices::Relayed),
             restores: UnicastChannel::new(restore::MAX_MESSAGE, Notices::Dropped),
-            trust: Trust::new(Applicant { name, nickname }, std::mem::take(&mut config.host_key)),
+            trust: Trust::new(
+                Applicant { name, nickname },
+                std::mem::take(&mut config.host_key),
+            ),
         };
         let mut gossip = Gossip::new(mesh, parts);
         gossip.parts.trust.is_on_hold = hold.is_some();
@@ -485,7 +505,11 @@ impl Node {
     }
 
     /// Gives each of these requests the same answer.
-    fn answer_all(&mut self, ids: impl IntoIterator<Item = RequestId>, result: Result<(), RequestError>) {
+    fn answer_all(
+        &mut self,
+        ids: impl IntoIterator<Item = RequestId>,
+        result: Result<(), RequestError>,
+    ) {
         let answer = |id| Output::Answer(id, result.clone().map(Reply::Done));
         self.out.extend(ids.into_iter().map(answer));
     }
@@ -532,7 +556,8 @@ impl Node {
         self.expire_leases(time);
         self.gossip.with_allocator(time, Allocator::tick);
         self.announce_own_ranges();
-        self.gossip.names(time, |names, out| names.channel().tick(out));
+        self.gossip
+            .names(time, |names, out| names.channel().tick(out));
         self.gossip.multicast(time, Multicast::tick);
         self.gossip.with_networks(time, Registry::tick);
         self.announce_own_addresses(time);
@@ -568,7 +593,8 @@ impl Node {
         if let Some(networks) = &mut self.gossip.parts.networks {
             open.extend(networks.take_waiting());
         }
-        if let Stage::Starting { delayed, .. } = std::mem::replace(&mut self.stage, Stage::Stopped) {
+        if let Stage::Starting { delayed, .. } = std::mem::replace(&mut self.stage, Stage::Stopped)
+        {
             open.extend(delayed.into_iter().map(|(id, _)| id));
         }
         self.save_known_peers(time);
@@ -577,10 +603,12 @@ impl Node {
             self.saving.update(names.remote.take_unsaved());
             self.saving.update(names.take_unsaved());
         }
-        self.saving.update(self.gossip.parts.policy.take_unsaved(time));
+        self.saving
+            .update(self.gossip.parts.policy.take_unsaved(time));
         if !will_restart {
             self.answer_all(open, Err(RequestError::Stopping));
-            self.gossip.with_allocator(time, |allocator, _| allocator.stop());
+            self.gossip
+                .with_allocator(time, |allocator, _| allocator.stop());
         }
     }
 }

@@ -103,8 +103,10 @@ impl Gossip {
     }
 
     pub(crate) fn handle(&mut self, time: Time, input: Input) {
-        self.outputs
-            .extend(self.mesh.handle(time.now, time.unix_s(), input, &mut self.parts));
+        self.outputs.extend(
+            self.mesh
+                .handle(time.now, time.unix_s(), input, &mut self.parts),
+        );
     }
 
     /// Sends a message to a neighbour, past the channels.
@@ -233,7 +235,9 @@ impl Gossip {
         time: Time,
         act: impl FnOnce(&mut Trust, &mut dyn ChannelContext) -> R,
     ) -> R {
-        self.with(time, trust::CHANNEL, |parts, out| act(&mut parts.trust, out))
+        self.with(time, trust::CHANNEL, |parts, out| {
+            act(&mut parts.trust, out)
+        })
     }
 
     /// Returns the host keys, with what they may read of the other parts.
@@ -267,7 +271,9 @@ impl Gossip {
 
     /// Sends a message to the unicast channel of a peer, if a route leads there.
     pub(crate) fn send_unicast(&mut self, time: Time, to: PeerName, message: Vec<u8>) {
-        self.with(time, unicast::CHANNEL, |_, out| drop(out.unicast(to, message)));
+        self.with(time, unicast::CHANNEL, |_, out| {
+            drop(out.unicast(to, message))
+        });
     }
 
     /// Returns network policy, with what it may read of the other parts.
@@ -303,7 +309,12 @@ impl Gossip {
     }
 
     /// Sends a takeover message to one peer, or to all.
-    pub(crate) fn send_takeover(&mut self, time: Time, to: Option<PeerName>, message: &TakeoverMessage) {
+    pub(crate) fn send_takeover(
+        &mut self,
+        time: Time,
+        to: Option<PeerName>,
+        message: &TakeoverMessage,
+    ) {
         self.forget_departed(time, message);
         self.with(time, takeover_channel::CHANNEL, |_, out| match to {
             None if out.locked_keys().is_some() => {

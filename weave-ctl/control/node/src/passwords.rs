@@ -56,7 +56,12 @@ impl Keyring {
     }
 
     /// Adds a connection. Returns `false` if its password was revoked during the handshake.
-    pub(crate) fn admit(&mut self, conn: ConnId, features: &Features, proofs: Option<Proofs>) -> bool {
+    pub(crate) fn admit(
+        &mut self,
+        conn: ConnId,
+        features: &Features,
+        proofs: Option<Proofs>,
+    ) -> bool {
         let Some(proofs) = proofs else { return true };
         let remote = Remote {
             label: format!("{}({})", features.name, features.nickname),
@@ -82,13 +87,19 @@ impl Keyring {
 
     /// Returns the proof of the current password for a neighbour, unless it has one already.
     pub(crate) fn take_proof(&mut self, conn: ConnId) -> Option<Proof> {
-        let remote = self.remotes.get_mut(&conn).filter(|one| !one.is_weave_net)?;
+        let remote = self
+            .remotes
+            .get_mut(&conn)
+            .filter(|one| !one.is_weave_net)?;
         remote.proofs.update(&self.passwords.as_ref()?.current)
     }
 
     /// Returns the proof of this host's key for a neighbour, unless it has one already.
     pub(crate) fn take_key_proof(&mut self, conn: ConnId, key: &SecretKey) -> Option<String> {
-        let remote = self.remotes.get_mut(&conn).filter(|one| !one.is_weave_net)?;
+        let remote = self
+            .remotes
+            .get_mut(&conn)
+            .filter(|one| !one.is_weave_net)?;
         (!std::mem::replace(&mut remote.knows_key, true)).then(|| remote.proofs.prove_key(key))
     }
 
@@ -101,7 +112,9 @@ impl Keyring {
         let has = |password| remote.proofs.remote_has(password);
         match &self.passwords {
             Some(passwords) if has(&passwords.current) => PasswordMatch::Same,
-            Some(passwords) if passwords.previous.as_ref().is_some_and(has) => PasswordMatch::Previous,
+            Some(passwords) if passwords.previous.as_ref().is_some_and(has) => {
+                PasswordMatch::Previous
+            }
             _ => PasswordMatch::Different,
         }
     }
@@ -138,7 +151,10 @@ impl Keyring {
 
     /// Ends a change. Returns the outcome, and the connections to close: with `force`, those of neighbours
     /// that still have another password.
-    pub(crate) fn finish(&mut self, force: bool) -> Result<(PasswordFinished, Vec<ConnId>), RequestError> {
+    pub(crate) fn finish(
+        &mut self,
+        force: bool,
+    ) -> Result<(PasswordFinished, Vec<ConnId>), RequestError> {
         let Some(change) = self.progress().filter(|change| change.begun) else {
             return Ok((PasswordFinished { changed: false }, Vec::new()));
         };
@@ -158,7 +174,10 @@ impl Keyring {
     /// Returns the progress of a change; `None` if none is in progress here or at a neighbour.
     pub(crate) fn progress(&self) -> Option<PasswordChange> {
         let labels = |wanted| {
-            let remotes = self.remotes.values().filter(|one| self.compare(one) == wanted);
+            let remotes = self
+                .remotes
+                .values()
+                .filter(|one| self.compare(one) == wanted);
             let mut labels: Vec<String> = remotes.map(|remote| remote.label.clone()).collect();
             labels.sort();
             labels

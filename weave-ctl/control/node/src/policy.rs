@@ -44,8 +44,8 @@ use weave_types::network::Networks;
 use weave_types::next_multiple;
 
 pub use events::{
-    Directory, Enforcement, Labelling, PolicyInput, PolicyOutput, PolicyRequest, PolicyView, PortChange,
-    Snapshot,
+    Directory, Enforcement, Labelling, PolicyInput, PolicyOutput, PolicyRequest, PolicyView,
+    PortChange, Snapshot,
 };
 use history::History;
 use members::Members;
@@ -69,7 +69,8 @@ const LOST_KEY: &str = "policy:lost";
 const DOCUMENTS_LOST: &str = "the saved policies are lost, so the kernel keeps its earlier rules; connect this host to \
                               one that has the policies, or give all of them to one 'weave policy apply'";
 
-const ONLY_KUBECTL: &str = "in Kubernetes only the API server's policies count: use 'kubectl apply'";
+const ONLY_KUBECTL: &str =
+    "in Kubernetes only the API server's policies count: use 'kubectl apply'";
 
 /// Interval of the periodic tasks while anything waits for them, and otherwise.
 const TICK: Duration = Duration::from_secs(1);
@@ -205,8 +206,12 @@ impl Policy {
         // Kubernetes needs no such flag, because no rule is written before the API server has listed its objects.
         let documents_lost = config.inherited == Some(InheritedRules::Documents)
             && !config.is_kubernetes
-            && (saved.values.contains_key(LOST_KEY) || objects.is_empty() && !records.knows_documents());
-        unsaved.insert(LOST_KEY.to_owned(), documents_lost.then_some(Value::Bool(true)));
+            && (saved.values.contains_key(LOST_KEY)
+                || objects.is_empty() && !records.knows_documents());
+        unsaved.insert(
+            LOST_KEY.to_owned(),
+            documents_lost.then_some(Value::Bool(true)),
+        );
         let result = Enforcement {
             is_enabled: config.inherited.is_some(),
             ..Enforcement::default()
@@ -292,14 +297,16 @@ impl Policy {
     /// Follows a change of the named networks.
     pub(crate) fn set_networks(&mut self, networks: &Networks) {
         let unjoined = Vec::from_iter(networks.unjoined().cloned());
-        let unjoined = (!unjoined.is_empty()).then(|| Networks::new(None, networks.ipv6(), unjoined));
+        let unjoined =
+            (!unjoined.is_empty()).then(|| Networks::new(None, networks.ipv6(), unjoined));
         self.revision += u64::from(self.members.unjoined != unjoined);
         self.members.unjoined = unjoined;
     }
 
     /// Notes a change of the address ring, which decides what a quarantine denies, and whose labels count on unjoined networks.
     pub(crate) fn ring_changed(&mut self) {
-        self.revision += u64::from(!self.channel.claims.is_empty() || self.members.unjoined.is_some());
+        self.revision +=
+            u64::from(!self.channel.claims.is_empty() || self.members.unjoined.is_some());
     }
 
     /// Withdraws the labels of the containers of a host that has left for good.
@@ -400,7 +407,10 @@ impl Policy {
             PolicyRequest::View => return Ok(Some(Box::new(self.view(context)).into())),
             PolicyRequest::HasSynced => return Ok(Some(self.cluster.has_synced().into())),
             PolicyRequest::Labels(ifindex) => {
-                let endpoint = self.ports.get(ifindex).and_then(|port| port.endpoint.clone());
+                let endpoint = self
+                    .ports
+                    .get(ifindex)
+                    .and_then(|port| port.endpoint.clone());
                 return Ok(Some(endpoint.into()));
             }
             PolicyRequest::IsUsedRemotely(address) => {
@@ -408,9 +418,13 @@ impl Policy {
                 let is_used = others.any(|(_, other)| other == address);
                 return Ok(Some(is_used.into()));
             }
-            PolicyRequest::Apply(_) if self.is_kubernetes => return Err(RequestError::bad(ONLY_KUBECTL)),
+            PolicyRequest::Apply(_) if self.is_kubernetes => {
+                return Err(RequestError::bad(ONLY_KUBECTL));
+            }
             PolicyRequest::Apply(documents) => {
-                records.apply(unix_ms, documents).map_err(RequestError::bad)?;
+                records
+                    .apply(unix_ms, documents)
+                    .map_err(RequestError::bad)?;
                 self.documents_found();
             }
             PolicyRequest::Delete(ids) => {
@@ -421,7 +435,9 @@ impl Policy {
                 self.has_left = true;
                 self.publish_containers(context.time);
             }
-            PolicyRequest::Enforced if self.documents_lost => return Err(RequestError::bad(DOCUMENTS_LOST)),
+            PolicyRequest::Enforced if self.documents_lost => {
+                return Err(RequestError::bad(DOCUMENTS_LOST));
+            }
             PolicyRequest::Enforced => {}
             PolicyRequest::EnforceAgain if !self.last.result.is_enabled || self.is_kubernetes => {
                 return Ok(Some(Reply::Warnings(Vec::new())));
@@ -459,17 +475,26 @@ impl Policy {
         if self.last.revision != self.revision {
             self.remember_new_holders(context);
         }
-        if self.documents_lost && self.channel.has_received && self.channel.records.knows_documents() {
+        if self.documents_lost
+            && self.channel.has_received
+            && self.channel.records.knows_documents()
+        {
             self.documents_found();
         }
         // Names have no revision.
         if self.ports.is_scanned()
-            && (is_tick || self.sources.as_ref().is_none_or(|(at, _)| *at != self.revision))
+            && (is_tick
+                || self
+                    .sources
+                    .as_ref()
+                    .is_none_or(|(at, _)| *at != self.revision))
         {
             self.update_sources(context, out);
         }
         if self.ports.take_first_scan() && self.last.result.is_enabled {
-            out.push(Output::Policy(PolicyOutput::Adopt(Box::new(self.world(context)))));
+            out.push(Output::Policy(PolicyOutput::Adopt(Box::new(
+                self.world(context),
+            ))));
         }
         if self.last.revision != self.revision
             && self.enforcing.is_none()
@@ -514,9 +539,9 @@ impl Policy {
         let Time { now, unix_ms, .. } = context.time;
         self.last_tick = now;
         let may_withdraw = self.channel.records.may_administer();
-        let departed = self
-            .members
-            .departed(context, &self.channel.records, self.channel.is_in_use());
+        let departed =
+            self.members
+                .departed(context, &self.channel.records, self.channel.is_in_use());
         if may_withdraw {
             for host in departed {
                 tracing::info!(
@@ -526,9 +551,9 @@ impl Policy {
                 self.forget_host(context.time, host);
             }
         }
-        let has_changed = self
-            .members
-            .review(context, &mut self.channel.records, &mut self.unsaved);
+        let has_changed =
+            self.members
+                .review(context, &mut self.channel.records, &mut self.unsaved);
         self.repeat_questions(context);
         let is_retry_due = self.last.result.first_error().is_some() && self.last.at + RETRY <= now;
         self.revision += u64::from(has_changed || is_retry_due);

@@ -12,7 +12,8 @@ use serde_json::{Value, json};
 use weave_api_types::network::{AffectedHost, NamedNetwork, NetworkState};
 use weave_api_types::v1::restore::RestoreProgress;
 use weave_api_types::{
-    Attempt, Connection, FastDatapath, OverlayInUse, Process, Remote, Report, Router, State, Transport,
+    Attempt, Connection, FastDatapath, OverlayInUse, Process, Remote, Report, Router, State,
+    Transport,
 };
 use weave_ipam::allocator::CHANNEL;
 use weave_mesh::ConnId;
@@ -87,7 +88,9 @@ pub(crate) struct Sources<'a> {
 impl Sources<'_> {
     pub(crate) fn report(&self, gossip: &mut Gossip, detail: Detail) -> NodeReport {
         let ipv6_prefix = self.config.ipv6.map(|range| range.prefix().to_string());
-        let ipam = gossip.addresses(self.time, |addresses, out| addresses.allocator().report(out));
+        let ipam = gossip.addresses(self.time, |addresses, out| {
+            addresses.allocator().report(out)
+        });
         let (trust, around) = gossip.trust_with_surroundings(self.time);
         let mut cluster = trust.report(&around, self.lease_left);
         let ours = trust.credentials().cloned();
@@ -108,9 +111,14 @@ impl Sources<'_> {
         let statuses = mesh.connections_status(self.time.now);
         let indirect_peers = self.indirect_peers(mesh, &statuses);
         let statuses = statuses.into_iter().filter(|status| !status.is_over_udp);
-        let (connections, paths) = statuses.map(|status| self.connection(gossip, status)).unzip();
-        let waits_for_ring = gossip.allocator().is_some_and(|allocator| !allocator.has_ring());
-        let is_data_lost = self.identity.had_ring && self.identity.renamed.is_none() && waits_for_ring;
+        let (connections, paths) = statuses
+            .map(|status| self.connection(gossip, status))
+            .unzip();
+        let waits_for_ring = gossip
+            .allocator()
+            .is_some_and(|allocator| !allocator.has_ring());
+        let is_data_lost =
+            self.identity.had_ring && self.identity.renamed.is_none() && waits_for_ring;
         let is_locked = ours.as_ref().is_some_and(|ours| ours.is_locked());
         let report = Report {
             ready: true,
@@ -125,7 +133,10 @@ impl Sources<'_> {
                 ..self.router(mesh, detail)
             },
             cluster,
-            ipam: ipam.map(|ipam| weave_api_types::Ipam { ipv6_prefix, ..ipam }),
+            ipam: ipam.map(|ipam| weave_api_types::Ipam {
+                ipv6_prefix,
+                ..ipam
+            }),
             dns: self.dns(gossip, detail),
             policy: gossip.parts.policy.report(),
             networks: networks(gossip),
@@ -170,34 +181,39 @@ impl Sources<'_> {
         let all = detail == Detail::All;
         let now = self.time.now;
         let nickname = |name| mesh.peer(name).map_or("", |peer| &peer.nickname).to_owned();
-        let connection = |c: &weave_mesh::summary::ConnectionSummary| weave_api_types::PeerConnection {
-            name: c.name.to_string(),
-            nick_name: nickname(c.name),
-            address: c.remote_addr.clone(),
-            outbound: c.outbound,
-            established: c.established,
-        };
+        let connection =
+            |c: &weave_mesh::summary::ConnectionSummary| weave_api_types::PeerConnection {
+                name: c.name.to_string(),
+                nick_name: nickname(c.name),
+                address: c.remote_addr.clone(),
+                outbound: c.outbound,
+                established: c.established,
+            };
         let peers = mesh.peers().map(|peer| weave_api_types::Peer {
             name: peer.name.to_string(),
             nick_name: peer.nickname.clone(),
             uid: peer.uid,
             short_id: peer.short_id.map_or(0, ShortId::get),
             version: peer.version,
-            connections: Vec::from_iter(peer.connections.iter().take_while(|_| all).map(connection)),
+            connections: Vec::from_iter(
+                peer.connections.iter().take_while(|_| all).map(connection),
+            ),
         });
         let routes = mesh.unicast_routes().take_while(|_| all);
         let unicast_routes = routes.map(|(dest, via)| weave_api_types::UnicastRoute {
             dest: dest.to_string(),
             via: via.map_or_else(|| "00:00:00:00:00:00".to_owned(), |via| via.to_string()),
         });
-        let collisions = mesh.collisions(now).map(|collision| weave_api_types::Collision {
-            name: self.identity.name.to_string(),
-            nick_name: collision.nickname.clone(),
-            address: collision.address.map(|a| a.to_string()).unwrap_or_default(),
-            seconds_ago: now.saturating_sub(collision.last).as_secs(),
-            outcome: collision.outcome.to_string(),
-            resolves_itself: collision.outcome.resolves_itself(),
-        });
+        let collisions = mesh
+            .collisions(now)
+            .map(|collision| weave_api_types::Collision {
+                name: self.identity.name.to_string(),
+                nick_name: collision.nickname.clone(),
+                address: collision.address.map(|a| a.to_string()).unwrap_or_default(),
+                seconds_ago: now.saturating_sub(collision.last).as_secs(),
+                outcome: collision.outcome.to_string(),
+                resolves_itself: collision.outcome.resolves_itself(),
+            });
         let overlays = self.config.paths.overlays().into_iter();
         let diagnostics = overlays.map(|overlay| match overlay {
             FASTDP => (FASTDP.to_owned(), json!({ "Vports": null, "Flows": null })),
@@ -229,17 +245,26 @@ impl Sources<'_> {
         }
     }
 
-    fn connection(&self, gossip: &Gossip, status: ConnectionStatus) -> (Connection, Option<ReportedPath>) {
+    fn connection(
+        &self,
+        gossip: &Gossip,
+        status: ConnectionStatus,
+    ) -> (Connection, Option<ReportedPath>) {
         let peer = status.remote.as_ref().map(|(name, _)| *name);
         let path = peer.and_then(|peer| self.paths.status(self.time.now, peer));
         let wait = match status.retry {
             Some(Retry::In(wait)) => Some(wait),
             _ => None,
         };
-        let error = status.error.as_ref().map(ToString::to_string).unwrap_or_default();
+        let error = status
+            .error
+            .as_ref()
+            .map(ToString::to_string)
+            .unwrap_or_default();
         let info = match (status.state, &status.remote) {
             (State::Established | State::Pending, Some((name, nickname))) => {
-                let (sealed, overlay) = path.as_ref().map_or((None, "none"), |p| (p.sealed, p.name));
+                let (sealed, overlay) =
+                    path.as_ref().map_or((None, "none"), |p| (p.sealed, p.name));
                 Connection::peer_info(sealed, overlay, &format!("{name}({nickname})"))
             }
             (State::Failed, _) => Connection::failed_info(
@@ -266,7 +291,8 @@ impl Sources<'_> {
                 retry_seconds: wait.map(|wait| wait.as_secs()),
             }),
         };
-        let (Some(conn), Some((name, nickname)), Some(path)) = (status.conn, status.remote, path) else {
+        let (Some(conn), Some((name, nickname)), Some(path)) = (status.conn, status.remote, path)
+        else {
             return (connection, None);
         };
         // Weave Net closes a connection after an address allocation conflict, so users look for the conflict here.
@@ -302,9 +328,15 @@ impl Sources<'_> {
             ("mtu-limited", json!(path.mtu_limited)),
             ("encrypted", json!(path.sealed.filter(|sealed| *sealed))),
             ("reason", json!(reason)),
-            ("via", json!(remote.relay.as_ref().map(|relay| &relay.nick_name))),
+            (
+                "via",
+                json!(remote.relay.as_ref().map(|relay| &relay.nick_name)),
+            ),
             ("path-address", json!(remote.path_address)),
-            (Transport::ATTRIBUTE, json!(transport.map(Transport::as_str))),
+            (
+                Transport::ATTRIBUTE,
+                json!(transport.map(Transport::as_str)),
+            ),
             ("password", json!(password.and_then(|how| how.as_str()))),
             ("conflict", json!(conflict.map(|conflict| &conflict.text))),
         ];
@@ -348,8 +380,9 @@ impl Sources<'_> {
             ..weave_api_types::Dns::default()
         };
         if detail == Detail::Metrics {
-            let ours =
-                |(id, state): &(&Id, NameState)| id.origin() == self.identity.name && state.tombstone == 0;
+            let ours = |(id, state): &(&Id, NameState)| {
+                id.origin() == self.identity.name && state.tombstone == 0
+            };
             dns.own_live = Some(names.names().filter(ours).count());
             return Some(dns);
         }
@@ -368,7 +401,8 @@ impl Sources<'_> {
             let may_run = |project| host.is_some_and(|host| host.may_run(project));
             id.scope().project().is_none_or(may_run)
                 && entry.is_some_and(|entry| {
-                    !networks.applies(entry) && entry.users.iter().any(|user| user.peer == id.origin())
+                    !networks.applies(entry)
+                        && entry.users.iter().any(|user| user.peer == id.origin())
                 })
         };
         for (id, state) in names.names_including(is_on_unjoined) {
@@ -414,7 +448,9 @@ fn traffic(gossip: &Gossip) -> weave_api_types::Gossip {
     };
     let refused = gossip.mesh.counters();
     let channel = |(name, traffic): (&'static str, &ChannelTraffic)| {
-        let sent = traffic.sent().map(|(kind, sent)| (kind.to_owned(), volume(sent)));
+        let sent = traffic
+            .sent()
+            .map(|(kind, sent)| (kind.to_owned(), volume(sent)));
         let channel = weave_api_types::Channel {
             sent: sent.into(),
             received: volume(traffic.received),

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use serde_json::Value;
 use weave_api_types::v1::cluster::{
-    AppliedRevocation, HostGrants, InvitationList, Locked, PasswordFinished, PasswordProgress, Recovered,
-    Revoked,
+    AppliedRevocation, HostGrants, InvitationList, Locked, PasswordFinished, PasswordProgress,
+    Recovered, Revoked,
 };
 use weave_api_types::v1::{self, ErrorCode};
 use weave_ipam::adopt::Adopted;

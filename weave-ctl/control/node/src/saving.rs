@@ -167,7 +167,9 @@ impl Saving {
 
     /// Returns whether changes of the allocator are being saved. Further ones wait, and are saved together.
     pub(crate) fn holds_output(&self) -> bool {
-        self.started.iter().any(|then| matches!(then, Then::Release(_)))
+        self.started
+            .iter()
+            .any(|then| matches!(then, Then::Release(_)))
     }
 
     pub(crate) fn saves_credentials(&self) -> bool {
@@ -238,24 +240,37 @@ impl Saving {
     }
 
     /// Returns the saves to start. `targets` are the peers that are dialled now.
-    pub(crate) fn take_saves<'a>(&mut self, now: Now, targets: impl Iterator<Item = &'a str>) -> Vec<Save> {
+    pub(crate) fn take_saves<'a>(
+        &mut self,
+        now: Now,
+        targets: impl Iterator<Item = &'a str>,
+    ) -> Vec<Save> {
         if let Some((_, retry_at)) = self.failure.as_mut().filter(|(_, at)| *at <= now) {
             *retry_at = now + RETRY_INTERVAL;
             self.retry(None);
         }
         let has_updates = !self.updates.0.is_empty() || !self.updates.1.is_empty();
-        if has_updates && !self.started.iter().any(|then| matches!(then, Then::Updated(_))) {
+        if has_updates
+            && !self
+                .started
+                .iter()
+                .any(|then| matches!(then, Then::Updated(_)))
+        {
             let (updates, waiting) = std::mem::take(&mut self.updates);
             self.start(Save::Updates(updates), Then::Updated(waiting));
         }
-        if !self.started.iter().any(|then| matches!(then, Then::Retarget(..)))
+        if !self
+            .started
+            .iter()
+            .any(|then| matches!(then, Then::Retarget(..)))
             && let Some((request, change)) = self.retargets.pop_front()
         {
             let targets = targets.map(str::to_owned);
             let targets = match &change {
                 TargetChange::Forget(gone) => targets.filter(|text| !gone.contains(text)).collect(),
                 TargetChange::Connect(new) => {
-                    let kept = targets.filter(|text| !new.replace && new.texts().all(|new| new != text));
+                    let kept =
+                        targets.filter(|text| !new.replace && new.texts().all(|new| new != text));
                     kept.chain(new.texts().cloned()).collect()
                 }
             };

@@ -45,7 +45,11 @@ impl SendQuota {
             sizes: VecDeque::new(),
             since: now,
         };
-        self.unsent.entry(conn).or_insert_with(new).sizes.push_back(size);
+        self.unsent
+            .entry(conn)
+            .or_insert_with(new)
+            .sizes
+            .push_back(size);
         self.bytes += size;
     }
 

@@ -23,7 +23,8 @@ pub(crate) use commands::{Surroundings, report_name};
 use weave_membership::lease;
 use weave_membership::members::Members;
 use weave_membership::roster::{
-    Applicant, Credentials, Fingerprint, PublicKey, Purpose, Refusal, Roster, SecretKey, Statement, Terms,
+    Applicant, Credentials, Fingerprint, PublicKey, Purpose, Refusal, Roster, SecretKey, Statement,
+    Terms,
 };
 use weave_mesh::ConnId;
 use weave_mesh::channel::ChannelContext;
@@ -150,7 +151,9 @@ impl Trust {
 
     /// Returns the roster, if only keys count.
     pub(crate) fn locked(&self) -> Option<&Roster> {
-        let credentials = self.credentials().filter(|credentials| credentials.is_locked());
+        let credentials = self
+            .credentials()
+            .filter(|credentials| credentials.is_locked());
         credentials.map(|credentials| &credentials.roster)
     }
 
@@ -345,12 +348,16 @@ impl Trust {
         let label = format!("{}({})", host.name, host.nickname);
         let is_plain = |c: char| c.is_alphanumeric() || "-_.".contains(c);
         match () {
-            () if self.is_clone || !ours.roster.is_admin(ours.key.public()) => return Err(Refusal::NotAdmin),
+            () if self.is_clone || !ours.roster.is_admin(ours.key.public()) => {
+                return Err(Refusal::NotAdmin);
+            }
             () if self.is_on_hold => return Err(Refusal::NotSaved),
             // Every host joins with a new key.
             () if ours.roster.hosts().contains_key(&key) => return Err(Refusal::Unacceptable),
             () if ours.roster.names().contains(&host.name) => return Err(Refusal::NameTaken),
-            () if owners.contains(&host.name) && !invitation.may_inherit(&ours.roster, host.name) => {
+            () if owners.contains(&host.name)
+                && !invitation.may_inherit(&ours.roster, host.name) =>
+            {
                 return Err(Refusal::NameOwnsAddresses);
             }
             // Messages suggest commands with this name, which admins paste into a shell.
@@ -366,7 +373,10 @@ impl Trust {
             token: Some(id),
             ephemeral: invitation.absence.map(|absence| Terms {
                 // The clock keeps an admin that was restored from a backup from using a number again.
-                serial: ours.roster.next_serial(ours.key.public()).max(now.unsigned_abs()),
+                serial: ours
+                    .roster
+                    .next_serial(ours.key.public())
+                    .max(now.unsigned_abs()),
                 absence,
             }),
             grants: invitation.grants.clone(),
@@ -389,7 +399,9 @@ impl RecordSet for Trust {
 
     /// Records never change.
     fn version(&self, key: u64) -> Option<Version> {
-        self.roster()?.line(key).map(|_| Version { number: 1, tag: 0 })
+        self.roster()?
+            .line(key)
+            .map(|_| Version { number: 1, tag: 0 })
     }
 
     fn sum(&self) -> Checksum {
@@ -444,7 +456,8 @@ impl RecordSet for Trust {
         {
             return self.lease_messages.push((signer, message));
         }
-        let is_open = |ours: &&Arc<Credentials>| !ours.is_locked() && ours.roster.is_admin(ours.key.public());
+        let is_open =
+            |ours: &&Arc<Credentials>| !ours.is_locked() && ours.roster.is_admin(ours.key.public());
         if let Some(roster) = self.credentials().filter(is_open).map(|ours| &ours.roster)
             && let Ok(host) = serde_json::from_slice::<Applicant>(payload)
             && !self.is_on_hold

@@ -12,7 +12,10 @@ pub(crate) struct Clock {
 
 impl Clock {
     pub(crate) fn new(now: Now) -> Self {
-        Self { now, deadline: None }
+        Self {
+            now,
+            deadline: None,
+        }
     }
 
     /// Returns whether a time has come. If not, the caller runs again at that time.

@@ -62,7 +62,9 @@ impl Demand {
 
     /// Returns whether a peer has only just come into use.
     pub(crate) fn is_new(&self, now: Now, peer: PeerName) -> bool {
-        self.peers.get(&peer).is_some_and(|entry| now < entry.since + NEW)
+        self.peers
+            .get(&peer)
+            .is_some_and(|entry| now < entry.since + NEW)
     }
 
     /// Records the first frame for an idle peer.
@@ -98,7 +100,11 @@ impl Demand {
     }
 
     pub(crate) fn next_deadline(&self) -> Option<Now> {
-        self.head_starts.values().copied().chain(self.sweep_at).min()
+        self.head_starts
+            .values()
+            .copied()
+            .chain(self.sweep_at)
+            .min()
     }
 
     /// Ends head starts, and forgets the peers that have become idle. Returns whether anything has changed.

@@ -226,7 +226,8 @@ impl Forwarding {
         let retained = self.retained.remove(id).map(|retained| retained.hop);
         let hop = self.usable.remove(id).or(retained);
         if let Some(hop) = hop.filter(survives_daemon) {
-            self.replaced.insert(*id, RetainedNextHop::straggling(hop, now));
+            self.replaced
+                .insert(*id, RetainedNextHop::straggling(hop, now));
         }
     }
 
@@ -255,35 +256,52 @@ impl Forwarding {
         let view = &self.without_early_sleeve(now, view);
         for (name, id) in &view.peers {
             let hop = view.routes.get(name).and_then(|via| next_hop(view, *via));
-            tables.peers.insert(id.get().into(), hop.unwrap_or_default());
+            tables
+                .peers
+                .insert(id.get().into(), hop.unwrap_or_default());
         }
         // Routes are computed with a delay, so one may lead over a new connection whose overlays do not work yet.
         let routes = view
             .routes
             .iter()
             .filter(|(_, via)| view.overlays.contains_key(via));
-        let routed: BTreeSet<u32> = routes.filter_map(|(name, _)| view.short_id_of(name)).collect();
-        let orphans = view.orphans.iter().filter_map(|name| view.short_id_of(name));
+        let routed: BTreeSet<u32> = routes
+            .filter_map(|(name, _)| view.short_id_of(name))
+            .collect();
+        let orphans = view
+            .orphans
+            .iter()
+            .filter_map(|name| view.short_id_of(name));
         let orphans: BTreeSet<u32> = orphans.filter(|id| self.was_direct(*id)).collect();
-        let retained = self.retained.iter().map(|(id, retained)| (id, &retained.hop));
+        let retained = self
+            .retained
+            .iter()
+            .map(|(id, retained)| (id, &retained.hop));
         let direct = retained
             .chain(&self.usable)
             .filter(|(id, hop)| hop.via == **id && survives_daemon(hop));
         for (id, hop) in direct.filter(|(id, _)| routed.contains(id) && !orphans.contains(id)) {
             if tables.peers.get(id).is_some_and(|new| new.via != *id) {
-                self.replaced.insert(*id, RetainedNextHop::straggling(*hop, now));
+                self.replaced
+                    .insert(*id, RetainedNextHop::straggling(*hop, now));
             }
         }
         self.replaced.retain(|_, replaced| replaced.until > now);
         // An orphan that was reached directly counts as vanished, even if a relay offers a route.
         self.retain_vanished(now, view, &routed.difference(&orphans).copied().collect());
-        for id in view.on_demand.iter().filter_map(|name| view.peers.get(name)) {
+        for id in view
+            .on_demand
+            .iter()
+            .filter_map(|name| view.peers.get(name))
+        {
             let path = SleevePath {
                 mtu: view.mtu,
                 usable: true,
             };
             let hop = sleeve_next_hop(&path, *id);
-            tables.peers.insert(id.get().into(), hop.unwrap_or_default());
+            tables
+                .peers
+                .insert(id.get().into(), hop.unwrap_or_default());
         }
         for (id, retained) in &self.retained {
             tables.peers.insert(*id, retained.hop);
@@ -351,7 +369,10 @@ impl Forwarding {
     /// relay that may not have noticed yet that the daemon is dead, or cannot reach the peer.
     fn was_direct(&self, id: u32) -> bool {
         let retained = self.retained.get(&id).map(|retained| &retained.hop);
-        self.usable.get(&id).or(retained).is_some_and(|hop| hop.via == id)
+        self.usable
+            .get(&id)
+            .or(retained)
+            .is_some_and(|hop| hop.via == id)
     }
 
     /// Retains the next hops of peers that are not in `live`. Removes those that have expired, or whose peer is in
@@ -359,11 +380,14 @@ impl Forwarding {
     fn retain_vanished(&mut self, now: Now, view: &View, live: &BTreeSet<u32>) {
         for (id, hop) in std::mem::take(&mut self.usable) {
             if !live.contains(&id) && survives_daemon(&hop) {
-                self.retained.entry(id).or_insert(RetainedNextHop::new(hop, now));
+                self.retained
+                    .entry(id)
+                    .or_insert(RetainedNextHop::new(hop, now));
             }
         }
-        self.retained
-            .retain(|id, retained| !live.contains(id) && retained.until > now && *id != view.own_id);
+        self.retained.retain(|id, retained| {
+            !live.contains(id) && retained.until > now && *id != view.own_id
+        });
     }
 
     fn floods(&self, view: &View, routed: &BTreeSet<u32>) -> BTreeMap<u32, FloodHops> {

@@ -84,7 +84,10 @@ fn a_indirect_peer_is_reached_through_the_neighbour() {
     assert_eq!(hop.flags, NextHop::USABLE | NextHop::HAS_MACS);
     assert_eq!(hop.port, 6784);
     assert_eq!(tables.floods.keys().copied().collect::<Vec<_>>(), [101]);
-    assert_eq!((tables.floods[&101].count, tables.floods[&101].hops[0]), (1, 102));
+    assert_eq!(
+        (tables.floods[&101].count, tables.floods[&101].hops[0]),
+        (1, 102)
+    );
     assert_eq!(
         tables.senders.keys().copied().collect::<Vec<_>>(),
         [ipv4_mapped([172, 31, 0, 2])]
@@ -107,7 +110,10 @@ fn the_next_hop_of_a_vanished_peer_is_retained_for_one_minute() {
         during.senders.keys().collect::<Vec<_>>(),
         before.senders.keys().collect::<Vec<_>>()
     );
-    assert_eq!(during.floods[&101].hops[0], 102, "ARP requests still arrive");
+    assert_eq!(
+        during.floods[&101].hops[0], 102,
+        "ARP requests still arrive"
+    );
     assert_eq!(forwarding.next_deadline(), Some(at(70)));
     assert_eq!(
         forwarding.update(at(69), &gone).peers,
@@ -181,7 +187,10 @@ fn an_orphan_keeps_its_direct_next_hop() {
         during.senders.contains_key(&ipv4_mapped([172, 31, 0, 3])),
         "packets from the orphan are accepted"
     );
-    assert_eq!(during.floods[&101].count, 1, "the relay floods to it if it can");
+    assert_eq!(
+        during.floods[&101].count, 1,
+        "the relay floods to it if it can"
+    );
     assert_eq!(
         forwarding.update(at(60), &orphaned).peers[&103],
         before.peers[&103]
@@ -397,7 +406,10 @@ fn tunnels_tell_peers_at_one_address_apart_and_outlast_the_daemon() {
 
     let after = Forwarding::adopt(at(0), before.peers.clone()).update(at(1), &View::default());
     assert_eq!(after.peers, before.peers);
-    assert_eq!(after.senders[&ipv4_mapped([172, 31, 0, 2])].mark, DECRYPTED_MARK);
+    assert_eq!(
+        after.senders[&ipv4_mapped([172, 31, 0, 2])].mark,
+        DECRYPTED_MARK
+    );
 }
 
 /// The mesh routes over a new connection only after both ends have gossiped it, which takes seconds on a busy host.

@@ -58,7 +58,13 @@ impl CandidateGatherer {
             () if self.is_hidden => Nat::Hidden,
             () if self.translated().any(|mapped| mapped.port() != self.port) => Nat::PortChanging,
             () if self.translated().next().is_some() => Nat::PortPreserving,
-            () if self.reflexive_addresses.iter().any(|one| one.mapped.is_some()) => Nat::None,
+            () if self
+                .reflexive_addresses
+                .iter()
+                .any(|one| one.mapped.is_some()) =>
+            {
+                Nat::None
+            }
             () => Nat::NoUdp,
         }
     }
@@ -72,11 +78,15 @@ impl CandidateGatherer {
     /// Returns what this host tells a peer.
     pub(crate) fn candidates(&self) -> Candidates {
         let with_port = |ip| SocketAddr::new(ip, self.port);
-        let mut addresses = first_reachable(self.own().map(with_port), MAX_CANDIDATES - MAX_TRANSLATED);
+        let mut addresses =
+            first_reachable(self.own().map(with_port), MAX_CANDIDATES - MAX_TRANSLATED);
         addresses.sort_by_key(|address| !is_private(address.ip()));
         // A router that has changed the port only because another of its hosts uses it may keep it for the next destination.
         let guesses = self.translated().map(|mapped| with_port(mapped.ip()));
-        addresses.extend(first_reachable(self.translated().chain(guesses), MAX_TRANSLATED));
+        addresses.extend(first_reachable(
+            self.translated().chain(guesses),
+            MAX_TRANSLATED,
+        ));
         addresses.retain(|_| !self.is_hidden);
         Candidates {
             addresses,

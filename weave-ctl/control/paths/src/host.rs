@@ -53,7 +53,11 @@ pub(crate) struct Host {
 impl Host {
     /// Returns whether encrypted frames must take sleeve, because only its threads can check their addresses (wire.md 13.11).
     pub(crate) fn checks_on_sleeve(&self) -> bool {
-        self.config.is_open_vswitch && self.credentials.as_ref().is_some_and(Credentials::has_host_keys)
+        self.config.is_open_vswitch
+            && self
+                .credentials
+                .as_ref()
+                .is_some_and(Credentials::has_host_keys)
     }
 
     pub(crate) fn new(config: Config, gatherer: CandidateGatherer, secrets: SecretSource) -> Self {
@@ -94,11 +98,13 @@ impl Host {
     }
 
     pub(crate) fn kernel(&mut self, command: KernelCommand) {
-        self.out.push(PathOutput::Command(PathCommand::Kernel(command)));
+        self.out
+            .push(PathOutput::Command(PathCommand::Kernel(command)));
     }
 
     pub(crate) fn sleeve(&mut self, command: SleeveCommand) {
-        self.out.push(PathOutput::Command(PathCommand::Sleeve(command)));
+        self.out
+            .push(PathOutput::Command(PathCommand::Sleeve(command)));
     }
 
     pub(crate) fn new_session_id(&mut self, peer: PeerName) -> SessionId {

@@ -59,8 +59,8 @@ pub mod weave_net;
 pub use adjacency::PathStatus;
 pub use demand::IDLE_TIMEOUT;
 pub use events::{
-    KernelCommand, NewPath, PathCommand, PathInput, PathOutput, Protection, SAMPLE_INTERVAL, SendError,
-    SessionId, SleeveCommand, StackBypass, TrafficSample, TrafficSource, UnderlayRoute,
+    KernelCommand, NewPath, PathCommand, PathInput, PathOutput, Protection, SAMPLE_INTERVAL,
+    SendError, SessionId, SleeveCommand, StackBypass, TrafficSample, TrafficSource, UnderlayRoute,
 };
 pub use paths::{Config, NewConnection, Paths};
 

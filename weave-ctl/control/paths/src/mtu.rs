@@ -51,7 +51,10 @@ impl Mtu {
     /// Replaces an automatic MTU by the one that running containers have, in bytes, unless that is of no use.
     pub fn keep(&mut self, in_use: u32) {
         if self.auto && in_use != self.bytes && (IPV6_MIN_MTU..UNLIMITED).contains(&in_use) {
-            self.reason = format!("auto: kept for running containers, instead of {}", self.bytes);
+            self.reason = format!(
+                "auto: kept for running containers, instead of {}",
+                self.bytes
+            );
             self.bytes = in_use;
         }
     }

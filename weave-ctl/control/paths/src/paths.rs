@@ -38,8 +38,8 @@ use crate::sleeve::{PathEvent, SLEEVE};
 use crate::tables::Sources;
 use crate::weave_net::Adapter;
 use crate::{
-    FASTDP, KernelCommand, PathInput, PathOutput, PathStatus, SessionId, SleeveCommand, TrafficSource,
-    feature,
+    FASTDP, KernelCommand, PathInput, PathOutput, PathStatus, SessionId, SleeveCommand,
+    TrafficSource, feature,
 };
 
 /// Number of neighbours that are asked for this host's public address.
@@ -229,7 +229,8 @@ impl Paths {
 
     /// Sets whether all hosts can carry fragments.
     pub fn set_end_to_end(&mut self, is_possible: bool) {
-        let is_end_to_end = is_possible && self.host.config.is_encrypted && self.host.config.has_sleeve;
+        let is_end_to_end =
+            is_possible && self.host.config.is_encrypted && self.host.config.has_sleeve;
         self.host.is_stale |= self.host.is_end_to_end != is_end_to_end;
         self.host.is_end_to_end = is_end_to_end;
     }
@@ -283,8 +284,10 @@ impl Paths {
         }
         if !(self.host.config.has_sleeve && theirs.has_sleeve) {
             if self.host.config.no_fastdp.is_some() || !theirs.has_fast_path {
-                let error =
-                    ConnectionError::new(ErrorKind::NoCommonOverlay, "no overlays in common with peer");
+                let error = ConnectionError::new(
+                    ErrorKind::NoCommonOverlay,
+                    "no overlays in common with peer",
+                );
                 return self.host.out.push(PathOutput::Close(new.conn, error));
             }
             self.without_sleeve.insert(new.conn);
@@ -400,7 +403,8 @@ impl Paths {
             }
             PathInput::Demand(name) => self.on_frames(now, mesh, name),
             PathInput::Heartbeat(heartbeat) => {
-                let name = ShortId::new(heartbeat.src.into()).and_then(|id| mesh.short_id_owner(id));
+                let name =
+                    ShortId::new(heartbeat.src.into()).and_then(|id| mesh.short_id_owner(id));
                 self.dispatch(now, mesh, name, input);
             }
             PathInput::Stream { peer, .. } => self.dispatch(now, mesh, Some(peer), input),
@@ -443,13 +447,18 @@ impl Paths {
 
     fn dispatch(&mut self, now: Now, mesh: &Mesh, name: Option<PeerName>, input: PathInput) {
         let Some(name) = name else { return };
-        if let Some(conn) = mesh.connection_to(name).filter(|conn| self.weave_net.has(*conn)) {
+        if let Some(conn) = mesh
+            .connection_to(name)
+            .filter(|conn| self.weave_net.has(*conn))
+        {
             return self.with_weave_net(|adapter| adapter.handle(now, mesh, conn, input));
         }
         self.drive(now, mesh, name, |peer, cx| match input {
             PathInput::Heartbeat(heartbeat) => peer.on_heartbeat(cx, &heartbeat),
             PathInput::HeartbeatSent(id, result) => peer.on_heartbeat_sent(id, result),
-            PathInput::Sleeve(_, PathEvent::Probe(probe, route)) => peer.on_probe(cx, route.into(), probe),
+            PathInput::Sleeve(_, PathEvent::Probe(probe, route)) => {
+                peer.on_probe(cx, route.into(), probe)
+            }
             PathInput::Sleeve(_, PathEvent::TooBig { .. }) => peer.prober.on_too_big(),
             PathInput::Stream { is_open: true, .. } => peer.on_stream_opened(now),
             PathInput::Stream { is_open: false, .. } => peer.on_stream_ended(),
@@ -514,7 +523,11 @@ impl Paths {
         let view = sources.view(floods);
         let tables = sources.sleeve_tables(&view);
         // A probe through a new relay needs the tables, and they need their sessions.
-        let relayed_probes = Vec::from_iter(self.host.out.extract_if(.., |output| output.is_relayed_probe()));
+        let relayed_probes = Vec::from_iter(
+            self.host
+                .out
+                .extract_if(.., |output| output.is_relayed_probe()),
+        );
         self.host.sleeve(SleeveCommand::Tables(Box::new(tables)));
         self.host.out.extend(relayed_probes);
         if std::mem::take(&mut self.distrusts_inherited) {
@@ -540,7 +553,10 @@ impl Paths {
                 .iter()
                 .any(|address| !is_private(address.ip()))
         };
-        let neighbours = self.peers.iter().filter(|(_, peer)| peer.is_private_neighbour());
+        let neighbours = self
+            .peers
+            .iter()
+            .filter(|(_, peer)| peer.is_private_neighbour());
         let observers = neighbours
             .map(|(name, _)| *name)
             .filter(is_public)
@@ -560,7 +576,10 @@ impl Paths {
             .flat_map(|peer| &peer.reflexive)
             .copied()
             .collect();
-        if gatherer.translated().any(|mapped| !before.contains(&mapped.ip())) {
+        if gatherer
+            .translated()
+            .any(|mapped| !before.contains(&mapped.ip()))
+        {
             self.drive_all(now, mesh, |peer, _| peer.resume_punching(now));
         }
     }
@@ -573,7 +592,10 @@ impl Paths {
     /// Gives a session to each peer that the mesh reaches and that needs one, and ends those of unreachable peers.
     fn follow_topology(&mut self, now: Now, mesh: &Mesh) {
         if self.host.is_end_to_end {
-            for (to, via) in mesh.unicast_routes().filter_map(|(to, via)| Some((to, via?))) {
+            for (to, via) in mesh
+                .unicast_routes()
+                .filter_map(|(to, via)| Some((to, via?)))
+            {
                 if to != via && self.host.wants_session(mesh, to) {
                     self.ensure(now, to, Privacy::Encrypted);
                 }

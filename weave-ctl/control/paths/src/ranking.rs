@@ -108,7 +108,9 @@ impl Choice {
             if challenger.is_clearly_better_than(incumbent)
                 || is_preferred && challenger.has_caught_up_with(incumbent)
             {
-                self.is_overruled = contenders.iter().any(|other| other.is_preferred_to(challenger));
+                self.is_overruled = contenders
+                    .iter()
+                    .any(|other| other.is_preferred_to(challenger));
                 self.current = Some(challenger.id);
                 self.start_hold(now);
                 break;
@@ -141,7 +143,12 @@ mod tests {
         quality
     }
 
-    fn rank(choice: &mut Choice, second: u64, preferred: &Quality, other: &Quality) -> Option<PathId> {
+    fn rank(
+        choice: &mut Choice,
+        second: u64,
+        preferred: &Quality,
+        other: &Quality,
+    ) -> Option<PathId> {
         let contenders = [(PREFERRED, preferred), (OTHER, other)].map(|(id, quality)| Contender {
             id,
             address: None,
@@ -154,16 +161,30 @@ mod tests {
 
     #[test]
     fn a_full_queue_is_not_compared_with_old_measurements() {
-        let chosen = rank(&mut Choice::default(), 108, &measured(100, 1500), &measured(0, 1));
+        let chosen = rank(
+            &mut Choice::default(),
+            108,
+            &measured(100, 1500),
+            &measured(0, 1),
+        );
         assert_eq!(chosen, Some(PREFERRED));
     }
 
     #[test]
     fn a_route_that_was_left_needs_fresh_measurements_and_a_pause() {
         let choice = &mut Choice::default();
-        assert_eq!(rank(choice, 8, &measured(0, 200), &measured(0, 10)), Some(OTHER));
-        assert_eq!(rank(choice, 16, &measured(8, 10), &measured(8, 10)), Some(OTHER));
-        assert_eq!(rank(choice, 58, &measured(8, 10), &measured(50, 10)), Some(OTHER));
+        assert_eq!(
+            rank(choice, 8, &measured(0, 200), &measured(0, 10)),
+            Some(OTHER)
+        );
+        assert_eq!(
+            rank(choice, 16, &measured(8, 10), &measured(8, 10)),
+            Some(OTHER)
+        );
+        assert_eq!(
+            rank(choice, 58, &measured(8, 10), &measured(50, 10)),
+            Some(OTHER)
+        );
         assert_eq!(
             rank(choice, 68, &measured(60, 10), &measured(60, 10)),
             Some(PREFERRED)

@@ -10,8 +10,9 @@ use crate::forwarding::Tables;
 /// Attributes the packets from each address to the neighbour whose fast path is in use. If there are several, which
 /// needs a port for each, one of them stands for all.
 pub(crate) fn tell_apart(tables: &mut Tables) {
-    let is_by_address =
-        |hop: &NextHop| hop.flags & (NextHop::USABLE | NextHop::SLEEVE) == NextHop::USABLE && hop.tunnel == 0;
+    let is_by_address = |hop: &NextHop| {
+        hop.flags & (NextHop::USABLE | NextHop::SLEEVE) == NextHop::USABLE && hop.tunnel == 0
+    };
     let mut at_address = BTreeMap::<Ipv6, BTreeSet<u32>>::new();
     for hop in tables.peers.values().filter(|hop| is_by_address(hop)) {
         at_address.entry(hop.remote_ip).or_default().insert(hop.via);
@@ -26,7 +27,9 @@ pub(crate) fn tell_apart(tables: &mut Tables) {
         }
     }
     for hop in tables.peers.values_mut().filter(|hop| is_by_address(hop)) {
-        let is_shared = at_address.get(&hop.remote_ip).is_some_and(|all| all.len() > 1);
+        let is_shared = at_address
+            .get(&hop.remote_ip)
+            .is_some_and(|all| all.len() > 1);
         hop.flags = hop.flags & !NextHop::SHARED | if is_shared { NextHop::SHARED } else { 0 };
     }
     for flood in tables.floods.values_mut() {

@@ -35,9 +35,9 @@ impl Sources<'_> {
         let numbered = others.filter_map(|peer| Some((peer.name, mesh.short_id_of(peer.name)?)));
         // The record of an orphan still lists a connection to this host that has ended. Most likely its daemon is dead,
         // while its kernel still forwards.
-        let orphans = mesh
-            .peers()
-            .filter(|peer| peer.is_established_with(own) && mesh.connection_to(peer.name).is_none());
+        let orphans = mesh.peers().filter(|peer| {
+            peer.is_established_with(own) && mesh.connection_to(peer.name).is_none()
+        });
         let mut view = View {
             own_id: mesh.short_id_of(own).map_or(0, |id| id.get().into()),
             own_name: Some(own),

@@ -15,7 +15,10 @@ impl Entry {
 
     /// Returns whether the record's own signature makes it count.
     fn is_signed_rightly(&self, roster: &Roster) -> bool {
-        let Some((key, host)) = self.signer.and_then(|key| roster.hosts().get_key_value(&key)) else {
+        let Some((key, host)) = self
+            .signer
+            .and_then(|key| roster.hosts().get_key_value(&key))
+        else {
             return false;
         };
         let is_origin = host.name == self.record.origin;
@@ -53,16 +56,22 @@ impl Records {
         self.locked().is_none_or(|roster| {
             // A revoked host goes on enforcing the policies between its own containers.
             let own_key = self.own_key();
-            entry.document_id().is_none() && entry.record.origin == self.own && entry.signer == own_key
+            entry.document_id().is_none()
+                && entry.record.origin == self.own
+                && entry.signer == own_key
                 || entry.is_signed_rightly(roster)
                 || roster.was_kept_at_lock(entry.digest())
-                    && (entry.document_id().is_some() || roster.names().contains(&entry.record.origin))
+                    && (entry.document_id().is_some()
+                        || roster.names().contains(&entry.record.origin))
         })
     }
 
     /// Returns the records of one document, without those of files on hosts that can no longer change them, once an admin has
     /// published a later one.
-    pub(crate) fn without_orphans<'a>(&'a self, keys: impl IntoIterator<Item = &'a u64>) -> Vec<&'a Entry> {
+    pub(crate) fn without_orphans<'a>(
+        &'a self,
+        keys: impl IntoIterator<Item = &'a u64>,
+    ) -> Vec<&'a Entry> {
         let mut entries = Vec::from_iter(keys.into_iter().filter_map(|key| self.entries.get(key)));
         if let Some(roster) = self.locked() {
             let is_by_admin = |entry: &Entry| entry.signer.is_some_and(|key| roster.is_admin(key));
@@ -88,10 +97,9 @@ impl Records {
         let void = Vec::from_iter(self.entries.values().filter(is_void).map(Entry::key));
         for key in &void {
             // The creator of a cluster keeps the policies that it had before.
-            let unsigned = self
-                .entries
-                .get(key)
-                .filter(|entry| entry.document_id().is_some() && credentials.roster.hosts().len() == 1);
+            let unsigned = self.entries.get(key).filter(|entry| {
+                entry.document_id().is_some() && credentials.roster.hosts().len() == 1
+            });
             let adopted = unsigned.and_then(|entry| {
                 let mut record: serde_json::Value = entry.line.parse().ok()?;
                 *record.get_mut("origin")? = serde_json::json!(self.own);
@@ -108,7 +116,10 @@ impl Records {
     /// Returns the documents and deletions that a key has signed, for its revocation to keep.
     #[must_use]
     pub fn signed_by(&self, key: PublicKey) -> BTreeSet<Digest> {
-        let signed = self.entries.values().filter(|entry| entry.signer == Some(key));
+        let signed = self
+            .entries
+            .values()
+            .filter(|entry| entry.signer == Some(key));
         let lasting = signed.filter(|entry| !entry.describes_host());
         lasting.map(Entry::digest).collect()
     }

@@ -3,7 +3,9 @@
 
 use std::sync::Arc;
 
-use weave_membership::roster::{Applicant, Credentials, Hex, Purpose, Roster, SecretKey, Statement};
+use weave_membership::roster::{
+    Applicant, Credentials, Hex, Purpose, Roster, SecretKey, Statement,
+};
 use weave_mesh::records::Provenance;
 use weave_mesh::records::Standing;
 use weave_types::name::PeerName;
@@ -57,7 +59,9 @@ fn roster(is_locked: bool) -> Roster {
 /// Returns the records of a host that calls itself `origin`, signs with the key `signer`, and obeys no rule.
 fn publisher(origin: u8, signer: Option<u8>) -> Records {
     let mut records = Records::restore(name(origin), 1, [].into_iter());
-    signer.map(|signer| records.set_credentials(Arc::new(Credentials::new(secret(signer), roster(false)))));
+    signer.map(|signer| {
+        records.set_credentials(Arc::new(Credentials::new(secret(signer), roster(false))))
+    });
     records
 }
 
@@ -66,7 +70,10 @@ fn observe(sent: &Records) -> Records {
     let mut records = Records::restore(name(OBSERVER), 1, [].into_iter());
     records.set_credentials(Arc::new(Credentials::new(secret(OBSERVER), roster(true))));
     for entry in sent.entries.values() {
-        let _may_be_refused = records.merge(Entry::decode(&entry.line, 1).unwrap(), Provenance::FirstHand);
+        let _may_be_refused = records.merge(
+            Entry::decode(&entry.line, 1).unwrap(),
+            Provenance::FirstHand,
+        );
     }
     records
 }
@@ -126,9 +133,16 @@ fn labels_count_only_from_their_host_and_for_its_own_addresses() {
         let mut sent = publisher(origin, signer);
         sent.set_endpoints(1, [(0, endpoint)].into_iter()).unwrap();
         let received = observe(&sent);
-        let credible =
-            received.credible_endpoints(1, |_| Standing::Present, (|_| None, Some(&allowed)), |_| true);
-        let count = credible.iter().flat_map(|endpoint| &endpoint.addresses).count();
+        let credible = received.credible_endpoints(
+            1,
+            |_| Standing::Present,
+            (|_| None, Some(&allowed)),
+            |_| true,
+        );
+        let count = credible
+            .iter()
+            .flat_map(|endpoint| &endpoint.addresses)
+            .count();
         assert_eq!(count, usize::from(counts), "{origin} {signer:?} {address}");
     }
 }
@@ -146,9 +160,18 @@ fn the_creator_keeps_its_earlier_policies() {
     assert_eq!(observe(&records).documents().count(), 1);
 }
 
-fn directory(records: &mut Records, now: u64, has_file: bool) -> Result<(), crate::error::PolicyError> {
+fn directory(
+    records: &mut Records,
+    now: u64,
+    has_file: bool,
+) -> Result<(), crate::error::PolicyError> {
     let text = "{apiVersion: networking.k8s.io/v1, kind: NetworkPolicy, metadata: {name: p}, spec: {podSelector: {}}}";
-    let file = has_file.then(|| ("p.yaml".to_owned(), Some(yaml::parse("p.yaml", text).unwrap())));
+    let file = has_file.then(|| {
+        (
+            "p.yaml".to_owned(),
+            Some(yaml::parse("p.yaml", text).unwrap()),
+        )
+    });
     records.set_directory(now, &file.into_iter().collect())
 }
 

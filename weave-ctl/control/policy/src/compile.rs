@@ -85,11 +85,17 @@ impl Compiler {
     /// Returns what has to change in the `tables` of the latest compilation, which stand for `earlier`. Returns `None` unless
     /// only containers of other hosts have come, gone or changed, and the rules know their like.
     #[must_use]
-    pub fn changes(&self, tables: &Tables, earlier: &World, world: &World) -> Option<AddressChanges> {
+    pub fn changes(
+        &self,
+        tables: &Tables,
+        earlier: &World,
+        world: &World,
+    ) -> Option<AddressChanges> {
         let changed = world.changed_holders(earlier)?.into_iter();
         let change = |address: std::net::IpAddr| {
             let remote = world.remote(address);
-            let is_known = world.holders.contains_key(&address) || remote.node.is_some() || remote.is_host;
+            let is_known =
+                world.holders.contains_key(&address) || remote.node.is_some() || remote.is_host;
             if !is_known && !self.criteria.names(remote.addresses) {
                 return Some((remote.addresses, None));
             }
@@ -121,11 +127,15 @@ impl Compiler {
                 &workload.ports,
                 &workload.inherited,
                 &workload.egress,
-                world.quarantines_of(workload).next().map(|document| &document.id),
+                world
+                    .quarantines_of(workload)
+                    .next()
+                    .map(|document| &document.id),
             );
             let rule_sets = *by_labels.entry(key).or_insert_with(|| {
-                Direction::BOTH
-                    .map(|direction| self.number(RuleSet::new(world, workload, direction), &mut sets))
+                Direction::BOTH.map(|direction| {
+                    self.number(RuleSet::new(world, workload, direction), &mut sets)
+                })
             });
             let rules = PortRules {
                 rule_sets,
@@ -143,7 +153,10 @@ impl Compiler {
         let peers = |placed: &PlacedRule<'_>| placed.rule.peers.len();
         sets.sort_by_cached_key(|(_, set)| set.rules.iter().map(peers).sum::<usize>());
         self.criteria = Criteria::default();
-        let fits = Vec::from_iter(sets.iter().map(|(_, set)| self.criteria.add(set, MAX_BLOCKS)));
+        let fits = Vec::from_iter(
+            sets.iter()
+                .map(|(_, set)| self.criteria.add(set, MAX_BLOCKS)),
+        );
         let mut identities = Identities::new(world, &self.criteria, &mut self.identities);
         let mut compiled = BTreeMap::new();
         let mut entries = 0;
@@ -168,7 +181,10 @@ impl Compiler {
             identity: AddressIdentity::UNREADABLE,
             owner: 0,
         };
-        tables.addresses.entry(Block::LINK_LOCAL).or_insert(unreadable);
+        tables
+            .addresses
+            .entry(Block::LINK_LOCAL)
+            .or_insert(unreadable);
         tables
     }
 
@@ -237,7 +253,11 @@ impl Tables {
         identities: &mut Identities<'a>,
     ) -> Result<Verdicts, TooLarge> {
         let mut verdicts = Verdicts::new();
-        let numbers: Vec<u32> = set.rules.iter().map(|placed| self.name_rule(placed)).collect();
+        let numbers: Vec<u32> = set
+            .rules
+            .iter()
+            .map(|placed| self.name_rule(placed))
+            .collect();
         let mut add = |identity, ports: Range<u32>, decision: Decision| {
             let verdict = decision.verdict(|position| numbers[position]);
             for (first, bits) in ranges::prefixes(ports) {
@@ -249,7 +269,9 @@ impl Tables {
                 };
                 verdicts.insert(prefix, verdict);
             }
-            (verdicts.len() <= MAX_SET_ENTRIES).then_some(()).ok_or(TooLarge)
+            (verdicts.len() <= MAX_SET_ENTRIES)
+                .then_some(())
+                .ok_or(TooLarge)
         };
         let positions_where = |wanted: fn(&PlacedRule<'_>) -> bool| {
             (0..set.rules.len()).filter(move |at| wanted(&set.rules[*at]))
@@ -261,7 +283,8 @@ impl Tables {
         let unreadable = set.first_match(denying, &outside, ALL_PORTS.start);
         add(AddressIdentity::UNREADABLE, ALL_PORTS, unreadable)?;
 
-        let for_anyone: Vec<usize> = positions_where(|placed| placed.rule.peers.is_empty()).collect();
+        let for_anyone: Vec<usize> =
+            positions_where(|placed| placed.rule.peers.is_empty()).collect();
         let anyone = Decisions::new(set, &outside, for_anyone.iter().copied());
         let otherwise = anyone.at(ALL_PORTS.start);
         add(AddressIdentity::ANYONE, ALL_PORTS, otherwise)?;

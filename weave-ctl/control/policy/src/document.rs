@@ -232,7 +232,9 @@ impl Display for Pods {
         }
         match self.namespaces.0.as_slice() {
             [] => f.write_str(" in all namespaces"),
-            [only] if let Some(name) = only.required_value(NAME_LABEL) => write!(f, " in namespace {name}"),
+            [only] if let Some(name) = only.required_value(NAME_LABEL) => {
+                write!(f, " in namespace {name}")
+            }
             _ => write!(f, " in namespaces with {}", self.namespaces),
         }
     }
@@ -245,7 +247,9 @@ impl Display for Peer {
             Self::Nodes(labels) if labels.0.is_empty() => f.write_str("all nodes"),
             Self::Nodes(labels) => write!(f, "nodes with {labels}"),
             Self::Addresses { block, except } if except.is_empty() => block.fmt(f),
-            Self::Addresses { block, except } => write!(f, "{block} except {}", join(except, " and ")),
+            Self::Addresses { block, except } => {
+                write!(f, "{block} except {}", join(except, " and "))
+            }
             Self::Domain(pattern) => pattern.fmt(f),
             Self::Unsupported => f.write_str("a type of peer that weave does not support"),
         }
@@ -255,7 +259,9 @@ impl Display for Peer {
 impl Display for Ports {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Range(protocol, range) => write!(f, "{}/{}", range_text(range), protocol_name(*protocol)),
+            Self::Range(protocol, range) => {
+                write!(f, "{}/{}", range_text(range), protocol_name(*protocol))
+            }
             Self::Named(Some(protocol), name) => write!(f, "{name}/{}", protocol_name(*protocol)),
             Self::Named(None, name) => f.write_str(name),
         }

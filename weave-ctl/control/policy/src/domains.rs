@@ -30,8 +30,13 @@ impl FromStr for DomainPattern {
     fn from_str(text: &str) -> Result<Self, PolicyError> {
         let name = text.strip_prefix("*.").unwrap_or(text);
         // A mistyped address or port must not pass for a name.
-        let last_label = name.trim_end_matches('.').rsplit('.').next().unwrap_or(name);
-        if name.parse::<Hostname>().is_err() || last_label.bytes().all(|byte| byte.is_ascii_digit()) {
+        let last_label = name
+            .trim_end_matches('.')
+            .rsplit('.')
+            .next()
+            .unwrap_or(name);
+        if name.parse::<Hostname>().is_err() || last_label.bytes().all(|byte| byte.is_ascii_digit())
+        {
             return Err(PolicyError::Domain(text.chars().take(80).collect()));
         }
         Ok(Self(text.trim_end_matches('.').to_ascii_lowercase()))
@@ -114,7 +119,8 @@ impl DnsDenial {
             return None;
         }
         let earlier = set.rules.iter().take(position);
-        let enforced = earlier.filter(|placed| placed.rule.tier == Tier::Admin && !placed.document.is_audit);
+        let enforced =
+            earlier.filter(|placed| placed.rule.tier == Tier::Admin && !placed.document.is_audit);
         let peers = enforced.flat_map(|placed| &placed.rule.peers);
         Some(Self {
             rule: set.rules.get(position)?.to_string(),
@@ -154,7 +160,11 @@ impl NameRules {
 
     /// Returns the names without a wildcard in the container's label.
     pub fn listed_names(&self) -> impl Iterator<Item = &str> {
-        let patterns = self.listed.iter().flatten().map(|pattern| pattern.0.as_str());
+        let patterns = self
+            .listed
+            .iter()
+            .flatten()
+            .map(|pattern| pattern.0.as_str());
         patterns.filter(|pattern| !pattern.starts_with('*'))
     }
 
@@ -173,8 +183,9 @@ impl NameRules {
     /// Returns whether a rule for outside names has this name. A wildcard such as `*.local` also covers the local `domain`.
     #[must_use]
     pub fn has_as_outside(&self, name: &str, domain: &str) -> bool {
-        let is_outside =
-            |pattern: &&DomainPattern| pattern.0.contains('.') && strip_domain(&pattern.0, domain).is_none();
+        let is_outside = |pattern: &&DomainPattern| {
+            pattern.0.contains('.') && strip_domain(&pattern.0, domain).is_none()
+        };
 
         self.named
             .iter()
@@ -226,7 +237,10 @@ impl World {
     /// As [`NameRules::limits_lookups`], for the container behind a port.
     #[must_use]
     pub fn limits_lookups(&self, ifindex: u32) -> bool {
-        let workload = self.ports.get(&ifindex).and_then(|port| port.workload.as_deref());
+        let workload = self
+            .ports
+            .get(&ifindex)
+            .and_then(|port| port.workload.as_deref());
         workload.is_some_and(|workload| self.limits_lookups_of(workload))
     }
 
@@ -249,7 +263,11 @@ impl World {
         let mut clients = Clients::new();
         let closes_unknown = self.closes_unknown();
         for (ifindex, port) in &self.ports {
-            let restriction = match port.workload.as_deref().map(|workload| self.name_rules(workload)) {
+            let restriction = match port
+                .workload
+                .as_deref()
+                .map(|workload| self.name_rules(workload))
+            {
                 Some(Some(rules)) => Restriction::Rules(Arc::new(rules)),
                 None if closes_unknown => Restriction::Unknown,
                 Some(None) | None => Restriction::None,
@@ -258,7 +276,11 @@ impl World {
                 port: *ifindex,
                 restriction,
             };
-            clients.extend(port.addresses.iter().map(|address| (*address, client.clone())));
+            clients.extend(
+                port.addresses
+                    .iter()
+                    .map(|address| (*address, client.clone())),
+            );
         }
         clients
     }
@@ -268,7 +290,8 @@ impl World {
     #[must_use]
     pub fn accepts(&self, resolution: &Resolution) -> bool {
         let remote = self.remote(resolution.address);
-        resolution.is_local || is_public(resolution.address) && !remote.is_host && remote.workload.is_none()
+        resolution.is_local
+            || is_public(resolution.address) && !remote.is_host && remote.workload.is_none()
     }
 
     /// As [`Self::accepts`], at the port with this interface index. Through Docker's own interfaces, an address of weave's networks
@@ -290,9 +313,15 @@ impl World {
 
     /// Returns advice if a rule of the container at `own` has the name of a resolution, but does not apply to its address.
     #[must_use]
-    pub fn private_address_hint(&self, own: IpAddr, resolution: &Resolution, port: Port) -> Option<String> {
+    pub fn private_address_hint(
+        &self,
+        own: IpAddr,
+        resolution: &Resolution,
+        port: Port,
+    ) -> Option<String> {
         let Resolution { address, name, .. } = resolution;
-        let is_ignored = !self.accepts(resolution) && self.name_rules(self.workload(own)?)?.has(name);
+        let is_ignored =
+            !self.accepts(resolution) && self.name_rules(self.workload(own)?)?.has(name);
         let advice = if is_metadata(*address) {
             "where clouds hand out the host's credentials".to_owned()
         } else {
@@ -345,7 +374,9 @@ pub fn is_public(address: IpAddr) -> bool {
         }
         IpAddr::V6(ip) => match ip.segments() {
             // NAT64 (RFC 6052).
-            [0x64, 0xff9b, 0, 0, 0, 0, ..] => is_public(Ipv4Addr::from_bits(ip.to_bits() as u32).into()),
+            [0x64, 0xff9b, 0, 0, 0, 0, ..] => {
+                is_public(Ipv4Addr::from_bits(ip.to_bits() as u32).into())
+            }
             [first, ..] => first >> 13 == 1,
         },
     }

@@ -19,7 +19,9 @@ pub enum PolicyError {
     Domain(String),
     #[error("a URL is not a destination: write it like example.org:443")]
     Url,
-    #[error("it has several colons: separate entries with commas, and write IPv6 like [2001:db8::1]:443")]
+    #[error(
+        "it has several colons: separate entries with commas, and write IPv6 like [2001:db8::1]:443"
+    )]
     Colons,
     #[error("it is longer than {0} bytes: use wildcards, such as *.example.org")]
     LabelTooLong(usize),
@@ -27,7 +29,9 @@ pub enum PolicyError {
     LabelWithoutValue,
     #[error("container {0} has more than {1} labels: remove some")]
     TooManyLabels(String, usize),
-    #[error("the labels of container {0}, with those of its image, take more than {1} KiB: remove some")]
+    #[error(
+        "the labels of container {0}, with those of its image, take more than {1} KiB: remove some"
+    )]
     LabelsTooLarge(String, usize),
     #[error("{0} is larger than {size} MiB: divide it", size = .1 >> 20)]
     TooLarge(String, usize),
@@ -41,7 +45,9 @@ pub enum PolicyError {
     Record(&'static str),
     #[error("it is not signed by a host that may publish it")]
     Unauthorised,
-    #[error("the policies and labels exceed {0} MiB from one host, or {1} MiB from all: delete some")]
+    #[error(
+        "the policies and labels exceed {0} MiB from one host, or {1} MiB from all: delete some"
+    )]
     Full(usize, usize),
     #[error("only an admin can change policies, and this host is none: see 'weave hosts'")]
     NotAdmin,

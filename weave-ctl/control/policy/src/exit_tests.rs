@@ -18,7 +18,8 @@ const OWN: &str = "10.32.0.1";
 
 /// Returns a cluster with one container, which has this label.
 fn world((key, value): (&str, &str), documents: &str) -> World {
-    let workload = Workload::of_container("box", [(key.to_owned(), value.to_owned())].into()).unwrap();
+    let workload =
+        Workload::of_container("box", [(key.to_owned(), value.to_owned())].into()).unwrap();
     let mut world = World::default();
     world.documents = yaml::parse("test", documents)
         .unwrap()
@@ -40,21 +41,57 @@ fn every_form_of_an_entry_opens_only_what_it_names() {
     for (entry, name, address, port, is_allowed) in [
         ("example.org", "example.org", "192.0.2.1", "53/udp", true),
         ("Example.ORG.:443", "example.org", "192.0.2.1", "443", true),
-        ("example.org:443", "example.org", "192.0.2.1", "443/udp", false),
+        (
+            "example.org:443",
+            "example.org",
+            "192.0.2.1",
+            "443/udp",
+            false,
+        ),
         ("example.org", "www.example.org", "192.0.2.1", "443", false),
-        ("*.example.org", "a.b.example.org", "2001:db8::1", "443", true),
+        (
+            "*.example.org",
+            "a.b.example.org",
+            "2001:db8::1",
+            "443",
+            true,
+        ),
         ("*.example.org", "example.org", "192.0.2.1", "443", false),
         ("*.example.org", "badexample.org", "192.0.2.1", "443", false),
         ("example.org", "example.org", "100.100.100.200", "80", false),
         ("example.org", "example.org", "168.63.129.16", "80", false),
         ("example.org", "example.org", "fd00:ec2::254", "80", false),
-        ("example.org", "example.org", "64:ff9b::a9fe:a9fe", "80", false),
-        ("10.1.0.0/16:8000-8010/udp", "", "10.1.2.3", "8010/udp", true),
-        ("10.1.0.0/16:8000-8010/udp", "", "10.1.2.3", "8011/udp", false),
+        (
+            "example.org",
+            "example.org",
+            "64:ff9b::a9fe:a9fe",
+            "80",
+            false,
+        ),
+        (
+            "10.1.0.0/16:8000-8010/udp",
+            "",
+            "10.1.2.3",
+            "8010/udp",
+            true,
+        ),
+        (
+            "10.1.0.0/16:8000-8010/udp",
+            "",
+            "10.1.2.3",
+            "8011/udp",
+            false,
+        ),
         ("[fd00::1]:22", "", "fd00::1", "22", true),
         ("10.1.2.3:icmp", "", "10.1.2.3", "icmp", true),
         ("", "example.org", "192.0.2.1", "443", false),
-        ("example.org,typo:http", "example.org", "192.0.2.1", "443", false),
+        (
+            "example.org,typo:http",
+            "example.org",
+            "192.0.2.1",
+            "443",
+            false,
+        ),
     ] {
         let mut world = world((sandbox::LABEL, entry), "");
         world.add_resolution(
@@ -119,5 +156,9 @@ fn the_most_specific_block_decides_about_a_client_of_a_published_port() {
     };
     assert_eq!(chains("443"), None);
     let expected = "ip6 saddr { 2001:db8:1::/48 } counter drop\nip6 saddr { 2001:db8::/32 } return\nip6 saddr { ::/0 } counter drop\n";
-    assert!(chains("80").unwrap().contains(expected), "{:?}", chains("80"));
+    assert!(
+        chains("80").unwrap().contains(expected),
+        "{:?}",
+        chains("80")
+    );
 }

@@ -109,13 +109,18 @@ pub fn addresses(world: &World, text: &str) -> Result<Vec<IpAddr>, PolicyError> 
     }
     let mut found: BTreeMap<(bool, String), Vec<IpAddr>> = BTreeMap::new();
     for (address, holder) in &world.holders {
-        let Workload { name, namespace, .. } = &*holder.workload;
+        let Workload {
+            name, namespace, ..
+        } = &*holder.workload;
         let wanted = text
             .strip_prefix(namespace)
             .and_then(|rest| rest.strip_prefix('/'))
             .unwrap_or(text);
         if name == wanted || name.strip_prefix("netns:") == Some(wanted) {
-            let key = (world.port_of(*address).is_some(), holder.workload.to_string());
+            let key = (
+                world.port_of(*address).is_some(),
+                holder.workload.to_string(),
+            );
             found.entry(key).or_default().push(*address);
         }
     }
@@ -170,7 +175,11 @@ pub fn describe_applied(before: &World, document: &Document) -> AppliedDocument 
         .holders
         .values()
         .any(|holder| before.is_subject(document, &holder.workload));
-    let unmatched = if is_used { None } else { document.policy.as_ref() };
+    let unmatched = if is_used {
+        None
+    } else {
+        document.policy.as_ref()
+    };
     AppliedDocument {
         document: (&document.id).into(),
         is_audit: document.is_audit,
@@ -197,7 +206,11 @@ pub fn list(
     }
     let mut rows = Vec::new();
     // One row stands for the labels of all sandboxes.
-    for document in world.documents.iter().chain(world.sandboxes.values().next()) {
+    for document in world
+        .documents
+        .iter()
+        .chain(world.sandboxes.values().next())
+    {
         let Some((source, denied)) = facts(document) else {
             continue;
         };
@@ -239,7 +252,10 @@ pub fn show(world: &World, container: &str) -> Result<ContainerRules, PolicyErro
         let set = RuleSet::new(world, workload, direction);
         set.rules.iter().map(describe_rule).collect()
     };
-    let ports = workload.ports.iter().map(|(name, port)| format!("{name}={port}"));
+    let ports = workload
+        .ports
+        .iter()
+        .map(|(name, port)| format!("{name}={port}"));
     let mut labels = workload.labels.clone();
     let mut ignored_labels = workload.inherited.labels.clone();
     if let Some(value) = &workload.egress {
@@ -323,7 +339,10 @@ pub fn check<E: From<PolicyError>>(
             port,
             is_direct: false,
         }));
-        if client != one.source && world.workload(target).is_some() && world.port_of(target).is_none() {
+        if client != one.source
+            && world.workload(target).is_some()
+            && world.port_of(target).is_none()
+        {
             sides.push(Check {
                 direction: Direction::Ingress,
                 source: one.source,
@@ -345,7 +364,10 @@ pub fn check<E: From<PolicyError>>(
         sides.clear();
     }
     let mut verdicts = Vec::new();
-    for side in sides.into_iter().filter(|side| side.source != side.destination) {
+    for side in sides
+        .into_iter()
+        .filter(|side| side.source != side.destination)
+    {
         let Check {
             direction,
             source,
@@ -450,7 +472,11 @@ fn choose_ends(
 }
 
 /// Returns the checks that follow the client's own if the destination is a published port.
-fn behind_published_port(world: &World, [source, frontend]: [IpAddr; 2], port: Port) -> Option<Vec<Check>> {
+fn behind_published_port(
+    world: &World,
+    [source, frontend]: [IpAddr; 2],
+    port: Port,
+) -> Option<Vec<Check>> {
     if let Some((direction, destination, port)) = world.denial_elsewhere(source, (frontend, port)) {
         return Some(vec![Check {
             direction,
@@ -509,7 +535,11 @@ pub fn objection(
 
 /// As [`objection`], for the egress rules of a client that this host passes on to the target of a service.
 #[must_use]
-pub fn objection_to_target(world: &World, [client, target]: [IpAddr; 2], port: Port) -> Option<Ruling> {
+pub fn objection_to_target(
+    world: &World,
+    [client, target]: [IpAddr; 2],
+    port: Port,
+) -> Option<Ruling> {
     let set = RuleSet::for_forwarding_with_audit(world, world.workload(client)?, Direction::Egress);
     let ruling = explain_side(&set, client, target, port);
     (ruling.action != Verdict::ALLOW).then_some(ruling)
@@ -527,10 +557,15 @@ fn explain_remote(set: &RuleSet<'_>, remote: &Remote<'_>, port: Port) -> Ruling 
             format!("listed in its label {}", sandbox::LABEL)
         }
         Decision::Open => "open, no enforced rule matches".to_owned(),
-        Decision::Host if set.direction == Direction::Egress => "open to WeaveDNS on its own host".to_owned(),
+        Decision::Host if set.direction == Direction::Egress => {
+            "open to WeaveDNS on its own host".to_owned()
+        }
         Decision::Host => "open to its own host".to_owned(),
         Decision::Allowed(position) => format!("permitted by {}", set.rules[position]),
-        Decision::Audited(position) => format!("audit only; if enforced, blocked by {}", set.rules[position]),
+        Decision::Audited(position) => format!(
+            "audit only; if enforced, blocked by {}",
+            set.rules[position]
+        ),
         Decision::Denied(position) => format!("blocked by {}", set.rules[position]),
     };
     let mut near_miss = None;

@@ -93,7 +93,10 @@ impl<'a> Field<'a> {
     }
 
     /// Reads each item of a list; a missing list is empty.
-    pub(crate) fn list<T>(&self, read: impl Fn(&Self) -> Result<T, Invalid>) -> Result<Vec<T>, Invalid> {
+    pub(crate) fn list<T>(
+        &self,
+        read: impl Fn(&Self) -> Result<T, Invalid>,
+    ) -> Result<Vec<T>, Invalid> {
         if self.exists() && !self.value.is_array() {
             return Err(self.expected("a list"));
         }
@@ -132,9 +135,20 @@ impl<'a> Field<'a> {
     }
 
     pub(crate) fn number(&self, range: RangeInclusive<u16>) -> Result<u16, Invalid> {
-        let number = self.value.as_u64().and_then(|number| u16::try_from(number).ok());
-        let wanted = || self.expected(&format!("a number from {} to {}", range.start(), range.end()));
-        number.filter(|number| range.contains(number)).ok_or_else(wanted)
+        let number = self
+            .value
+            .as_u64()
+            .and_then(|number| u16::try_from(number).ok());
+        let wanted = || {
+            self.expected(&format!(
+                "a number from {} to {}",
+                range.start(),
+                range.end()
+            ))
+        };
+        number
+            .filter(|number| range.contains(number))
+            .ok_or_else(wanted)
     }
 
     /// Reads one of the given words, and returns its meaning.

@@ -68,7 +68,10 @@ pub fn documents(data: &[u8]) {
     );
     let world = world.finish();
     Compiler::default().compile(&world);
-    let _ = (netfilter::chains(&world, "weave"), explain::show(&world, "web"));
+    let _ = (
+        netfilter::chains(&world, "weave"),
+        explain::show(&world, "web"),
+    );
 }
 
 fn no_records() -> Records {

@@ -159,7 +159,9 @@ impl PolicyChannel {
     /// Returns whether [`Self::send_changes`] has something to do.
     #[must_use]
     pub fn has_unsent(&self) -> bool {
-        !self.records.unsent.is_empty() || !self.to_ask.is_empty() || self.is_in_use() && !self.has_announced
+        !self.records.unsent.is_empty()
+            || !self.to_ask.is_empty()
+            || self.is_in_use() && !self.has_announced
     }
 
     /// Returns whether another host has replaced a record of this host, which must then publish its containers and its
@@ -269,7 +271,8 @@ impl PolicyChannel {
         let has_arrived = |(key, version): (&u64, &u64)| {
             is_at_least(entries.get(key).map(|entry| entry.version.number), *version)
         };
-        let is_complete = |_: &PeerName, asked: &mut Question| asked.versions.iter().all(has_arrived);
+        let is_complete =
+            |_: &PeerName, asked: &mut Question| asked.versions.iter().all(has_arrived);
         for (host, asked) in self.questions.extract_if(.., is_complete) {
             let receipt = receipts.0.entry(host).or_default();
             receipt.versions.extend(asked.versions);
@@ -307,12 +310,18 @@ impl PolicyChannel {
         } else {
             self.records.standing(origin).min(Standing::Absent)
         };
-        let known = self.records.entries.get(&key).map(|known| known.record.origin);
+        let known = self
+            .records
+            .entries
+            .get(&key)
+            .map(|known| known.record.origin);
         if known.is_none() && entry.has_expired(now_ms(out), standing) {
             return Ok(());
         }
         self.records.shares.set_standing(origin, standing);
-        let is_first_hand = out.neighbour().is_some_and(|neighbour| neighbour.name == origin);
+        let is_first_hand = out
+            .neighbour()
+            .is_some_and(|neighbour| neighbour.name == origin);
         let provenance = if is_first_hand {
             Provenance::FirstHand
         } else {
@@ -410,7 +419,8 @@ impl RecordSet for PolicyChannel {
         }
         match serde_json::from_slice(payload) {
             Ok(Unicast::Question(question))
-                if question.versions.len() <= BUCKETS.into() && question.claims.len() <= MAX_CLAIMS =>
+                if question.versions.len() <= BUCKETS.into()
+                    && question.claims.len() <= MAX_CLAIMS =>
             {
                 self.questions.retain(|host, _| out.is_known(*host));
                 self.questions.insert(from, question);
@@ -425,11 +435,14 @@ impl RecordSet for PolicyChannel {
                     && let Some(open) = self.claims.get_mut(&from)
                 {
                     let answered = open.extract_if(.., |claim| claims.contains(claim));
-                    self.confirmed_claims.extend(answered.map(|claim| (from, claim)));
+                    self.confirmed_claims
+                        .extend(answered.map(|claim| (from, claim)));
                 }
                 let confirmed = self.confirmed.entry(from).or_default();
                 let is_known = |(key, _): &(u64, u64)| self.records.entries.contains_key(key);
-                confirmed.versions.extend(versions.into_iter().filter(is_known));
+                confirmed
+                    .versions
+                    .extend(versions.into_iter().filter(is_known));
                 confirmed.enforced = enforced;
             }
             _ => {}

@@ -58,7 +58,10 @@ fn network_policy(namespace: &str, selector: &Value, ingress: &Value) -> Value {
 }
 
 fn selector() -> impl Strategy<Value = Value> {
-    let requirement = (select(&["a", "b"][..]), select(&["Exists", "DoesNotExist"][..]))
+    let requirement = (
+        select(&["a", "b"][..]),
+        select(&["Exists", "DoesNotExist"][..]),
+    )
         .prop_map(|(key, operator)| json!({"key": key, "operator": operator}));
     prop::collection::vec(requirement, 0..3).prop_map(|all| json!({"matchExpressions": all}))
 }
@@ -69,7 +72,9 @@ fn pods() -> impl Strategy<Value = Value> {
         selector(),
         select(vec![json!({}), json!({}), named("x"), named("default")]),
     )
-        .prop_map(|(pods, namespaces)| json!({"podSelector": pods, "namespaceSelector": namespaces}))
+        .prop_map(
+            |(pods, namespaces)| json!({"podSelector": pods, "namespaceSelector": namespaces}),
+        )
 }
 
 fn document() -> impl Strategy<Value = Value> {
@@ -80,7 +85,9 @@ fn document() -> impl Strategy<Value = Value> {
         selector(),
         prop::collection::vec(allow, 0..3),
     )
-        .prop_map(|(namespace, selector, rules)| network_policy(namespace, &selector, &json!(rules)));
+        .prop_map(|(namespace, selector, rules)| {
+            network_policy(namespace, &selector, &json!(rules))
+        });
     let rule = (
         select(&["Accept", "Deny", "Pass"][..]),
         pods(),
@@ -142,5 +149,9 @@ fn connections_that_are_allowed_with_and_without_the_labels_stay_allowed() {
     );
     let web = container(&[project, "app=web"], &["a=1", "weave.namespace=x"]);
     assert!(accepts(&documents, web, &server));
-    assert!(!accepts(&documents, container(&[project], &["app=web"]), &server));
+    assert!(!accepts(
+        &documents,
+        container(&[project], &["app=web"]),
+        &server
+    ));
 }

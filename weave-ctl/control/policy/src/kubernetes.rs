@@ -161,7 +161,8 @@ impl Cluster {
         }
         if self.has_synced() && !had_synced {
             // An object that cannot be read stays in force in its earlier version, also if that is from the disk.
-            let is_unreadable = |key: &Key| self.problems.contains_key(key) && !self.staged.contains_key(key);
+            let is_unreadable =
+                |key: &Key| self.problems.contains_key(key) && !self.staged.contains_key(key);
             let kept = Vec::from_iter(self.objects.extract_if(.., |key, _| is_unreadable(key)));
             let all = self.objects.keys().chain(self.staged.keys());
             self.changes = all
@@ -182,7 +183,10 @@ impl Cluster {
                 self.objects.get(&key).map(|object| json!([key, object])),
             )
         };
-        std::mem::take(&mut self.changes).into_iter().map(saved).collect()
+        std::mem::take(&mut self.changes)
+            .into_iter()
+            .map(saved)
+            .collect()
     }
 
     /// Returns a line for each object that could not be read, or only in part.
@@ -204,7 +208,8 @@ impl Cluster {
     }
 
     fn get(&self, kind: Kind, namespace: &str, name: &str) -> Option<&Object> {
-        self.objects.get(&(kind, namespace.to_owned(), name.to_owned()))
+        self.objects
+            .get(&(kind, namespace.to_owned(), name.to_owned()))
     }
 
     fn pod(&self, workload: &Workload) -> Option<&Pod> {
@@ -230,11 +235,15 @@ impl Cluster {
     /// Returns the pod that has one of the addresses according to the API server.
     #[must_use]
     pub fn endpoint_with(&self, addresses: &[IpAddr]) -> Option<Endpoint> {
-        let pods = self
-            .pods()
-            .filter(|pod| pod.addresses.iter().any(|address| addresses.contains(address)));
+        let pods = self.pods().filter(|pod| {
+            pod.addresses
+                .iter()
+                .any(|address| addresses.contains(address))
+        });
         let pod = pods.max_by_key(|pod| &pod.created)?;
-        let Workload { namespace, name, .. } = &*pod.workload;
+        let Workload {
+            namespace, name, ..
+        } = &*pod.workload;
         Some(Endpoint::of_pod(namespace, name, &pod.uid))
     }
 
@@ -293,9 +302,12 @@ impl Cluster {
             .flat_map(|pod| pod.addresses.iter().map(move |address| (*address, pod)));
         let mut pods = Vec::from_iter(pods);
         // An ended pod still shows its address for a while, so the newest pod with an address wins.
-        pods.sort_unstable_by_key(|(address, pod)| (*address, std::cmp::Reverse(&pod.created), &pod.uid));
+        pods.sort_unstable_by_key(|(address, pod)| {
+            (*address, std::cmp::Reverse(&pod.created), &pod.uid)
+        });
         pods.dedup_by_key(|(address, _)| *address);
-        world.holders = BTreeMap::from_iter(pods.iter().map(|(address, pod)| (*address, holder(pod))));
+        world.holders =
+            BTreeMap::from_iter(pods.iter().map(|(address, pod)| (*address, holder(pod))));
         let running = pods.iter().filter(|(_, pod)| !pod.is_ending);
         settled.extend(running.map(|(address, _)| address));
         settled.sort();
@@ -305,7 +317,10 @@ impl Cluster {
     /// Returns whether the API server has given a pod its addresses, after which no other word on them counts.
     #[must_use]
     pub fn has_addresses(&self, endpoint: &Endpoint) -> bool {
-        let pod = endpoint.pod.as_ref().and_then(|_| self.pod(&endpoint.workload));
+        let pod = endpoint
+            .pod
+            .as_ref()
+            .and_then(|_| self.pod(&endpoint.workload));
         pod.is_some_and(|pod| !pod.addresses.is_empty())
     }
 
@@ -314,7 +329,10 @@ impl Cluster {
         let mut slices = BTreeMap::<_, Vec<&Slice>>::new();
         for ((_, namespace, _), object) in self.all(Kind::EndpointSlice) {
             if let Object::Slice(slice) = object {
-                slices.entry((namespace, &slice.service)).or_default().push(slice);
+                slices
+                    .entry((namespace, &slice.service))
+                    .or_default()
+                    .push(slice);
             }
         }
         slices
@@ -406,11 +424,17 @@ impl Cluster {
                 continue;
             };
             let slices = slices.remove(&(namespace, name)).unwrap_or_default();
-            let ports = Vec::from_iter(service.ports.iter().map(|(name, port, node_port)| ServicePort {
-                port: *port,
-                node_port: *node_port,
-                backends: backends(&slices, name, |slice| &slice.ready),
-            }));
+            let ports =
+                Vec::from_iter(
+                    service
+                        .ports
+                        .iter()
+                        .map(|(name, port, node_port)| ServicePort {
+                            port: *port,
+                            node_port: *node_port,
+                            backends: backends(&slices, name, |slice| &slice.ready),
+                        }),
+                );
             for one in &ports {
                 let with = |number| Port { number, ..one.port };
                 let at_host = world
@@ -428,12 +452,17 @@ impl Cluster {
                         .iter()
                         .filter(|backend| backend.is_ipv4() == address.is_ipv4())
                     {
-                        let frontend = world.services.entry((address, port)).or_insert_with(|| Frontend {
-                            namespace: namespace.clone(),
-                            name: name.clone(),
-                            backends: Vec::new(),
-                            is_node_local: service.is_node_local && service.addresses.contains(&address),
-                        });
+                        let frontend =
+                            world
+                                .services
+                                .entry((address, port))
+                                .or_insert_with(|| Frontend {
+                                    namespace: namespace.clone(),
+                                    name: name.clone(),
+                                    backends: Vec::new(),
+                                    is_node_local: service.is_node_local
+                                        && service.addresses.contains(&address),
+                                });
                         frontend.backends.push((backend.ip(), with(backend.port())));
                     }
                 }
@@ -445,7 +474,11 @@ impl Cluster {
                 ports,
                 is_node_local: service.is_node_local,
                 external_name: service.external_name.clone(),
-                endpoints: slices.iter().flat_map(|slice| &slice.ready).copied().collect(),
+                endpoints: slices
+                    .iter()
+                    .flat_map(|slice| &slice.ready)
+                    .copied()
+                    .collect(),
             });
         }
         for (address, holder) in &world.holders {

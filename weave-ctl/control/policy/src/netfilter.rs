@@ -171,7 +171,10 @@ fn conditions(
     for peer in peers {
         if let Peer::Addresses { block, except } = peer {
             let end = other_end(*block);
-            let except = join(except.iter().map(|except| format!("{end} != {except} ")), "");
+            let except = join(
+                except.iter().map(|except| format!("{end} != {except} ")),
+                "",
+            );
             ends.push((format!("{end} {block} {except}"), common.clone()));
         }
     }
@@ -186,7 +189,8 @@ fn conditions(
     for address in world.holders.keys().chain(world.secondary.keys()) {
         let remote = world.remote(*address);
         let is_named = |peer: &Peer| {
-            (has_names || matches!(peer, Peer::Pods(_))) && world.matches(peer, &remote) != Match::No
+            (has_names || matches!(peer, Peer::Pods(_)))
+                && world.matches(peer, &remote) != Match::No
         };
         if (peers.is_empty() && has_names || peers.iter().any(is_named)) && is_wanted(&remote) {
             let ports = placed
@@ -199,10 +203,17 @@ fn conditions(
     }
     for ((end, ports), addresses) in groups {
         let ports = ports.into_iter().map(|(start, end)| start..end);
-        ends.push((format!("{end} {{ {} }} ", join(addresses, ", ")), ports.collect()));
+        ends.push((
+            format!("{end} {{ {} }} ", join(addresses, ", ")),
+            ports.collect(),
+        ));
     }
     let with_ports = |(end, ports): &(String, Vec<Range<u32>>)| {
-        Vec::from_iter(ports.iter().map(|range| format!("{end}{}", port_match(range))))
+        Vec::from_iter(
+            ports
+                .iter()
+                .map(|range| format!("{end}{}", port_match(range))),
+        )
     };
     ends.iter().flat_map(with_ports).collect()
 }

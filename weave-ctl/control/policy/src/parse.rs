@@ -10,8 +10,8 @@ use crate::Direction;
 use crate::PolicyError;
 use crate::block::Block;
 use crate::document::{
-    AUDIT_ANNOTATION, Action, Document, DocumentId, DocumentKind, NAME_LABEL, Peer, Pods, Policy, Ports,
-    Rule, Tier,
+    AUDIT_ANNOTATION, Action, Document, DocumentId, DocumentKind, NAME_LABEL, Peer, Pods, Policy,
+    Ports, Rule, Tier,
 };
 use crate::field::{Field, Invalid};
 use crate::selector::Selector;
@@ -69,22 +69,29 @@ impl Document {
 
     /// Reads a document of a known kind. The items in the API server's lists have no field `kind`.
     pub(crate) fn read_as(kind: DocumentKind, root: &Field<'_>) -> Result<Self, Invalid> {
-        let [_, _, metadata, spec, _] = root.fields(["apiVersion", "kind", "metadata", "spec", "status"])?;
+        let [_, _, metadata, spec, _] =
+            root.fields(["apiVersion", "kind", "metadata", "spec", "status"])?;
         let [name, namespace, labels, annotations, ..] = metadata.fields(METADATA)?;
         let name = name.validated_text(check_name)?;
         let namespace = match kind {
-            DocumentKind::NetworkPolicy if namespace.exists() => namespace.validated_text(check_name)?,
+            DocumentKind::NetworkPolicy if namespace.exists() => {
+                namespace.validated_text(check_name)?
+            }
             DocumentKind::NetworkPolicy => DEFAULT_NAMESPACE.to_owned(),
             _ => String::new(),
         };
         let audit = annotations.get(AUDIT_ANNOTATION);
         if audit.exists() && root.is_strict {
-            audit.text().and(audit.one_of(&[("true", ()), ("false", ())]))?;
+            audit
+                .text()
+                .and(audit.one_of(&[("true", ()), ("false", ())]))?;
         }
         let (labels, policy) = match kind {
             DocumentKind::Namespace | DocumentKind::Label => (labels.labels()?, None),
             _ if !spec.exists() && root.is_strict => return Err(spec.invalid("is missing")),
-            DocumentKind::NetworkPolicy => (Labels::new(), Some(network_policy(&spec, &namespace)?)),
+            DocumentKind::NetworkPolicy => {
+                (Labels::new(), Some(network_policy(&spec, &namespace)?))
+            }
             DocumentKind::ClusterNetworkPolicy => (Labels::new(), Some(cluster_policy(&spec)?)),
         };
         let source = json!({
@@ -130,9 +137,14 @@ pub(crate) fn peers_field(direction: Direction) -> &'static str {
 }
 
 fn network_policy(spec: &Field<'_>, namespace: &str) -> Result<Policy, Invalid> {
-    let [pods, types, ingress, egress] = spec.fields(["podSelector", "policyTypes", "ingress", "egress"])?;
-    let mut types =
-        types.list(|item| item.one_of(&[("Ingress", Direction::Ingress), ("Egress", Direction::Egress)]))?;
+    let [pods, types, ingress, egress] =
+        spec.fields(["podSelector", "policyTypes", "ingress", "egress"])?;
+    let mut types = types.list(|item| {
+        item.one_of(&[
+            ("Ingress", Direction::Ingress),
+            ("Egress", Direction::Egress),
+        ])
+    })?;
     if types.is_empty() {
         types.push(Direction::Ingress);
         types.extend(egress.exists().then_some(Direction::Egress));
@@ -170,7 +182,8 @@ fn network_policy(spec: &Field<'_>, namespace: &str) -> Result<Policy, Invalid> 
 }
 
 fn peer(field: &Field<'_>, own_namespace: &Selector) -> Result<Peer, Invalid> {
-    let [pods, namespaces, addresses] = field.fields(["podSelector", "namespaceSelector", "ipBlock"])?;
+    let [pods, namespaces, addresses] =
+        field.fields(["podSelector", "namespaceSelector", "ipBlock"])?;
     match (pods.exists() || namespaces.exists(), addresses.exists()) {
         (true, false) => Ok(Peer::Pods(Pods {
             namespaces: if namespaces.exists() {
@@ -185,15 +198,19 @@ fn peer(field: &Field<'_>, own_namespace: &Selector) -> Result<Peer, Invalid> {
             let outer = block(&cidr)?;
             let except = except.list(|item| match block(item)? {
                 inner if outer.contains(inner) && inner != outer || !item.is_strict => Ok(inner),
-                inner => Err(item.invalid(format!("{inner} must be a smaller block inside {outer}"))),
+                inner => {
+                    Err(item.invalid(format!("{inner} must be a smaller block inside {outer}")))
+                }
             })?;
-            Ok(Peer::Addresses { block: outer, except })
+            Ok(Peer::Addresses {
+                block: outer,
+                except,
+            })
         }
         (false, false) if !field.is_strict => Ok(Peer::Unsupported),
-        _ => {
-            Err(field
-                .invalid("needs either ipBlock, or podSelector and/or namespaceSelector ({} selects all)"))
-        }
+        _ => Err(field.invalid(
+            "needs either ipBlock, or podSelector and/or namespaceSelector ({} selects all)",
+        )),
     }
 }
 
@@ -214,7 +231,9 @@ fn port(field: &Field<'_>) -> Result<Ports, Invalid> {
         TCP
     };
     match first.value {
-        Value::Null | Value::String(_) if last.exists() => Err(last.invalid("needs a port with a number")),
+        Value::Null | Value::String(_) if last.exists() => {
+            Err(last.invalid("needs a port with a number"))
+        }
         Value::Null => Ok(Ports::Range(protocol, 0..=u16::MAX)),
         Value::String(_) => Ok(Ports::Named(
             Some(protocol),
@@ -226,7 +245,10 @@ fn port(field: &Field<'_>) -> Result<Ports, Invalid> {
 
 fn range(protocol: u8, first: &Field<'_>, last: &Field<'_>) -> Result<Ports, Invalid> {
     let first = first.number(PORTS)?;
-    Ok(Ports::Range(protocol, first..=last.number(first..=u16::MAX)?))
+    Ok(Ports::Range(
+        protocol,
+        first..=last.number(first..=u16::MAX)?,
+    ))
 }
 
 fn check_port_name(text: &str) -> Result<(), PolicyError> {
@@ -305,7 +327,9 @@ fn cluster_rule(field: &Field<'_>, tier: Tier, direction: Direction) -> Result<R
     // A container could avoid a denial by not resolving the name.
     let has_domains = rule.peers.iter().any(|peer| peer.domain().is_some());
     if has_domains && (direction, rule.action) != (Direction::Egress, Action::Accept) {
-        return Err(peers.invalid("may have domainNames only in an egress rule with the action Accept"));
+        return Err(
+            peers.invalid("may have domainNames only in an egress rule with the action Accept")
+        );
     }
     // The API demands that a rule with an unknown type of peer fails closed.
     if rule.action != Action::Accept && rule.peers.contains(&Peer::Unsupported) {
@@ -316,7 +340,10 @@ fn cluster_rule(field: &Field<'_>, tier: Tier, direction: Direction) -> Result<R
 }
 
 fn cluster_peers(field: &Field<'_>) -> Result<Vec<Peer>, Invalid> {
-    match choice(field, ["namespaces", "pods", "nodes", "networks", "domainNames"]) {
+    match choice(
+        field,
+        ["namespaces", "pods", "nodes", "networks", "domainNames"],
+    ) {
         Ok(("networks", list)) => list.list(|item| block(item).map(Peer::from)),
         // Pods do not ask WeaveDNS, so their names would open nothing.
         Ok(("domainNames", _)) if !field.is_strict => Ok(vec![Peer::Unsupported]),

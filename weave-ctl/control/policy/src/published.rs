@@ -76,7 +76,8 @@ impl World {
                 ..target
             };
             for &address in host.difference(&self.host) {
-                let is_wildcard = frontend.ip().is_unspecified() && frontend.is_ipv4() == address.is_ipv4();
+                let is_wildcard =
+                    frontend.ip().is_unspecified() && frontend.is_ipv4() == address.is_ipv4();
                 if is_wildcard || frontend.ip() == address {
                     // Hosts behind one NAT share an address.
                     self.published_elsewhere
@@ -109,8 +110,8 @@ impl World {
                     ends[1].workload = Some(&holder.workload);
                 }
                 let mut directions = Direction::BOTH.into_iter();
-                let direction =
-                    directions.find(|direction| self.admin_denies_between(*direction, &ends, port))?;
+                let direction = directions
+                    .find(|direction| self.admin_denies_between(*direction, &ends, port))?;
                 Some((direction, server, port))
             })
     }
@@ -119,11 +120,16 @@ impl World {
     #[must_use]
     pub fn published_at(&self, address: IpAddr, port: Port) -> Option<(IpAddr, Port)> {
         let is_meant = |PublishedPort { frontend, target }: &PublishedPort| {
-            let is_wildcard = frontend.ip().is_unspecified() && frontend.is_ipv4() == address.is_ipv4();
-            let has_address = frontend.ip() == address || is_wildcard && self.host.contains(&address);
+            let is_wildcard =
+                frontend.ip().is_unspecified() && frontend.is_ipv4() == address.is_ipv4();
+            let has_address =
+                frontend.ip() == address || is_wildcard && self.host.contains(&address);
             has_address && (target.protocol, frontend.port()) == (port.protocol, port.number)
         };
-        let (published, server) = self.published.iter().find(|(published, _)| is_meant(published))?;
+        let (published, server) = self
+            .published
+            .iter()
+            .find(|(published, _)| is_meant(published))?;
         Some((*server, published.target))
     }
 
@@ -158,7 +164,9 @@ pub fn chain_for_other_hosts(world: &World) -> Option<String> {
     let mut closed = BTreeMap::<String, Vec<String>>::new();
     for &client in world.ports.values().flat_map(|port| &port.addresses) {
         for &(host, port) in world.published_elsewhere.keys() {
-            if host.is_ipv4() == client.is_ipv4() && world.denial_elsewhere(client, (host, port)).is_some() {
+            if host.is_ipv4() == client.is_ipv4()
+                && world.denial_elsewhere(client, (host, port)).is_some()
+            {
                 let ip = family(client.into());
                 let mut expression = format!("{ip} saddr . {ip} daddr . meta l4proto");
                 let mut element = format!("{client} . {host} . {}", port.protocol);
@@ -178,7 +186,11 @@ pub fn chain_for_other_hosts(world: &World) -> Option<String> {
     }
     let mut text = "chain other_hosts {\ntype filter hook forward priority 10; policy accept;\nct direction reply accept\n".to_owned();
     for (expression, elements) in closed {
-        let _ = writeln!(text, "{expression} {{ {} }} counter drop", elements.join(", "));
+        let _ = writeln!(
+            text,
+            "{expression} {{ {} }} counter drop",
+            elements.join(", ")
+        );
     }
     Some(text + "}\n")
 }
@@ -212,15 +224,23 @@ pub fn chains(world: &World, checked: CheckedInterfaces<'_>) -> Option<String> {
         restricted.insert(format!("{} . {}", target.protocol, frontend.port()));
 
         // The ports of a range mostly have the same clients.
-        let number = bodies.iter().position(|known| *known == body).unwrap_or_else(|| {
-            bodies.push(body);
-            bodies.len() - 1
-        });
+        let number = bodies
+            .iter()
+            .position(|known| *known == body)
+            .unwrap_or_else(|| {
+                bodies.push(body);
+                bodies.len() - 1
+            });
         let jumps = servers
             .entry(chain_of(world.port_of(*server).unwrap_or_default()))
             .or_default();
         if !frontend.ip().is_unspecified() {
-            let _ = write!(jumps, "{} daddr {} ", family(frontend.ip().into()), frontend.ip());
+            let _ = write!(
+                jumps,
+                "{} daddr {} ",
+                family(frontend.ip().into()),
+                frontend.ip()
+            );
         }
         let _ = writeln!(
             jumps,
@@ -249,7 +269,11 @@ pub fn chains(world: &World, checked: CheckedInterfaces<'_>) -> Option<String> {
 /// Returns the chain that lets a container's address reach the `restricted` ports only from that container's side. Anybody on
 /// the LAN, or on a bridge of Docker, can write it into a packet. Nor may a container there pose as an outside client.
 /// The chain runs before Docker translates the destination.
-fn impostor_chain(world: &World, checked: CheckedInterfaces<'_>, restricted: &BTreeSet<String>) -> String {
+fn impostor_chain(
+    world: &World,
+    checked: CheckedInterfaces<'_>,
+    restricted: &BTreeSet<String>,
+) -> String {
     format!(
         "chain container_sources {{
             iifname \"lo\" return
@@ -280,7 +304,11 @@ fn source_rules<'a>(sources: impl Iterator<Item = &'a IpAddr>, rest: &str) -> St
 
     for (family, addresses) in [("ip", ipv4), ("ip6", ipv6)] {
         if !addresses.is_empty() {
-            let _ = writeln!(rules, "{family} saddr {{ {} }} {rest}", join(addresses, ", "));
+            let _ = writeln!(
+                rules,
+                "{family} saddr {{ {} }} {rest}",
+                join(addresses, ", ")
+            );
         }
     }
 
@@ -290,7 +318,8 @@ fn source_rules<'a>(sources: impl Iterator<Item = &'a IpAddr>, rest: &str) -> St
 /// Returns the rules for the clients of one family, the most specific first; `None` if all are allowed.
 fn client_rules(world: &World, server: IpAddr, port: Port, is_ipv4: bool) -> Option<String> {
     let set = RuleSet::for_forwarding(world, world.workload(server)?, Direction::Ingress);
-    let is_refused = |client: &Remote<'_>| matches!(set.decide_for(client, port), Decision::Denied(_));
+    let is_refused =
+        |client: &Remote<'_>| matches!(set.decide_for(client, port), Decision::Denied(_));
     let own = world.addresses_beside(server);
     let is_denied = |client: &&IpAddr| {
         !own.contains(client)

@@ -46,7 +46,10 @@ impl UnconfirmedHost {
         (!self.networks.is_empty()).then(|| Rule {
             tier: Tier::Admin,
             action: Action::Deny,
-            name: format!("until host {} confirms the new holder of the address", self.name),
+            name: format!(
+                "until host {} confirms the new holder of the address",
+                self.name
+            ),
             peers: self.networks.iter().map(peer).collect(),
             ports: Vec::new(),
         })
@@ -56,11 +59,14 @@ impl UnconfirmedHost {
 impl World {
     /// Denies all traffic between these hosts and the container of this host that has `address`.
     pub fn quarantine(&mut self, address: IpAddr, hosts: &[UnconfirmedHost]) {
-        let port = self.port_of(address).and_then(|ifindex| self.ports.get(&ifindex));
+        let port = self
+            .port_of(address)
+            .and_then(|ifindex| self.ports.get(&ifindex));
         let Some(workload) = port.and_then(|port| port.workload.clone()) else {
             return;
         };
-        let rules = Direction::BOTH.map(|_| hosts.iter().filter_map(UnconfirmedHost::rule).collect());
+        let rules =
+            Direction::BOTH.map(|_| hosts.iter().filter_map(UnconfirmedHost::rule).collect());
         // No valid name begins with a parenthesis, and all sort after it.
         let name = format!("(quarantine of {address})");
         let document = Document::generated(DocumentKind::ClusterNetworkPolicy, name, rules);
@@ -69,7 +75,10 @@ impl World {
 
     /// Returns the generated documents for a container of this snapshot. No selector could tell it from others with the same
     /// labels, so `workload` must be the snapshot's own value, not a copy.
-    pub(crate) fn quarantines_of<'a>(&'a self, workload: &'a Workload) -> impl Iterator<Item = &'a Document> {
+    pub(crate) fn quarantines_of<'a>(
+        &'a self,
+        workload: &'a Workload,
+    ) -> impl Iterator<Item = &'a Document> {
         let all = self.quarantines.iter();
         let own = all.filter(move |one| std::ptr::eq(&*one.workload, workload));
         own.map(|one| &one.document)

@@ -159,7 +159,10 @@ impl Entry {
             Content::Endpoints {
                 bucket, endpoints, ..
             } => (
-                *bucket < BUCKETS && endpoints.iter().all(|endpoint| endpoint.workload.is_printable()),
+                *bucket < BUCKETS
+                    && endpoints
+                        .iter()
+                        .all(|endpoint| endpoint.workload.is_printable()),
                 None,
             ),
             Content::Document { id, file, source } => {
@@ -223,7 +226,10 @@ impl Entry {
     }
 
     fn forwards(&self) -> bool {
-        matches!(self.record.content, Content::Endpoints { forwards: true, .. })
+        matches!(
+            self.record.content,
+            Content::Endpoints { forwards: true, .. }
+        )
     }
 
     /// Returns whether the record says anything about its origin, unlike a document or a withdrawal.
@@ -305,7 +311,9 @@ impl Records {
         for line in saved {
             match Entry::decode(line, now) {
                 Ok(entry) => records.set(entry.key(), Some(entry)),
-                Err(why) => tracing::warn!(error = %why, "skipping a saved record of network policy"),
+                Err(why) => {
+                    tracing::warn!(error = %why, "skipping a saved record of network policy")
+                }
             }
         }
         records.changes.clear();
@@ -320,7 +328,11 @@ impl Records {
     }
 
     /// Adds a record unless a newer one is there; returns whether it was added.
-    pub(crate) fn merge(&mut self, entry: Entry, provenance: Provenance) -> Result<bool, PolicyError> {
+    pub(crate) fn merge(
+        &mut self,
+        entry: Entry,
+        provenance: Provenance,
+    ) -> Result<bool, PolicyError> {
         let origin = entry.record.origin;
         let known = self.entries.get(&entry.key());
         if known.is_some_and(|known| !entry.is_newer_than(known)) {
@@ -343,15 +355,25 @@ impl Records {
         Ok(true)
     }
 
-    fn check_room(&self, origin: PeerName, new: &[Entry], provenance: Provenance) -> Result<(), PolicyError> {
-        let replaced = new.iter().filter_map(|entry| self.entries.get(&entry.key()));
+    fn check_room(
+        &self,
+        origin: PeerName,
+        new: &[Entry],
+        provenance: Provenance,
+    ) -> Result<(), PolicyError> {
+        let replaced = new
+            .iter()
+            .filter_map(|entry| self.entries.get(&entry.key()));
         let replaced = replaced.filter(|entry| entry.record.origin == origin);
         let more = new.iter().map(Entry::size).sum::<usize>();
         let more = more.saturating_sub(replaced.map(Entry::size).sum());
         if self.shares.admits(origin, more, provenance) {
             Ok(())
         } else {
-            Err(PolicyError::Full(LIMITS.per_origin >> 20, LIMITS.total >> 20))
+            Err(PolicyError::Full(
+                LIMITS.per_origin >> 20,
+                LIMITS.total >> 20,
+            ))
         }
     }
 
@@ -422,10 +444,9 @@ impl Records {
             let keys = entry.document_id().and_then(|id| self.by_document.get(id));
             entry.file().is_none() && keys.is_some_and(|keys| keys.len() > 1)
         };
-        let old = self
-            .entries
-            .values()
-            .filter(|entry| entry.has_expired(now, self.standing(entry.record.origin)) && !hides_file(entry));
+        let old = self.entries.values().filter(|entry| {
+            entry.has_expired(now, self.standing(entry.record.origin)) && !hides_file(entry)
+        });
         for key in old.map(Entry::key).collect::<Vec<_>>() {
             self.set(key, None);
         }
@@ -436,7 +457,8 @@ impl Records {
         self.by_document.values().filter_map(|keys| {
             // A deleted file withdraws only its own publication.
             let entries = self.without_orphans(keys).into_iter();
-            let entries = entries.filter(|entry| entry.document.is_some() || entry.file().is_none());
+            let entries =
+                entries.filter(|entry| entry.document.is_some() || entry.file().is_none());
             entries
                 .reduce(|a, b| if b.is_newer_than(a) { b } else { a })?
                 .published()
@@ -449,8 +471,9 @@ impl Records {
             let entries = || self.without_orphans(keys).into_iter();
             let command = entries().find(|entry| entry.file().is_none());
             let is_overridden = move |file: &&Entry| {
-                command
-                    .is_some_and(|command| command.is_newer_than(file) && command.document != file.document)
+                command.is_some_and(|command| {
+                    command.is_newer_than(file) && command.document != file.document
+                })
             };
             entries().filter(is_overridden).filter_map(Entry::published)
         })

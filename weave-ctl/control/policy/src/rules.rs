@@ -87,10 +87,12 @@ impl<'a> PlacedRule<'a> {
                 }
                 Ports::Named(protocol, name) => {
                     let named = destination.into_iter().flat_map(|workload| &workload.ports);
-                    let inherited = inherited.iter().flat_map(|workload| &workload.inherited.ports);
-                    let named = named
-                        .chain(inherited)
-                        .filter(|(known, port)| known == name && protocol.is_none_or(|p| p == port.protocol));
+                    let inherited = inherited
+                        .iter()
+                        .flat_map(|workload| &workload.inherited.ports);
+                    let named = named.chain(inherited).filter(|(known, port)| {
+                        known == name && protocol.is_none_or(|p| p == port.protocol)
+                    });
                     ranges.extend(named.map(|(_, port)| port.index()..port.index() + 1));
                 }
             }
@@ -186,7 +188,11 @@ impl<'a> RuleSet<'a> {
 
     /// Collects the enforced rules for a connection that this host passes on. The label of a sandbox is not among them: it lists
     /// destinations as the container sees them, and its port has applied it.
-    pub(crate) fn for_forwarding(world: &'a World, subject: &'a Workload, direction: Direction) -> Self {
+    pub(crate) fn for_forwarding(
+        world: &'a World,
+        subject: &'a Workload,
+        direction: Direction,
+    ) -> Self {
         let enforced = world.policies().filter(|document| !document.is_audit);
         Self::of_documents(world, subject, direction, enforced)
     }
@@ -214,7 +220,9 @@ impl<'a> RuleSet<'a> {
         .collect();
         rules.sort_by_key(PlacedRule::order);
         let reading = |namespace: &String| {
-            let policies = rules.iter().filter_map(|placed| placed.document.policy.as_ref());
+            let policies = rules
+                .iter()
+                .filter_map(|placed| placed.document.policy.as_ref());
             let each = policies.map(|policy| world.selects_in(&policy.subject, subject, namespace));
             if subject.inherited.is_empty() || each.clone().all(|found| found == Match::Yes) {
                 Vec::new()
@@ -233,11 +241,18 @@ impl<'a> RuleSet<'a> {
 
     /// Returns a key that is equal for containers whose rules have the same effect.
     pub(crate) fn key(&self) -> RuleSetKey {
-        let documents: BTreeSet<&DocumentId> = self.rules.iter().map(|placed| &placed.document.id).collect();
-        let uses_names =
-            self.direction == Direction::Ingress && self.rules.iter().any(PlacedRule::has_named_ports);
+        let documents: BTreeSet<&DocumentId> = self
+            .rules
+            .iter()
+            .map(|placed| &placed.document.id)
+            .collect();
+        let uses_names = self.direction == Direction::Ingress
+            && self.rules.iter().any(PlacedRule::has_named_ports);
         let ports = if uses_names {
-            [self.subject.ports.clone(), self.subject.inherited.ports.clone()]
+            [
+                self.subject.ports.clone(),
+                self.subject.inherited.ports.clone(),
+            ]
         } else {
             Default::default()
         };
@@ -300,7 +315,10 @@ impl<'a> RuleSet<'a> {
         port: u32,
     ) -> Decision {
         let is_exempt = self.direction == Direction::Egress
-            && remote.exempt_ports().iter().any(|ports| ports.contains(&port));
+            && remote
+                .exempt_ports()
+                .iter()
+                .any(|ports| ports.contains(&port));
         let is_judged_later = remote.exemption.is_some_and(Exemption::is_translated);
         let decide_in = |reading: &[Match], audited: Audited| {
             // Tier whose remaining rules are certainly skipped, and tier whose remaining rules may be.
@@ -318,7 +336,8 @@ impl<'a> RuleSet<'a> {
                     _ if is_exempt && (is_judged_later || rule.tier != Tier::Admin) => {
                         decision = decision.max(Decision::Host)
                     }
-                    _ if document.is_audit && audited == Audited::Ignored || passed == Some(rule.tier) => {}
+                    _ if document.is_audit && audited == Audited::Ignored
+                        || passed == Some(rule.tier) => {}
                     _ if selects == Match::No || accepted.contains(&subject) => {}
                     Action::Deny => return Decision::Denied(position),
                     Action::Pass if selects == Match::Yes && self.is_certain(placed, remote) => {
@@ -340,7 +359,10 @@ impl<'a> RuleSet<'a> {
             decision
         };
         let decide = |audited| {
-            let each = self.readings.iter().map(|reading| decide_in(reading, audited));
+            let each = self
+                .readings
+                .iter()
+                .map(|reading| decide_in(reading, audited));
             each.max().unwrap_or(Decision::Open)
         };
         match (decide(Audited::Ignored), decide(Audited::Included)) {

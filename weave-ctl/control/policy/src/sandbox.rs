@@ -26,7 +26,10 @@ const DNS_LIMIT: &str = "limit rate over 8 kbytes/second";
 /// Returns the reason why a sandbox can't look up a name, for people.
 #[must_use]
 pub fn refusal(sandbox: Option<&Workload>) -> String {
-    match sandbox.and_then(|sandbox| sandbox.egress.as_deref()).map(check) {
+    match sandbox
+        .and_then(|sandbox| sandbox.egress.as_deref())
+        .map(check)
+    {
         Some(Err(why)) => format!("blocked by Label {LABEL}, which is malformed: {why}"),
         _ => format!("blocked by Label {LABEL}: the name is not listed, so it does not resolve"),
     }
@@ -100,10 +103,15 @@ pub fn rate_chain(world: &World) -> Option<String> {
             .is_some_and(|workload| workload.egress.is_some());
         let sources = join(port.addresses.iter().filter(|own| own.is_ipv4()), ", ");
         if is_sandbox && !sources.is_empty() {
-            let _ = writeln!(rules, "udp dport 53 ip saddr {{ {sources} }} {DNS_LIMIT} drop");
+            let _ = writeln!(
+                rules,
+                "udp dport 53 ip saddr {{ {sources} }} {DNS_LIMIT} drop"
+            );
         }
     }
-    let chain = format!("chain dns_rate {{\ntype filter hook input priority 0; policy accept;\n{rules}}}\n");
+    let chain = format!(
+        "chain dns_rate {{\ntype filter hook input priority 0; policy accept;\n{rules}}}\n"
+    );
     (!rules.is_empty()).then_some(chain)
 }
 
@@ -137,7 +145,10 @@ fn entries(value: &str) -> Result<Vec<Rule>, PolicyError> {
     if value.len() > MAX_LENGTH {
         return Err(PolicyError::LabelTooLong(MAX_LENGTH));
     }
-    let texts = value.split(',').map(str::trim).filter(|text| !text.is_empty());
+    let texts = value
+        .split(',')
+        .map(str::trim)
+        .filter(|text| !text.is_empty());
     texts
         .map(|text| entry(text).map_err(|why| why.at(format!("entry \"{text:.80}\""))))
         .collect()
@@ -163,7 +174,10 @@ fn entry(text: &str) -> Result<Rule, PolicyError> {
 
 /// Parses a name, an address or a block. IPv6 needs brackets, because its last group would look like a port.
 fn parse_destination(text: &str) -> Result<Peer, PolicyError> {
-    let bare = match text.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')) {
+    let bare = match text
+        .strip_prefix('[')
+        .and_then(|rest| rest.strip_suffix(']'))
+    {
         Some(bare) => bare,
         None if text.contains(':') => return Err(PolicyError::Colons),
         None => text,

@@ -52,7 +52,9 @@ impl Selector {
 
     /// Returns the conditions that the labels do not meet.
     pub(crate) fn unmet<'a>(&'a self, labels: &'a Labels) -> impl Iterator<Item = &'a Requirement> {
-        self.0.iter().filter(|requirement| !requirement.matches(labels))
+        self.0
+            .iter()
+            .filter(|requirement| !requirement.matches(labels))
     }
 
     pub(crate) fn matches(&self, labels: &Labels) -> bool {
@@ -65,7 +67,8 @@ impl Selector {
         let inherited = &workload.inherited.labels;
         let each = self.0.iter().map(|requirement| {
             let is_met = requirement.matches(own);
-            if inherited.contains_key(&requirement.key) && requirement.matches(inherited) != is_met {
+            if inherited.contains_key(&requirement.key) && requirement.matches(inherited) != is_met
+            {
                 Match::Maybe
             } else if is_met {
                 Match::Yes
@@ -99,7 +102,9 @@ impl Requirement {
         let is_negated = matches!(operator, Operator::NotIn | Operator::DoesNotExist);
         let given = values.list(|value| value.validated_text(check_value))?;
         if given.is_empty() == has_values {
-            return Err(values.invalid("In and NotIn need values; Exists and DoesNotExist take none"));
+            return Err(
+                values.invalid("In and NotIn need values; Exists and DoesNotExist take none")
+            );
         }
         Ok(Self {
             key: key.validated_text(check_key)?,

@@ -58,7 +58,10 @@ impl Records {
 
     /// Returns the containers that other hosts have published, each with its host.
     pub fn remote_endpoints(&self) -> impl Iterator<Item = (PeerName, &Endpoint)> {
-        let all = self.entries.values().map(|entry| (entry.record.origin, entry));
+        let all = self
+            .entries
+            .values()
+            .map(|entry| (entry.record.origin, entry));
         let remote = all.filter(|(origin, _)| *origin != self.own);
         remote.flat_map(|(origin, entry)| entry.endpoints().iter().map(move |one| (origin, one)))
     }
@@ -70,13 +73,24 @@ impl Records {
         &self,
         now: u64,
         standing: impl Fn(PeerName) -> Standing,
-        (owner, allowed): (impl Fn(IpAddr) -> Option<PeerName>, Option<&AllowedAddresses>),
+        (owner, allowed): (
+            impl Fn(IpAddr) -> Option<PeerName>,
+            Option<&AllowedAddresses>,
+        ),
         counts: impl Fn(&Endpoint) -> bool,
     ) -> Vec<Cow<'_, Endpoint>> {
         let owners = |endpoint: &Endpoint| {
-            Vec::from_iter(endpoint.addresses.iter().filter_map(|address| owner(*address)))
+            Vec::from_iter(
+                endpoint
+                    .addresses
+                    .iter()
+                    .filter_map(|address| owner(*address)),
+            )
         };
-        let limited = self.locked().map(Roster::scoped_members).unwrap_or_default();
+        let limited = self
+            .locked()
+            .map(Roster::scoped_members)
+            .unwrap_or_default();
         let mut all = Vec::new();
         for (host, endpoint) in self.remote_endpoints() {
             let may_run = |host: &&Host| host.may_run(&endpoint.workload.namespace);
@@ -86,8 +100,9 @@ impl Records {
             {
                 continue;
             }
-            let is_allowed =
-                |address: &IpAddr| allowed.is_none_or(|allowed| allowed.allows(host, address.to_canonical()));
+            let is_allowed = |address: &IpAddr| {
+                allowed.is_none_or(|allowed| allowed.allows(host, address.to_canonical()))
+            };
             let mut endpoint = Cow::Borrowed(endpoint);
             if !endpoint.addresses.iter().all(is_allowed) {
                 endpoint.to_mut().addresses.retain(is_allowed);

@@ -20,11 +20,12 @@ use crate::workload::Workload;
 use crate::world::{Exemption, LocalPort, World};
 use crate::yaml;
 
-const HEAD: &str =
-    "apiVersion: networking.k8s.io/v1\nkind: NetworkPolicy\nmetadata: {name: a, namespace: y}\nspec:\n";
+const HEAD: &str = "apiVersion: networking.k8s.io/v1\nkind: NetworkPolicy\nmetadata: {name: a, namespace: y}\nspec:\n";
 
 fn policy(spec: &str) -> Document {
-    yaml::parse("f", &format!("{HEAD}  {spec}")).unwrap().remove(0)
+    yaml::parse("f", &format!("{HEAD}  {spec}"))
+        .unwrap()
+        .remove(0)
 }
 
 fn host(number: u64) -> Records {
@@ -33,8 +34,11 @@ fn host(number: u64) -> Records {
 
 fn send(from: &Records, to: &mut Records) {
     for entry in from.entries.values() {
-        to.merge(Entry::decode(&entry.line, 0).unwrap(), Provenance::FirstHand)
-            .unwrap();
+        to.merge(
+            Entry::decode(&entry.line, 0).unwrap(),
+            Provenance::FirstHand,
+        )
+        .unwrap();
     }
 }
 
@@ -190,7 +194,15 @@ fn large_labels_keep_only_the_last_containers_from_being_published() {
 #[test]
 fn the_most_credible_claim_to_an_address_comes_last() {
     // Host number, and time of the attachment. Host 6 owns the address.
-    let claims = [(2, 9), (3, u64::MAX), (4, 1), (5, 2), (6, 0), (7, 0), (8, 9)];
+    let claims = [
+        (2, 9),
+        (3, u64::MAX),
+        (4, 1),
+        (5, 2),
+        (6, 0),
+        (7, 0),
+        (8, 9),
+    ];
     let mut records = host(1);
     for (number, since) in claims {
         let mut other = host(number);
@@ -207,7 +219,8 @@ fn the_most_credible_claim_to_an_address_comes_last() {
         _ if host >= self::host(7).own => Standing::Present,
         _ => Standing::Absent,
     };
-    let ranked = records.credible_endpoints(1, standing, (|_| PeerName::from_u64(6), None), |_| true);
+    let ranked =
+        records.credible_endpoints(1, standing, (|_| PeerName::from_u64(6), None), |_| true);
     let names: String = ranked
         .iter()
         .map(|endpoint| endpoint.workload.name.as_str())
@@ -301,7 +314,8 @@ fn a_policy_that_cannot_be_read_after_a_restart_keeps_its_saved_version() {
 #[test]
 fn a_check_follows_a_service_as_kube_proxy_does() {
     let endpoint = |ip, ready| json!({"addresses": [ip], "conditions": {"ready": ready}});
-    let metadata = json!({"namespace": "y", "name": "db", "labels": {"kubernetes.io/service-name": "db"}});
+    let metadata =
+        json!({"namespace": "y", "name": "db", "labels": {"kubernetes.io/service-name": "db"}});
     let spec = json!({"clusterIP": "10.96.0.5", "externalIPs": ["192.0.2.7"], "ports": [{"port": 80, "nodePort": 30080}]});
     let mut service = json!({"metadata": metadata, "spec": spec});
     let slice = |is_ready| {
@@ -330,12 +344,21 @@ fn a_check_follows_a_service_as_kube_proxy_does() {
     // The stored objects apply until the API server has listed everything again.
     let saved = cluster.take_changes();
     let mut restored = Cluster::restore(saved.iter().flat_map(|(_, value)| value));
-    restored.update(Update::new(Kind::NetworkPolicy, &Change::ReplaceAll(Vec::new())));
+    restored.update(Update::new(
+        Kind::NetworkPolicy,
+        &Change::ReplaceAll(Vec::new()),
+    ));
     assert!(!is_allowed(&restored, "client", "two", "5432"));
 
-    cluster.update(Update::new(Kind::EndpointSlice, &Change::Upsert(slice(true))));
+    cluster.update(Update::new(
+        Kind::EndpointSlice,
+        &Change::Upsert(slice(true)),
+    ));
     assert_eq!(allowed(&cluster), [false; 4]);
-    cluster.update(Update::new(Kind::EndpointSlice, &Change::Upsert(slice(false))));
+    cluster.update(Update::new(
+        Kind::EndpointSlice,
+        &Change::Upsert(slice(false)),
+    ));
     service["metadata"]["labels"]["service.kubernetes.io/headless"] = "".into();
     cluster.update(Update::new(Kind::Service, &Change::Upsert(service)));
     assert!(!is_allowed(&cluster, "client", "192.0.2.7", "80"));
@@ -353,12 +376,13 @@ fn a_check_follows_a_service_as_kube_proxy_does() {
 
 #[test]
 fn a_node_port_is_closed_unless_no_backend_can_be_denied() {
-    let app =
-        |name| json!({"pods": {"namespaceSelector": {}, "podSelector": {"matchLabels": {"app": name}}}});
+    let app = |name| json!({"pods": {"namespaceSelector": {}, "podSelector": {"matchLabels": {"app": name}}}});
     let rule = json!({"action": "Deny", "from": [app("client")]});
     let spec = json!({"tier": "Baseline", "priority": 1, "subject": app("db"), "ingress": [rule]});
-    let node = json!({"metadata": {"name": "n"}, "status": {"addresses": [{"address": "192.168.0.2"}]}});
-    let metadata = json!({"namespace": "y", "name": "s", "labels": {"kubernetes.io/service-name": "s"}});
+    let node =
+        json!({"metadata": {"name": "n"}, "status": {"addresses": [{"address": "192.168.0.2"}]}});
+    let metadata =
+        json!({"namespace": "y", "name": "s", "labels": {"kubernetes.io/service-name": "s"}});
     let service = json!({"metadata": metadata, "spec": {"selector": {"app": "web"}, "ports": [{"port": 80, "nodePort": 2000}]}});
     let mut cluster = cluster_with(&[
         (
@@ -381,7 +405,8 @@ fn a_node_port_is_closed_unless_no_backend_can_be_denied() {
         ),
         (json!([endpoint("192.168.0.2", true)]), false),
     ] {
-        let slice = json!({"metadata": metadata, "ports": [{"port": 30000}], "endpoints": endpoints});
+        let slice =
+            json!({"metadata": metadata, "ports": [{"port": 30000}], "endpoints": endpoints});
         cluster.update(Update::new(Kind::EndpointSlice, &Change::Upsert(slice)));
         assert_eq!(
             is_allowed(&cluster, "client", "192.168.0.2", "2000"),
@@ -390,7 +415,11 @@ fn a_node_port_is_closed_unless_no_backend_can_be_denied() {
         );
         assert!(is_allowed(&cluster, "web", "192.168.0.2", "2000"));
         let chains = crate::kubernetes::node_ports::chains(&on_node(&cluster), "weave").unwrap();
-        assert_eq!(chains.contains("{ 6 . 2000 } goto denied"), !expected, "{chains}");
+        assert_eq!(
+            chains.contains("{ 6 . 2000 } goto denied"),
+            !expected,
+            "{chains}"
+        );
     }
 }
 
@@ -398,16 +427,19 @@ fn a_node_port_is_closed_unless_no_backend_can_be_denied() {
 fn a_local_node_port_works_only_on_the_nodes_of_its_endpoints() {
     let node = |name, address| {
         let status = json!({"addresses": [{"type": "InternalIP", "address": address}]});
-        (Kind::Node, json!({"metadata": {"name": name}, "status": status}))
+        (
+            Kind::Node,
+            json!({"metadata": {"name": name}, "status": status}),
+        )
     };
     let on = |node, mut pod: Value| {
         pod["spec"] = json!({"nodeName": node});
         (Kind::Pod, pod)
     };
-    let metadata = json!({"namespace": "y", "name": "s", "labels": {"kubernetes.io/service-name": "s"}});
+    let metadata =
+        json!({"namespace": "y", "name": "s", "labels": {"kubernetes.io/service-name": "s"}});
     let spec = json!({"selector": {"app": "web"}, "externalTrafficPolicy": "Local", "ports": [{"port": 80, "nodePort": 2000}]});
-    let slice =
-        json!({"metadata": metadata, "ports": [{"port": 80}], "endpoints": [{"addresses": ["10.0.0.2"]}]});
+    let slice = json!({"metadata": metadata, "ports": [{"port": 80}], "endpoints": [{"addresses": ["10.0.0.2"]}]});
     let cluster = cluster_with(&[
         node("a", "192.168.0.1"),
         node("b", "192.168.0.2"),
@@ -443,7 +475,8 @@ fn a_container_on_two_networks_counts_once() {
 
 #[test]
 fn a_rule_with_three_differences_is_no_near_miss() {
-    let rule = "ingress: [{from: [{podSelector: {matchLabels: {a: b, c: d}}}], ports: [{port: 80}]}]";
+    let rule =
+        "ingress: [{from: [{podSelector: {matchLabels: {a: b, c: d}}}], ports: [{port: 80}]}]";
     let cluster = cluster_with(&[
         (Kind::NetworkPolicy, policy(rule).source),
         (Kind::Pod, pod("db", "db", "10.0.0.1")),
@@ -474,10 +507,17 @@ fn a_node_is_also_the_address_of_its_bridge() {
             (Kind::Node, node.clone()),
             (Kind::Pod, pod("one", "db", "10.0.0.1")),
         ]);
-        assert_eq!(is_allowed(&cluster, "10.0.0.9", "one", "80"), expected, "{block}");
+        assert_eq!(
+            is_allowed(&cluster, "10.0.0.9", "one", "80"),
+            expected,
+            "{block}"
+        );
         let tables = Compiler::default().compile(&on_node(&cluster));
         let identity = tables.addresses[&std::net::IpAddr::from([10, 0, 0, 9]).into()].identity;
-        let mut verdicts = tables.verdicts.iter().filter(|(key, _)| key.identity == identity);
+        let mut verdicts = tables
+            .verdicts
+            .iter()
+            .filter(|(key, _)| key.identity == identity);
         assert_eq!(
             verdicts.any(|(_, verdict)| verdict.action == 0),
             expected,
@@ -500,7 +540,10 @@ fn pods_like_known_ones_change_only_their_addresses() {
         Kind::Pod,
         &Change::Upsert(pod("three", "db", "10.0.0.3")),
     ));
-    cluster.update(Update::new(Kind::Pod, &Change::Delete(pod("two", "db", ""))));
+    cluster.update(Update::new(
+        Kind::Pod,
+        &Change::Delete(pod("two", "db", "")),
+    ));
     let later = on_node(&cluster);
     let changes = compiler.changes(&tables, &earlier, &later).unwrap();
     assert_eq!(changes.len(), 2);
@@ -521,7 +564,8 @@ fn pods_like_known_ones_change_only_their_addresses() {
 
 #[test]
 fn rules_that_do_not_fit_close_only_their_pods() {
-    let blocks = (0..600).map(|n| json!({"ipBlock": {"cidr": format!("11.{}.{}.0/24", n / 256, n % 256)}}));
+    let blocks =
+        (0..600).map(|n| json!({"ipBlock": {"cidr": format!("11.{}.{}.0/24", n / 256, n % 256)}}));
     let ports = (1..600).map(|n| json!({"port": 2 * n}));
     let mut large = to_db().1;
     large["metadata"]["name"] = "large".into();
@@ -563,7 +607,11 @@ fn the_size_of_the_rules_does_not_depend_on_the_number_of_pods() {
         let pods = (0..count).map(|n| {
             (
                 Kind::Pod,
-                pod(&format!("p{n}"), ["db", "web"][n % 2], &format!("10.0.0.{n}")),
+                pod(
+                    &format!("p{n}"),
+                    ["db", "web"][n % 2],
+                    &format!("10.0.0.{n}"),
+                ),
             )
         });
         let mut world = world(&cluster_with(&Vec::from_iter(pods.chain([to_db()]))));
@@ -613,9 +661,17 @@ fn with_ipvs_a_pod_reaches_only_the_allowed_endpoints_on_its_node() {
     let chains = crate::kubernetes::node_ports::chains(&world, "weave").unwrap();
     assert!(!chains.contains("ipvs"), "{chains}");
 
-    world.exempt.insert([192, 168, 0, 1].into(), Exemption::NodePorts);
+    world
+        .exempt
+        .insert([192, 168, 0, 1].into(), Exemption::NodePorts);
     cluster.fill(&mut world);
     let chains = crate::kubernetes::node_ports::chains(&world.finish(), "weave").unwrap();
-    assert!(chains.contains("{ 192.168.0.1 . 6 . 6443 } return"), "{chains}");
-    assert!(chains.contains("ip saddr 10.0.0.1 counter drop"), "{chains}");
+    assert!(
+        chains.contains("{ 192.168.0.1 . 6 . 6443 } return"),
+        "{chains}"
+    );
+    assert!(
+        chains.contains("ip saddr 10.0.0.1 counter drop"),
+        "{chains}"
+    );
 }

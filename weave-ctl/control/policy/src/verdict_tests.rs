@@ -98,7 +98,8 @@ fn a_policy_in_audit_mode_denies_nothing() {
 
 #[test]
 fn a_cluster_policy_selects_pods_and_passes_them_to_the_next_tier() {
-    let web = json!({"pods": {"namespaceSelector": {}, "podSelector": {"matchLabels": {"app": "web"}}}});
+    let web =
+        json!({"pods": {"namespaceSelector": {}, "podSelector": {"matchLabels": {"app": "web"}}}});
     let rules = json!([{"action": "Pass", "from": [web]}, {"action": "Deny", "from": [{"namespaces": {}}]}]);
     let world = world([Document::parse(&cluster_policy(rules)).unwrap()]);
     assert!(world.allows(WEB, DB, SQL));
@@ -116,9 +117,13 @@ fn an_unknown_peer_is_refused_from_a_user_and_fails_closed_from_kubernetes() {
 #[test]
 fn only_an_equality_requires_a_value() {
     for (operator, expected) in [("In", Some("web")), ("NotIn", None)] {
-        let source = json!({"matchExpressions": [{"key": "app", "operator": operator, "values": ["web"]}]});
+        let source =
+            json!({"matchExpressions": [{"key": "app", "operator": operator, "values": ["web"]}]});
         let selector = Selector::parse(&Field::strict(&source)).unwrap();
-        assert_eq!(selector.0[0].required_value("app").map(String::as_str), expected);
+        assert_eq!(
+            selector.0[0].required_value("app").map(String::as_str),
+            expected
+        );
         assert_eq!(selector.0[0].required_value("tier"), None);
     }
 }
@@ -136,7 +141,8 @@ fn a_new_document_is_more_than_a_change_of_containers() {
 #[test]
 fn floods_are_denied_only_if_egress_rules_single_out_a_container() {
     for (except, is_denied) in [(json!(["10.0.0.2/32"]), true), (json!([]), false)] {
-        let spec = json!({"egress": [{"to": [{"ipBlock": {"cidr": "10.0.0.0/30", "except": except}}]}]});
+        let spec =
+            json!({"egress": [{"to": [{"ipBlock": {"cidr": "10.0.0.0/30", "except": except}}]}]});
         let tables = Compiler::default().compile(&world([policy("web", spec)]));
         let denies_floods = tables
             .verdicts
@@ -163,10 +169,18 @@ fn the_number_of_a_rule_tells_whether_it_is_the_isolation() {
 
 #[test]
 fn rule_sets_that_fit_only_one_by_one_are_closed_until_the_rest_fits() {
-    let blocks = Vec::from_iter((0..220).map(|n| json!({"ipBlock": {"cidr": format!("11.0.{n}.0/25")}})));
+    let blocks =
+        Vec::from_iter((0..220).map(|n| json!({"ipBlock": {"cidr": format!("11.0.{n}.0/25")}})));
     let ports = Vec::from_iter((1..1000).map(|n| json!({"port": 2 * n})));
-    let documents = APPS.map(|app| policy(app, json!({"ingress": [{"from": blocks, "ports": ports}]})));
-    assert_eq!(Compiler::default().compile(&world(documents)).too_large.len(), 1);
+    let documents =
+        APPS.map(|app| policy(app, json!({"ingress": [{"from": blocks, "ports": ports}]})));
+    assert_eq!(
+        Compiler::default()
+            .compile(&world(documents))
+            .too_large
+            .len(),
+        1
+    );
 }
 
 #[test]
@@ -196,8 +210,12 @@ fn a_near_miss_says_if_it_opens_more() {
     let rule = json!({"from": [{"podSelector": {"matchLabels": {"app": "web"}}}], "ports": [{"port": 5432}]});
     let world = world([policy("db", json!({"ingress": [rule]}))]);
     let near_miss = |client, number| {
-        let ruling =
-            crate::explain::objection(&world, Direction::Ingress, [DB, client], Port { number, ..SQL });
+        let ruling = crate::explain::objection(
+            &world,
+            Direction::Ingress,
+            [DB, client],
+            Port { number, ..SQL },
+        );
         ruling.unwrap().near_miss.unwrap()
     };
     assert!(near_miss(address(3), 5432).ends_with("can open more than this connection"));

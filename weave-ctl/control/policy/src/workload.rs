@@ -93,9 +93,12 @@ impl Workload {
         if labels.len() > MAX_LABELS {
             return Err(PolicyError::TooManyLabels(name.to_owned(), MAX_LABELS));
         }
-        let egress = labels.get(sandbox::LABEL).map(|value| sandbox::normalise(value));
-        let (of_image, labels): (Labels, Labels) =
-            labels.into_iter().partition(|(key, _)| inherited.contains(key));
+        let egress = labels
+            .get(sandbox::LABEL)
+            .map(|value| sandbox::normalise(value));
+        let (of_image, labels): (Labels, Labels) = labels
+            .into_iter()
+            .partition(|(key, _)| inherited.contains(key));
         let text = |text: &str| printable(text.as_bytes()).to_string();
         let chosen = labels.get(NAMESPACE_LABEL);
         let project = labels.get(COMPOSE_LABEL);
@@ -105,8 +108,8 @@ impl Workload {
         let namespace = text(chosen.or(project).map_or(DEFAULT_NAMESPACE, String::as_str));
         let others = [NAMESPACE_LABEL, COMPOSE_LABEL].into_iter();
         let others = others.filter_map(|key| of_image.get(key));
-        let others =
-            others.filter(|other| chosen.is_none() && **other != namespace && check_name(other).is_ok());
+        let others = others
+            .filter(|other| chosen.is_none() && **other != namespace && check_name(other).is_ok());
         let namespaces: BTreeSet<String> = others.cloned().collect();
         let workload = Self {
             name: text(name),
@@ -163,7 +166,10 @@ fn named_ports(labels: &Labels) -> impl Iterator<Item = Result<(String, Port), P
 
 /// Replaces the values that no selector can name.
 fn selectable(mut labels: Labels) -> Labels {
-    for value in labels.values_mut().filter(|value| check_value(value).is_err()) {
+    for value in labels
+        .values_mut()
+        .filter(|value| check_value(value).is_err())
+    {
         OTHER_VALUE.clone_into(value);
     }
     labels
@@ -203,7 +209,10 @@ impl Port {
 #[must_use]
 pub fn protocol_name(protocol: u8) -> String {
     let known = PROTOCOLS.iter().find(|(_, number)| *number == protocol);
-    known.map_or_else(|| format!("protocol {protocol}"), |(name, _)| (*name).to_owned())
+    known.map_or_else(
+        || format!("protocol {protocol}"),
+        |(name, _)| (*name).to_owned(),
+    )
 }
 
 /// Returns whether packets of an IP protocol have ports.
@@ -227,7 +236,9 @@ impl FromStr for Port {
             .iter()
             .find(|(name, _)| name.eq_ignore_ascii_case(protocol));
         match (number.parse(), protocol) {
-            (Ok(number @ 1..), Some(&(_, protocol))) if has_ports(protocol) => Ok(Self { protocol, number }),
+            (Ok(number @ 1..), Some(&(_, protocol))) if has_ports(protocol) => {
+                Ok(Self { protocol, number })
+            }
             _ => Err(PolicyError::Port(text.to_owned())),
         }
     }
@@ -250,7 +261,11 @@ fn check_word(text: &str, what: &'static str, max: usize) -> Result<(), PolicyEr
     {
         return Ok(());
     }
-    Err(PolicyError::Word(text.chars().take(80).collect(), what, max))
+    Err(PolicyError::Word(
+        text.chars().take(80).collect(),
+        what,
+        max,
+    ))
 }
 
 /// Checks the name of a namespace or document. Names of Compose projects are valid, unlike in Kubernetes.
@@ -303,11 +318,16 @@ pub(crate) mod shared {
 
     use super::Workload;
 
-    pub(crate) fn serialize<S: Serializer>(workload: &Workload, serializer: S) -> Result<S::Ok, S::Error> {
+    pub(crate) fn serialize<S: Serializer>(
+        workload: &Workload,
+        serializer: S,
+    ) -> Result<S::Ok, S::Error> {
         workload.serialize(serializer)
     }
 
-    pub(crate) fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Arc<Workload>, D::Error> {
+    pub(crate) fn deserialize<'de, D: Deserializer<'de>>(
+        deserializer: D,
+    ) -> Result<Arc<Workload>, D::Error> {
         Workload::deserialize(deserializer).map(Arc::new)
     }
 }

@@ -116,7 +116,8 @@ impl Exemption {
 
 /// Returns the NodePorts of a protocol, as a range of [`Port::index`].
 const fn node_ports(protocol: u8) -> Range<u32> {
-    protocol_port(protocol, *NODE_PORT_RANGE.start())..protocol_port(protocol, *NODE_PORT_RANGE.end()) + 1
+    protocol_port(protocol, *NODE_PORT_RANGE.start())
+        ..protocol_port(protocol, *NODE_PORT_RANGE.end()) + 1
 }
 
 /// Address and port of a Kubernetes Service.
@@ -209,7 +210,11 @@ impl World {
             extended.map_or_else(|| Arc::clone(document), Arc::new)
         };
         self.documents = self.documents.iter().map(extend).collect();
-        for document in self.documents.iter().filter(|document| !document.is_policy()) {
+        for document in self
+            .documents
+            .iter()
+            .filter(|document| !document.is_policy())
+        {
             self.namespaces
                 .insert(document.id.name.clone(), document.labels.clone());
         }
@@ -271,7 +276,11 @@ impl World {
 
     /// Undoes [`Self::include_unjoined`] for the selected addresses. In this host's packets, they are those of outside machines.
     pub fn exclude_unjoined(&mut self, is_selected: impl Fn(IpAddr) -> bool) {
-        for address in self.unjoined.keys().filter(|address| is_selected(**address)) {
+        for address in self
+            .unjoined
+            .keys()
+            .filter(|address| is_selected(**address))
+        {
             self.holders.remove(address);
         }
     }
@@ -360,13 +369,15 @@ impl World {
 
     pub(crate) fn has_same_documents(&self, other: &Self) -> bool {
         let mut pairs = self.documents.iter().zip(&other.documents);
-        self.documents.len() == other.documents.len() && pairs.all(|(a, b)| Arc::ptr_eq(a, b) || a == b)
+        self.documents.len() == other.documents.len()
+            && pairs.all(|(a, b)| Arc::ptr_eq(a, b) || a == b)
     }
 
     /// Returns the addresses whose container is another than in `earlier`; `None` if more than that has changed.
     pub(crate) fn changed_holders(&self, earlier: &Self) -> Option<Vec<IpAddr>> {
         let is_same = self.has_same_documents(earlier)
-            && (&self.ports, &self.host, &self.nodes) == (&earlier.ports, &earlier.host, &earlier.nodes)
+            && (&self.ports, &self.host, &self.nodes)
+                == (&earlier.ports, &earlier.host, &earlier.nodes)
             && (&self.bridges, &self.quarantines) == (&earlier.bridges, &earlier.quarantines)
             && self.limited == earlier.limited
             && self.exempt == earlier.exempt;
@@ -386,7 +397,9 @@ impl World {
 
     /// Returns the documents that have rules.
     pub fn policies(&self) -> impl Iterator<Item = &Arc<Document>> {
-        self.documents.iter().filter(|document| document.is_policy())
+        self.documents
+            .iter()
+            .filter(|document| document.is_policy())
     }
 
     /// Returns whether this host has anything to enforce or to audit.
@@ -407,7 +420,11 @@ impl World {
     /// Returns whether the port with this interface index is closed, or has rules that are not in audit mode.
     #[must_use]
     pub fn restricts_port(&self, ifindex: u32) -> bool {
-        match self.ports.get(&ifindex).and_then(|port| port.workload.as_deref()) {
+        match self
+            .ports
+            .get(&ifindex)
+            .and_then(|port| port.workload.as_deref())
+        {
             None => self.closes_unknown(),
             workload => self.enforced_on(workload).is_some(),
         }
@@ -416,11 +433,17 @@ impl World {
     /// As [`Self::restricts_port`], for the connections that the container opens.
     #[must_use]
     pub fn restricts_egress(&self, ifindex: u32) -> bool {
-        let Some(workload) = self.ports.get(&ifindex).and_then(|port| port.workload.as_deref()) else {
+        let Some(workload) = self
+            .ports
+            .get(&ifindex)
+            .and_then(|port| port.workload.as_deref())
+        else {
             return self.closes_unknown();
         };
         let applies = |document: &Arc<Document>| {
-            let has_egress = PlacedRule::all(document, Direction::Egress).next().is_some();
+            let has_egress = PlacedRule::all(document, Direction::Egress)
+                .next()
+                .is_some();
             has_egress && !document.is_audit && self.is_subject(document, workload)
         };
         self.sandbox_of(workload).is_some() || self.policies().any(applies)
@@ -435,15 +458,19 @@ impl World {
     /// labels, every such policy counts.
     #[must_use]
     pub fn enforced_on(&self, workload: Option<&Workload>) -> Option<&Arc<Document>> {
-        let applies =
-            |document: &Document| workload.is_none_or(|workload| self.is_subject(document, workload));
+        let applies = |document: &Document| {
+            workload.is_none_or(|workload| self.is_subject(document, workload))
+        };
         self.policies()
             .find(|document| !document.is_audit && applies(document))
             .or_else(|| self.sandbox_of(workload?))
     }
 
     /// Returns the addresses that have another container than in `earlier`, or none, each with that earlier one.
-    pub fn vacated_since<'a>(&'a self, earlier: &'a Self) -> impl Iterator<Item = (IpAddr, &'a Workload)> {
+    pub fn vacated_since<'a>(
+        &'a self,
+        earlier: &'a Self,
+    ) -> impl Iterator<Item = (IpAddr, &'a Workload)> {
         let holders = earlier.holders.iter();
         let vacated = holders.filter(|(address, holder)| self.holders.get(address) != Some(holder));
         vacated.map(|(address, holder)| (*address, &*holder.workload))
@@ -466,8 +493,8 @@ impl World {
             .all(|(direction, own, other)| match self.workload(own) {
                 Some(workload) => {
                     let remote = self.remote_of(own, other);
-                    let decision =
-                        RuleSet::for_forwarding(self, workload, direction).decide_for(&remote, port);
+                    let decision = RuleSet::for_forwarding(self, workload, direction)
+                        .decide_for(&remote, port);
                     client == target || !matches!(decision, Decision::Denied(_))
                 }
                 None => self.port_of(own).is_none() || !self.closes_unknown(),
@@ -534,7 +561,9 @@ impl World {
 
     /// Returns whether this is a Kubernetes node whose kube-proxy uses IPVS.
     pub(crate) fn has_ipvs(&self) -> bool {
-        self.exempt.values().any(|exemption| exemption.is_translated())
+        self.exempt
+            .values()
+            .any(|exemption| exemption.is_translated())
     }
 
     /// Returns whether containers of this host reach an address and port without an egress rule.
@@ -550,7 +579,8 @@ impl World {
     #[must_use]
     pub fn owner(&self, address: IpAddr) -> u32 {
         let number = |holder: &Holder| {
-            (mix(holder.instance) as u32 & !AddressIdentity::SECONDARY).max(AddressIdentity::HOST + 1)
+            (mix(holder.instance) as u32 & !AddressIdentity::SECONDARY)
+                .max(AddressIdentity::HOST + 1)
         };
         match (self.holders.get(&address), self.secondary.get(&address)) {
             (Some(holder), _) => number(holder),
@@ -568,7 +598,10 @@ impl World {
             .get(&(address, port))
             .map(|one| &one.backends)
             .filter(|all| !all.is_empty());
-        backends.is_some_and(|all| all.iter().all(|(backend, _)| self.holders.contains_key(backend)))
+        backends.is_some_and(|all| {
+            all.iter()
+                .all(|(backend, _)| self.holders.contains_key(backend))
+        })
     }
 
     pub(crate) fn remote(&self, address: IpAddr) -> Remote<'_> {

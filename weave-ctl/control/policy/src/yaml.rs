@@ -28,8 +28,8 @@ pub fn parse(file: &str, text: &str) -> Result<Vec<Document>, PolicyError> {
         with_snippet: false,
         budget: serde_saphyr::budget! { max_documents: 20_000, max_nodes: 1_000_000, max_events: 2_000_000 },
     };
-    let roots: Vec<Spanned<Node>> =
-        serde_saphyr::from_str_multiple_with_options(text, options).map_err(|error| {
+    let roots: Vec<Spanned<Node>> = serde_saphyr::from_str_multiple_with_options(text, options)
+        .map_err(|error| {
             let line = error.location().map_or(1, |location| location.line());
             PolicyError::Yaml(error.to_string()).at(format!("{file}:{line}"))
         })?;
@@ -43,7 +43,9 @@ pub fn parse(file: &str, text: &str) -> Result<Vec<Document>, PolicyError> {
         })?;
         for document in &documents {
             if !seen.insert(document.id.clone()) {
-                return Err(PolicyError::Duplicate(document.id.clone()).at(format!("{file}:{first_line}")));
+                return Err(
+                    PolicyError::Duplicate(document.id.clone()).at(format!("{file}:{first_line}"))
+                );
             }
         }
         all.extend(documents);
@@ -53,7 +55,11 @@ pub fn parse(file: &str, text: &str) -> Result<Vec<Document>, PolicyError> {
 
 fn documents(value: &Value) -> Result<Vec<Document>, Invalid> {
     let root = Field::strict(value);
-    if !root.exists() || value["kind"].as_str().is_some_and(|kind| kind.ends_with("List")) {
+    if !root.exists()
+        || value["kind"]
+            .as_str()
+            .is_some_and(|kind| kind.ends_with("List"))
+    {
         return root.get("items").list(Document::read);
     }
     Ok(vec![Document::read(&root)?])
@@ -131,8 +137,8 @@ impl<'de> Visitor<'de> for NodeVisitor {
 
     fn visit_f64<E: serde::de::Error>(self, value: f64) -> Result<Node, E> {
         // JSON would turn NaN and infinity into null, and `port: null` would mean all ports.
-        let number =
-            serde_json::Number::from_f64(value).ok_or_else(|| E::custom("the number is not finite"))?;
+        let number = serde_json::Number::from_f64(value)
+            .ok_or_else(|| E::custom("the number is not finite"))?;
         Ok(Node::Scalar(number.into()))
     }
 

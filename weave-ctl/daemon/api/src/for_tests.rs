@@ -135,7 +135,9 @@ async fn run(config: Config, mut inbox: Inbox) {
 /// Returns a source of status that always has this report.
 #[must_use]
 pub fn recorded(report: Report) -> Health {
-    healthy(Arc::new(move |_| std::future::ready(Ok(report.clone())).boxed()))
+    healthy(Arc::new(move |_| {
+        std::future::ready(Ok(report.clone())).boxed()
+    }))
 }
 
 fn healthy(report: ReportSource) -> Health {

@@ -7,8 +7,7 @@ use weave_types::paths::Paths;
 use crate::presence;
 
 /// Advice for a host that belongs to no cluster.
-pub const FIRST_STEP: &str =
-    "Create a cluster with 'weave init', or join one with 'weave join' and a token from 'weave invite'.";
+pub const FIRST_STEP: &str = "Create a cluster with 'weave init', or join one with 'weave join' and a token from 'weave invite'.";
 
 /// Returns whether anything is left of a cluster on this host: data, options, a password or a key.
 pub fn is_set_up(paths: &Paths) -> bool {

@@ -44,7 +44,8 @@ const BODY_LIMIT: usize = 64 * 1024 * 1024;
 const JSON: &str = "application/json";
 const FORM: &str = "application/x-www-form-urlencoded";
 /// Message for people if there is no daemon.
-pub const NOT_RUNNING: &str = "weave is not running on this host. 'weave status' says how to start it.";
+pub const NOT_RUNNING: &str =
+    "weave is not running on this host. 'weave status' says how to start it.";
 const UNKNOWN_ROUTE: &str = "The daemon does not know this request. 'weave version' shows whether it is Weave Net, or needs 'weave restart'.";
 /// Time after which a command says what it waits for: at a terminal, and in a script.
 const MESSAGE_AFTER: Duration = Duration::from_secs(1);
@@ -236,8 +237,9 @@ impl Client {
                 super::note(message);
             }
             tokio::time::sleep(START_POLL).await;
-            let restart_pending =
-                || started.elapsed() < RESTART_TIMEOUT && presence::is_restart_pending(&self.run_dir);
+            let restart_pending = || {
+                started.elapsed() < RESTART_TIMEOUT && presence::is_restart_pending(&self.run_dir)
+            };
             if Lock::holder(&self.run_dir).is_none() && !restart_pending() {
                 return answer;
             }
@@ -252,12 +254,19 @@ impl Client {
         // Only ports are compared: the daemon may be bound to all addresses, and may be restarting.
         let port = |address: &str| address.trim().rsplit(':').next().map(str::to_owned);
         let mut ports = listens.split(',').map(port);
-        let is_socket = !listens.is_empty() && Path::new(&self.address) == self.run_dir.join(CONTROL_SOCKET);
+        let is_socket =
+            !listens.is_empty() && Path::new(&self.address) == self.run_dir.join(CONTROL_SOCKET);
         let is_same = is_socket || ports.any(|listens| listens == port(&self.address));
         (!is_same).then_some(listens)
     }
 
-    async fn request_once(&self, method: &str, path: &str, body: Option<Body>, accept: Accept) -> Response {
+    async fn request_once(
+        &self,
+        method: &str,
+        path: &str,
+        body: Option<Body>,
+        accept: Accept,
+    ) -> Response {
         let fail = |reason: String| RequestError::Answer {
             address: self.address.clone(),
             reason,
@@ -309,7 +318,10 @@ impl Client {
             Err(io::Error::other(
                 "this command sends a secret, and needs the daemon's Unix socket: unset WEAVE_HTTP_ADDR, or set it to that socket",
             ))
-        } else if is_own && Lock::holder(&self.run_dir).is_none() && STANDBY.pid(&self.run_dir).is_some() {
+        } else if is_own
+            && Lock::holder(&self.run_dir).is_none()
+            && STANDBY.pid(&self.run_dir).is_some()
+        {
             // The standby process keeps the port open for the next daemon.
             Err(io::Error::from_raw_os_error(libc::ECONNREFUSED))
         } else {
@@ -322,14 +334,20 @@ impl Client {
     fn is_for_own_daemon(&self) -> bool {
         let listens = Launched::read(&self.run_dir).and_then(|launched| launched.http_addr);
         self.follows_daemon
-            || listens.is_some_and(|listens| Self::new(&listens, &self.run_dir).address == self.address)
+            || listens
+                .is_some_and(|listens| Self::new(&listens, &self.run_dir).address == self.address)
     }
 
     /// Sends a request and returns the body of a 2xx response; anything else becomes a [`Failure`] (cli.md 1.2).
     ///
     /// # Errors
     /// If no response arrives, or its status is not 2xx.
-    pub async fn call(&self, method: &str, path: &str, form: &[(&str, &str)]) -> Result<String, Failure> {
+    pub async fn call(
+        &self,
+        method: &str,
+        path: &str,
+        form: &[(&str, &str)],
+    ) -> Result<String, Failure> {
         self.outcome(self.request(method, path, form).await)
     }
 
@@ -367,7 +385,10 @@ impl Client {
                     _ => "the daemon does not answer; see 'weave logs'".to_owned(),
                 };
                 if is_late {
-                    return failure!("No address after {} s: {reason}", started.elapsed().as_secs());
+                    return failure!(
+                        "No address after {} s: {reason}",
+                        started.elapsed().as_secs()
+                    );
                 }
                 if reason != said {
                     super::note(&format!("Waiting for an address: {reason}"));
@@ -386,7 +407,8 @@ impl Client {
     /// # Errors
     /// If no response arrives, or a process other than the daemon listens.
     pub async fn request_report(&self) -> Response {
-        self.request_accepting("GET", "/report", &[], Some(JSON)).await
+        self.request_accepting("GET", "/report", &[], Some(JSON))
+            .await
     }
 
     /// Returns the daemon's report.
@@ -431,7 +453,9 @@ impl Client {
                 Some("") => format!(
                     "{e}\nThe weave daemon accepts no commands, because it was launched with an empty --http-addr."
                 ),
-                Some(at) => format!("{e}\nThe weave daemon listens at {at}: set WEAVE_HTTP_ADDR={at}"),
+                Some(at) => {
+                    format!("{e}\nThe weave daemon listens at {at}: set WEAVE_HTTP_ADDR={at}")
+                }
             },
         }
     }
@@ -474,7 +498,10 @@ async fn connect_tcp(address: &str) -> Connected {
             return Err(timed_out("the connection is not accepted"));
         }
         // The daemon never speaks first, so this means that the connection was closed.
-        if tokio::time::timeout(pause, stream.peek(&mut [0])).await.is_ok() {
+        if tokio::time::timeout(pause, stream.peek(&mut [0]))
+            .await
+            .is_ok()
+        {
             return Err(ConnectionRefused.into());
         }
         pause = (pause * 2).min(START_POLL);
@@ -484,7 +511,9 @@ async fn connect_tcp(address: &str) -> Connected {
 /// Returns whether the answer could come from a daemon that does not listen yet or is restarting.
 fn is_starting(answer: &Response) -> bool {
     match answer {
-        Err(RequestError::Connect { source, .. }) => matches!(source.kind(), ConnectionRefused | NotFound),
+        Err(RequestError::Connect { source, .. }) => {
+            matches!(source.kind(), ConnectionRefused | NotFound)
+        }
         Ok(reply) => reply.status == 503 && reply.asks_for_retry,
         // The daemon may be about to open its Unix socket.
         Err(RequestError::Impostor { .. }) => nix::unistd::geteuid().is_root(),

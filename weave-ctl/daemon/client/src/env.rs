@@ -125,7 +125,9 @@ impl DockerEnv {
                 return None;
             }
             let client = self.client.as_deref()?;
-            let address = client.split_once("://").map_or(client, |(_, address)| address);
+            let address = client
+                .split_once("://")
+                .map_or(client, |(_, address)| address);
             let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
             Some(host.to_owned()).filter(|host| !host.is_empty())
         };
@@ -146,7 +148,9 @@ fn option(words: &str, short: &str, long: &str) -> Option<String> {
         if word == short || word == long {
             return words.next().map(str::to_owned);
         }
-        let after_long = word.strip_prefix(long).and_then(|rest| rest.strip_prefix('='));
+        let after_long = word
+            .strip_prefix(long)
+            .and_then(|rest| rest.strip_prefix('='));
         if let Some(value) = after_long.or_else(|| word.strip_prefix(short)) {
             return Some(value.strip_prefix('=').unwrap_or(value).to_owned());
         }
@@ -272,7 +276,11 @@ mod tests {
             (Some("unix:///x"), None, "tcp://127.0.0.1:12375"),
             (Some("tcp://192.0.2.1:2375"), None, "tcp://192.0.2.1:12375"),
             (Some("192.0.2.1:2375"), None, "tcp://192.0.2.1:12375"),
-            (Some("tcp://192.0.2.1:2375"), Some("host"), "tcp://host:12375"),
+            (
+                Some("tcp://192.0.2.1:2375"),
+                Some("host"),
+                "tcp://host:12375",
+            ),
         ] {
             let docker = DockerEnv {
                 client: client.map(str::to_owned),

@@ -80,7 +80,9 @@ impl From<weave_linux::NetError> for Failure {
     fn from(error: weave_linux::NetError) -> Self {
         let for_people = "There is no such interface of weave on this host; 'weave ps' lists them.";
         match error {
-            weave_linux::NetError::NotAttached => Self::error(wording(&*error.to_string(), for_people)),
+            weave_linux::NetError::NotAttached => {
+                Self::error(wording(&*error.to_string(), for_people))
+            }
             _ => Self::error(error),
         }
     }
@@ -99,5 +101,7 @@ pub fn suggestion(error: Option<&clap::Error>) -> String {
         ContextValue::Strings(texts) => texts.last().cloned(),
         _ => None,
     });
-    similar.map_or(String::new(), |similar| format!("Did you mean '{similar}'?\n"))
+    similar.map_or(String::new(), |similar| {
+        format!("Did you mean '{similar}'?\n")
+    })
 }

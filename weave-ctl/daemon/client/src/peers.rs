@@ -44,7 +44,8 @@ pub async fn warn_unresolved(client: &Client, peers: &[String]) -> bool {
         for (peer, why) in router.unresolved {
             if peers.is_empty() || peers.contains(&peer) {
                 all_resolved = false;
-                let why = why.unwrap_or_else(|| format!("cannot resolve peer \"{peer}\": no answer yet"));
+                let why =
+                    why.unwrap_or_else(|| format!("cannot resolve peer \"{peer}\": no answer yet"));
                 note(&format!(
                     "WARNING: {why}. Weave keeps trying; 'weave forget {peer}' stops this."
                 ));
@@ -133,7 +134,11 @@ mod tests {
     #[test]
     fn listen_addresses_of_a_peer() {
         let router = golden::report::<weave_api_types::Report>("04-three-dns.h1").router;
-        let other = router.peers.iter().find(|peer| peer.name != router.name).unwrap();
+        let other = router
+            .peers
+            .iter()
+            .find(|peer| peer.name != router.name)
+            .unwrap();
         let addresses = |peer: &str| super::addresses(&router, peer);
         let found = addresses(&other.name).unwrap();
         assert!(

@@ -16,7 +16,9 @@ fn is_ours(line: &str) -> bool {
 
 /// Returns the user's part of a file with variables.
 pub(crate) fn without_our_line(text: &str) -> String {
-    text.split_inclusive('\n').filter(|line| !is_ours(line)).collect()
+    text.split_inclusive('\n')
+        .filter(|line| !is_ours(line))
+        .collect()
 }
 
 /// Like [`without_our_line`], for any file of a project.

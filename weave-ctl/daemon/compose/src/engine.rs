@@ -71,7 +71,9 @@ impl ContainerState {
 }
 
 fn unanswered(error: &DockerError) -> Failure {
-    failure!("Cannot ask Docker: {error}\nDocker must run, and you must be root or in the group docker.")
+    failure!(
+        "Cannot ask Docker: {error}\nDocker must run, and you must be root or in the group docker."
+    )
 }
 
 async fn get<T: DeserializeOwned>(path: &str) -> Result<T, Failure> {
@@ -82,13 +84,18 @@ async fn get<T: DeserializeOwned>(path: &str) -> Result<T, Failure> {
 
 /// Returns false if Docker is stopped or uninstalled. An engine that hangs, or refuses this user, does listen.
 pub(crate) fn is_listening() -> bool {
-    let host = std::env::var("DOCKER_HOST").unwrap_or_else(|_| "unix:///var/run/docker.sock".to_owned());
+    let host =
+        std::env::var("DOCKER_HOST").unwrap_or_else(|_| "unix:///var/run/docker.sock".to_owned());
     let Some(path) = host.strip_prefix("unix://") else {
         return true;
     };
 
-    !UnixStream::connect(path)
-        .is_err_and(|error| matches!(error.kind(), ErrorKind::NotFound | ErrorKind::ConnectionRefused))
+    !UnixStream::connect(path).is_err_and(|error| {
+        matches!(
+            error.kind(),
+            ErrorKind::NotFound | ErrorKind::ConnectionRefused
+        )
+    })
 }
 
 /// Fails if the user's `docker` command leads to an engine that weave doesn't serve, as a context can make it.
@@ -129,7 +136,9 @@ fn filter(project: &str) -> String {
 }
 
 /// Returns the engine's networks by their names. `allocators` are the names of weave's IPAM drivers.
-pub(crate) async fn networks(allocators: &[&String]) -> Result<BTreeMap<String, DockerNetwork>, Failure> {
+pub(crate) async fn networks(
+    allocators: &[&String],
+) -> Result<BTreeMap<String, DockerNetwork>, Failure> {
     let listed: Vec<Value> = get("/networks").await?;
     let containers: Vec<Value> = get("/containers/json?all=true").await?;
     let info: Value = get("/info").await?;
@@ -172,7 +181,12 @@ pub(crate) async fn networks(allocators: &[&String]) -> Result<BTreeMap<String, 
 pub(crate) async fn create_network(request: &Value) -> Outcome {
     let created = weave_docker::post_to_default_host("/networks/create", request).await;
 
-    created.map_err(|error| failure!("Docker cannot create the network {}: {error}", request["Name"]))
+    created.map_err(|error| {
+        failure!(
+            "Docker cannot create the network {}: {error}",
+            request["Name"]
+        )
+    })
 }
 
 pub(crate) async fn remove_network(name: &str) -> Outcome {
@@ -250,7 +264,10 @@ pub(crate) async fn declared_volumes(image: &str) -> Result<BTreeSet<String>, Fa
         Err(error) => return Err(unanswered(&error)),
     };
 
-    let volumes = described["Config"]["Volumes"].as_object().into_iter().flatten();
+    let volumes = described["Config"]["Volumes"]
+        .as_object()
+        .into_iter()
+        .flatten();
 
     Ok(volumes.map(|(path, _)| path.clone()).collect())
 }

@@ -12,7 +12,9 @@ use weave_docker::placement::ROOT_EXPRESSION;
 use weave_types::paths::absolute;
 
 use crate::saved::HOST_FILE;
-use crate::{Failure, Outcome, Selection, cannot_change, checksum, dotenv, read_project_file, render};
+use crate::{
+    Failure, Outcome, Selection, cannot_change, checksum, dotenv, read_project_file, render,
+};
 
 /// Names of the main file, in the order in which Compose prefers them.
 const MAIN: [&str; 4] = [
@@ -46,8 +48,8 @@ impl Selection {
         if let Some(directory) = &self.directory {
             return directory.clone();
         }
-        let has_list =
-            read_project_file(Path::new(".env")).is_ok_and(|text| dotenv::value(&text, LIST).is_some());
+        let has_list = read_project_file(Path::new(".env"))
+            .is_ok_and(|text| dotenv::value(&text, LIST).is_some());
         if has_list
             || !self.files.is_empty()
             || !self.env_files.is_empty()
@@ -231,8 +233,11 @@ impl Files {
         }
 
         let root = selection.project_root().ok()?;
-        let relative: Option<Vec<PathBuf>> =
-            self.sources.iter().map(|file| relative_to(&root, file)).collect();
+        let relative: Option<Vec<PathBuf>> = self
+            .sources
+            .iter()
+            .map(|file| relative_to(&root, file))
+            .collect();
         let sources = selection.join(&relative?) + &selection.separator();
 
         (!sources.contains(['"', '$', '\\', '\n'])).then(|| EnvFileLine {
@@ -256,7 +261,8 @@ impl Files {
     pub fn refer_to_placement(&self, project: &str) -> Result<Option<PathBuf>, Failure> {
         match (&self.loading, self.sources.first()) {
             (Loading::Override(path), Some(main)) => {
-                let body = render::override_file(&main.file_name().unwrap_or_default().to_string_lossy());
+                let body =
+                    render::override_file(&main.file_name().unwrap_or_default().to_string_lossy());
                 replace(path, &format!("{MARKER}{}\n{body}", checksum(&body)))
                     .map_err(cannot_change(path))?;
 
@@ -264,7 +270,8 @@ impl Files {
             }
             (Loading::EnvFile(line), _) => {
                 let list = format!("{}{ROOT_EXPRESSION}/{project}/{HOST_FILE}", line.sources);
-                dotenv::set_files(&line.path, line.origin, Some(&list)).map_err(cannot_change(&line.path))?;
+                dotenv::set_files(&line.path, line.origin, Some(&list))
+                    .map_err(cannot_change(&line.path))?;
 
                 Ok(Some(line.path.clone()))
             }
@@ -321,7 +328,10 @@ fn replace(path: &Path, text: &str) -> std::io::Result<()> {
 
 /// Returns weave's override files beside the first of these Compose files.
 pub(crate) fn generated_overrides(sources: &[PathBuf]) -> Vec<PathBuf> {
-    let overrides = sources.iter().take(1).flat_map(|main| overrides_beside(main));
+    let overrides = sources
+        .iter()
+        .take(1)
+        .flat_map(|main| overrides_beside(main));
 
     overrides.filter(|file| is_generated(file)).collect()
 }
@@ -378,8 +388,12 @@ pub(crate) fn is_generated(file: &Path) -> bool {
     }
 
     // Git may have converted the ends of lines.
-    let text = read_project_file(file).unwrap_or_default().replace("\r\n", "\n");
-    let parts = text.strip_prefix(MARKER).and_then(|rest| rest.split_once('\n'));
+    let text = read_project_file(file)
+        .unwrap_or_default()
+        .replace("\r\n", "\n");
+    let parts = text
+        .strip_prefix(MARKER)
+        .and_then(|rest| rest.split_once('\n'));
 
     parts.is_some_and(|(sum, body)| sum == checksum(body))
 }

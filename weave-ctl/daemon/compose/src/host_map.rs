@@ -34,7 +34,9 @@ struct Extension {
 impl HostMap {
     /// Reads the key from [`FILE_NAME`] beside the first Compose file, or else from the last Compose file that has it.
     pub fn find(compose_files: &[PathBuf]) -> Result<Option<Self>, Failure> {
-        let own_file = compose_files.first().map(|main| main.with_file_name(FILE_NAME));
+        let own_file = compose_files
+            .first()
+            .map(|main| main.with_file_name(FILE_NAME));
 
         for file in own_file.iter().chain(compose_files.iter().rev()) {
             let text = match read_project_file(file) {

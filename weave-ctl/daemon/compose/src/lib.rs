@@ -101,7 +101,9 @@ fn checksum(text: &str) -> String {
 fn read_project_file(path: &Path) -> io::Result<String> {
     let metadata = fs::metadata(path)?;
     if !metadata.is_file() || metadata.len() > MAX_FILE_SIZE {
-        return Err(io::Error::other("it is not a regular file of at most 16 MiB"));
+        return Err(io::Error::other(
+            "it is not a regular file of at most 16 MiB",
+        ));
     }
 
     fs::read_to_string(path)

@@ -101,7 +101,8 @@ impl NetworkPlan {
             let is_used = services.any(|service| service.networks.contains_key(key));
 
             let mut drivers = [network.driver.as_str(), network.ipam.driver.as_str()].into_iter();
-            let foreign = drivers.find(|driver| *driver != host.driver && !REPLACED_DRIVERS.contains(driver));
+            let foreign =
+                drivers.find(|driver| *driver != host.driver && !REPLACED_DRIVERS.contains(driver));
 
             if network.external {
                 if is_used {
@@ -111,7 +112,11 @@ impl NetworkPlan {
             } else if let Some(driver) = foreign {
                 plan.leave(key, driver);
             } else if let Err(reason) = plan.add(project, key, is_used, host) {
-                let text = format!("The network {} cannot be on weave: {}", quoted(key), reason.text);
+                let text = format!(
+                    "The network {} cannot be on weave: {}",
+                    quoted(key),
+                    reason.text
+                );
 
                 if is_used {
                     refusals.push(text);
@@ -195,9 +200,14 @@ impl NetworkPlan {
         };
 
         if network.name == network::DEFAULT {
-            bail!("its name is that of the default network. Add 'external: true', or choose another name.");
+            bail!(
+                "its name is that of the default network. Add 'external: true', or choose another name."
+            );
         }
-        let name = network.name.parse::<NetworkName>().map_err(Failure::error)?;
+        let name = network
+            .name
+            .parse::<NetworkName>()
+            .map_err(Failure::error)?;
         check_options(network)?;
 
         let mut definition = network.clone();
@@ -306,7 +316,12 @@ impl PlannedNetwork {
     ///
     /// It has Compose's label with the key, but none with the hash of a definition. Compose then uses the network as it is, even if
     /// it reads only the user's files.
-    pub fn docker_request(&self, project: &Project, created: &CreatedNetwork, host: &Host) -> Value {
+    pub fn docker_request(
+        &self,
+        project: &Project,
+        created: &CreatedNetwork,
+        host: &Host,
+    ) -> Value {
         let given = self.definition.ipam.config.first().unwrap_or(&Value::Null);
         let mut subnets = vec![json!({
             "Subnet": created.network.subnet,
@@ -350,7 +365,9 @@ impl PlannedNetwork {
         options.extend(bridge_options(created));
 
         if let Some(mtu) = given.get(MTU)
-            && mtu.parse().is_ok_and(|mtu: u32| (1..created.mtu).contains(&mtu))
+            && mtu
+                .parse()
+                .is_ok_and(|mtu: u32| (1..created.mtu).contains(&mtu))
         {
             options.insert(MTU.to_owned(), json!(mtu));
         }
@@ -387,7 +404,9 @@ fn check_options(network: &Network) -> Outcome {
         bail!("every network of weave has IPv4. Remove enable_ipv4.");
     }
     if option("inhibit_ipv4") == Some(true) {
-        bail!("weave needs the gateway's address on Docker's bridge. Remove the option inhibit_ipv4.");
+        bail!(
+            "weave needs the gateway's address on Docker's bridge. Remove the option inhibit_ipv4."
+        );
     }
     if option("enable_icc") == Some(false) {
         bail!(

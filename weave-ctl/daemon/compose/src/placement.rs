@@ -106,7 +106,10 @@ impl Placement {
 
             for (source, mount) in project.local_mounts(service) {
                 if mount.is_writable() && !is_copied(Path::new(source)) {
-                    volumes.entry(name.clone()).or_default().insert(source.to_owned());
+                    volumes
+                        .entry(name.clone())
+                        .or_default()
+                        .insert(source.to_owned());
                 }
             }
         }
@@ -293,7 +296,8 @@ impl Placement {
         }
 
         let remote = running.elsewhere.keys();
-        let taken = remote.filter(|name| self.stateful.contains(*name) || !running.here.contains(*name));
+        let taken =
+            remote.filter(|name| self.stateful.contains(*name) || !running.here.contains(*name));
         let rest = &self.here - &self.with_groups(&taken.chain(doubled).cloned().collect());
         let meant = if rest.is_empty() {
             "--none".to_owned()

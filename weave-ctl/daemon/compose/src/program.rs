@@ -74,7 +74,8 @@ impl Compose {
 
         // Projects use ${PWD} for their own directory, and the agent of a deployment changes that without a shell.
         if let Ok(current) = std::env::current_dir() {
-            let inherited = std::env::var_os("PWD").and_then(|path| Path::new(&path).canonicalize().ok());
+            let inherited =
+                std::env::var_os("PWD").and_then(|path| Path::new(&path).canonicalize().ok());
 
             if inherited.as_ref() != Some(&current) {
                 command.env("PWD", current);
@@ -116,7 +117,8 @@ impl Compose {
         let extra = draft(&render::without_env_files(names.lines()))?;
         let all = [files, &[extra.path().to_owned()]].concat();
 
-        self.config(&all, &ALL_PROFILES, &["--no-consistency"]).await
+        self.config(&all, &ALL_PROFILES, &["--no-consistency"])
+            .await
     }
 
     async fn config(
@@ -133,7 +135,9 @@ impl Compose {
 }
 
 pub(crate) async fn output(mut command: Command) -> Result<String, Failure> {
-    command.stdin(std::process::Stdio::null()).kill_on_drop(true);
+    command
+        .stdin(std::process::Stdio::null())
+        .kill_on_drop(true);
     let Ok(output) = tokio::time::timeout(TIMEOUT, command.output()).await else {
         bail!("Compose did not answer within {} s.", TIMEOUT.as_secs());
     };

@@ -125,7 +125,10 @@ impl Service {
         let Some(build) = &self.build else {
             return self.image == builder.image;
         };
-        let mut contexts = build["additional_contexts"].as_object().into_iter().flatten();
+        let mut contexts = build["additional_contexts"]
+            .as_object()
+            .into_iter()
+            .flatten();
         contexts.any(|(_, context)| *context == format!("service:{name}"))
     }
 }
@@ -203,7 +206,8 @@ pub(crate) struct Ipam {
 
 /// Parses a document of YAML.
 pub(crate) fn from_yaml<T: DeserializeOwned>(text: &str) -> Result<T, Failure> {
-    serde_saphyr::from_str(text).map_err(|error| failure!("Cannot read the Compose project: {error}"))
+    serde_saphyr::from_str(text)
+        .map_err(|error| failure!("Cannot read the Compose project: {error}"))
 }
 
 impl Project {
@@ -359,11 +363,17 @@ impl Project {
 pub(crate) fn quoted(name: &str) -> String {
     const MAX_CHARACTERS: usize = 80;
 
-    if name.chars().all(|c| c.is_alphanumeric() || "-_./:@".contains(c)) {
+    if name
+        .chars()
+        .all(|c| c.is_alphanumeric() || "-_./:@".contains(c))
+    {
         return name.to_owned();
     }
 
-    format!("{:?}", name.chars().take(MAX_CHARACTERS).collect::<String>())
+    format!(
+        "{:?}",
+        name.chars().take(MAX_CHARACTERS).collect::<String>()
+    )
 }
 
 /// Joins names for a message.

@@ -50,7 +50,11 @@ configs: !override {{}}
 }
 
 /// Returns the file that Compose loads after the user's on this host.
-pub(crate) fn host_file(project: &Project, excluded: &Services, networks: &[PlannedNetwork]) -> String {
+pub(crate) fn host_file(
+    project: &Project,
+    excluded: &Services,
+    networks: &[PlannedNetwork],
+) -> String {
     let services = ServicesSection {
         project,
         excluded,
@@ -172,7 +176,10 @@ impl ServicesSection<'_> {
     fn needed_builders(&self) -> BTreeSet<&str> {
         let all = &self.project.services;
         let mut needed = BTreeSet::new();
-        let mut pending = Vec::from_iter(all.iter().filter(|(name, _)| !self.excluded.contains(*name)));
+        let mut pending = Vec::from_iter(
+            all.iter()
+                .filter(|(name, _)| !self.excluded.contains(*name)),
+        );
         while let Some((name, service)) = pending.pop() {
             if needed.insert(name.as_str()) {
                 pending.extend(
@@ -201,7 +208,10 @@ impl ServicesSection<'_> {
 /// host, and of the latter always.
 fn links(service: &Service) -> Option<String> {
     let mut links = BTreeSet::from_iter(service.links.iter().cloned());
-    let targets = service.links.iter().filter_map(|link| link.split(':').next());
+    let targets = service
+        .links
+        .iter()
+        .filter_map(|link| link.split(':').next());
     links.extend(targets.map(service_link));
     links.retain(|link| !service.external_links.contains(link));
     // On its default bridge, Docker refuses a link to anything but a container.

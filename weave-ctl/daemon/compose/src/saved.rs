@@ -60,7 +60,11 @@ impl SavedProject {
     pub fn all_in(directory: &Path) -> BTreeMap<String, Self> {
         let mut all = BTreeMap::new();
 
-        for entry in fs::read_dir(placement::root()).into_iter().flatten().flatten() {
+        for entry in fs::read_dir(placement::root())
+            .into_iter()
+            .flatten()
+            .flatten()
+        {
             let name = entry.file_name().to_string_lossy().into_owned();
 
             if let Ok(Some(saved)) = Self::read(&name)
@@ -91,7 +95,10 @@ impl SavedProject {
 }
 
 /// Reads one of a project's records; `None` if it is missing.
-pub(crate) fn read_record<T: DeserializeOwned>(project: &str, name: &str) -> Result<Option<T>, Failure> {
+pub(crate) fn read_record<T: DeserializeOwned>(
+    project: &str,
+    name: &str,
+) -> Result<Option<T>, Failure> {
     let path = directory_of(project)?.join(name);
 
     read_json_if_present(&path).map_err(|error| {

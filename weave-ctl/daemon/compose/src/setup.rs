@@ -65,7 +65,11 @@ pub struct Setup {
 /// # Errors
 /// If weave, Docker or Compose does not answer, the services cannot be placed like this, a network cannot be on weave, or a
 /// file cannot be written.
-pub async fn setup(selection: &Selection, request: SetupRequest, env: &Env) -> Result<Setup, Failure> {
+pub async fn setup(
+    selection: &Selection,
+    request: SetupRequest,
+    env: &Env,
+) -> Result<Setup, Failure> {
     let inspection = Inspection::new(selection, request, env).await?;
 
     inspection.remove_old_networks(env).await?;
@@ -89,7 +93,11 @@ pub(crate) struct Inspection {
 }
 
 impl Inspection {
-    pub async fn new(selection: &Selection, request: SetupRequest, env: &Env) -> Result<Self, Failure> {
+    pub async fn new(
+        selection: &Selection,
+        request: SetupRequest,
+        env: &Env,
+    ) -> Result<Self, Failure> {
         let compose = Compose::find(selection).await?;
         let files = Files::find(selection)?;
         engine::check_is_served().await?;
@@ -97,16 +105,23 @@ impl Inspection {
         let project = compose.read(&files.sources).await?;
 
         let described = tokio::time::timeout(TIMEOUT, describe_host(env)).await;
-        let (report, host) =
-            described.map_err(|_| failure!("weave or Docker does not answer. Run 'weave doctor'."))??;
+        let (report, host) = described
+            .map_err(|_| failure!("weave or Docker does not answer. Run 'weave doctor'."))??;
 
         let previous = SavedProject::read(&project.name)?;
         let host_map = HostMap::find(&files.sources)?;
-        let (line, choice) = choose(&request, host_map.as_ref(), previous.as_ref(), &project, &report)?;
+        let (line, choice) = choose(
+            &request,
+            host_map.as_ref(),
+            previous.as_ref(),
+            &project,
+            &report,
+        )?;
 
         let profiles = selection.variable("COMPOSE_PROFILES").unwrap_or_default();
-        let mut placement =
-            Placement::new(&project, choice.as_ref(), &profiles, |path| files.is_copied(path))?;
+        let mut placement = Placement::new(&project, choice.as_ref(), &profiles, |path| {
+            files.is_copied(path)
+        })?;
 
         placement
             .stateful
@@ -118,7 +133,8 @@ impl Inspection {
         let mut history = read_history(previous.as_ref(), &project, &report).await?;
         history.traces_here.extend(match &previous {
             Some(previous) => placement.excluded_users_of(&previous.volumes),
-            None => placement.excluded_users_of(&volumes_with_data(&project, &placement, &directory).await?),
+            None => placement
+                .excluded_users_of(&volumes_with_data(&project, &placement, &directory).await?),
         });
 
         let command = format!("{} setup", selection.command());
@@ -148,7 +164,10 @@ impl Inspection {
             elsewhere: &history.elsewhere() - &placement.here,
             services: project.service_names(),
             volumes: placement.local_volumes(),
-            networks: networks.used().map(|network| network.name.clone()).collect(),
+            networks: networks
+                .used()
+                .map(|network| network.name.clone())
+                .collect(),
         };
 
         Ok(Self {
@@ -166,7 +185,11 @@ impl Inspection {
 
     /// Returns the text of this host's Compose file.
     fn host_file(&self) -> String {
-        render::host_file(&self.project, &self.placement.excluded, &self.networks.planned)
+        render::host_file(
+            &self.project,
+            &self.placement.excluded,
+            &self.networks.planned,
+        )
     }
 
     /// Returns what will not work as it does on one host.
@@ -284,7 +307,11 @@ impl Inspection {
     }
 
     /// Finds or creates a network in the cluster, and then in Docker. Returns a warning if it lacks something.
-    async fn create_network(&self, planned: &PlannedNetwork, env: &Env) -> Result<Option<String>, Failure> {
+    async fn create_network(
+        &self,
+        planned: &PlannedNetwork,
+        env: &Env,
+    ) -> Result<Option<String>, Failure> {
         let name = &planned.name;
 
         let created = env.client().send(&planned.request).await?;
@@ -308,7 +335,8 @@ impl Inspection {
             )),
             (_, Some(_)) => Ok(()),
             (_, None) => {
-                engine::create_network(&planned.docker_request(&self.project, &created, &self.host)).await
+                engine::create_network(&planned.docker_request(&self.project, &created, &self.host))
+                    .await
             }
         };
 
@@ -330,7 +358,9 @@ impl Inspection {
             .iter()
             .filter_map(|planned| merged.networks.get(&planned.key));
 
-        if excluded.any(|service| service.replicas() > 0) || networks.any(|network| !network.external) {
+        if excluded.any(|service| service.replicas() > 0)
+            || networks.any(|network| !network.external)
+        {
             bail!(
                 "Compose ignores this host's placement, and would start all services. Upgrade it to 2.24.4 or later."
             );
@@ -434,7 +464,9 @@ async fn volumes_with_data(
     let mut found = engine::volumes(&project.name).await?;
 
     for source in placement.volumes.values().flatten() {
-        if !project.volumes.contains_key(source) && has_foreign_files(&directory.join(source), directory) {
+        if !project.volumes.contains_key(source)
+            && has_foreign_files(&directory.join(source), directory)
+        {
             found.insert(source.clone());
         }
     }
@@ -496,7 +528,8 @@ fn running(report: &Report, project: &Project) -> Running {
 
     let live = dns.entries.iter().filter(|entry| entry.tombstone == 0);
     for entry in live.filter(|entry| entry.namespace.as_ref() == Some(&project.name)) {
-        let name = strip_domain(&entry.hostname, dns.domain.trim_end_matches('.')).unwrap_or_default();
+        let name =
+            strip_domain(&entry.hostname, dns.domain.trim_end_matches('.')).unwrap_or_default();
         let Some(service) = project
             .services
             .keys()
@@ -510,7 +543,11 @@ fn running(report: &Report, project: &Project) -> Running {
             continue;
         }
 
-        let peer = report.router.peers.iter().find(|peer| peer.name == entry.origin);
+        let peer = report
+            .router
+            .peers
+            .iter()
+            .find(|peer| peer.name == entry.origin);
         let host = peer.map_or(&entry.origin, |peer| &peer.nick_name);
         running
             .elsewhere
@@ -530,10 +567,14 @@ async fn describe_host(env: &Env) -> Result<(Report, Host), Failure> {
         .as_ref()
         .filter(|plugin| !plugin.driver_name.is_empty())
     else {
-        bail!("weave's Docker plugin does not run on this host. Check 'weave options' and 'weave doctor'.");
+        bail!(
+            "weave's Docker plugin does not run on this host. Check 'weave options' and 'weave doctor'."
+        );
     };
     let Some(ipam) = &report.ipam else {
-        bail!("Named networks need address allocation. Set the option ipalloc-range on every host.");
+        bail!(
+            "Named networks need address allocation. Set the option ipalloc-range on every host."
+        );
     };
     let Some((pool, _)) = report.network_pool() else {
         bail!(
@@ -542,7 +583,11 @@ async fn describe_host(env: &Env) -> Result<(Report, Host), Failure> {
     };
 
     let mut space = network::Networks::new(Some(pool), None, Vec::new());
-    if report.cluster.as_ref().is_some_and(|cluster| cluster.locked) {
+    if report
+        .cluster
+        .as_ref()
+        .is_some_and(|cluster| cluster.locked)
+    {
         space = space.with_external(ipam.range.parse().map_err(Failure::error)?);
     }
 
@@ -582,9 +627,15 @@ pub async fn undo(selection: &Selection, env: &Env) -> Result<Vec<String>, Failu
     let files = Files::find(selection)?;
     let mut removed = Vec::new();
 
-    let (projects, others): (Vec<String>, Vec<String>) = SavedProject::all_in(&selection.project_root()?)
-        .into_keys()
-        .partition(|name| selection.name.as_ref().is_none_or(|selected| selected == name));
+    let (projects, others): (Vec<String>, Vec<String>) =
+        SavedProject::all_in(&selection.project_root()?)
+            .into_keys()
+            .partition(|name| {
+                selection
+                    .name
+                    .as_ref()
+                    .is_none_or(|selected| selected == name)
+            });
 
     for project in projects {
         // Docker may be stopped or uninstalled.

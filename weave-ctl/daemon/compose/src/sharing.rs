@@ -21,19 +21,29 @@ impl Tie {
 }
 
 /// Returns the ties of the `active` services. `is_copied` says whether a path comes to each host with the project.
-pub(crate) fn ties(project: &Project, active: &Services, is_copied: impl Fn(&Path) -> bool) -> Vec<Tie> {
+pub(crate) fn ties(
+    project: &Project,
+    active: &Services,
+    is_copied: impl Fn(&Path) -> bool,
+) -> Vec<Tie> {
     let mut ties = Vec::new();
-    for (name, service) in project.services.iter().filter(|(name, _)| active.contains(*name)) {
+    for (name, service) in project
+        .services
+        .iter()
+        .filter(|(name, _)| active.contains(*name))
+    {
         for (other_name, other) in project.services.iter().filter(|(other, _)| *other != name) {
             let services = [name.clone(), other_name.clone()];
-            let run_together = active.contains(other_name) || !service.profiles.is_disjoint(&other.profiles);
+            let run_together =
+                active.contains(other_name) || !service.profiles.is_disjoint(&other.profiles);
             if let Some(key) = reference(service, other_name, other) {
                 ties.push(Tie {
                     services,
                     shared: format!("a container, through {key}"),
                     is_volume: false,
                 });
-            } else if run_together && let Some(source) = shared_volume(project, [service, other], &is_copied)
+            } else if run_together
+                && let Some(source) = shared_volume(project, [service, other], &is_copied)
             {
                 ties.push(Tie {
                     services,
@@ -82,7 +92,11 @@ fn shared_volume<'a>(
         for (other_source, other_mount) in &second {
             let (a, b) = (Path::new(source), Path::new(other_source));
             let is_written = mount.is_writable() || other_mount.is_writable();
-            if is_written && (a.starts_with(b) || b.starts_with(a)) && !is_copied(a) && !is_copied(b) {
+            if is_written
+                && (a.starts_with(b) || b.starts_with(a))
+                && !is_copied(a)
+                && !is_copied(b)
+            {
                 return Some(source.max(other_source));
             }
         }
@@ -95,7 +109,9 @@ pub(crate) fn groups(ties: &[Tie]) -> Vec<Services> {
     let mut groups = Vec::<Services>::new();
     for tie in ties {
         let mut merged = Services::from(tie.services.clone());
-        let touched = groups.extract_if(.., |group| tie.services.iter().any(|name| group.contains(name)));
+        let touched = groups.extract_if(.., |group| {
+            tie.services.iter().any(|name| group.contains(name))
+        });
         merged.extend(touched.flatten());
         groups.push(merged);
     }

@@ -20,7 +20,12 @@ fn host() -> Host {
             driver: "bridge".to_owned(),
             is_on_weave,
             subnet: "172.25.0.0/24".parse().ok(),
-            project: if name.starts_with("shop_") { "shop" } else { "" }.to_owned(),
+            project: if name.starts_with("shop_") {
+                "shop"
+            } else {
+                ""
+            }
+            .to_owned(),
             has_containers: name == "shop_old",
             ..DockerNetwork::default()
         };
@@ -59,7 +64,10 @@ fn docker_request(network: &str) -> Value {
             gateway: request.gateway.or(Some(subnet.host_range().start.into())),
             ..NetworkInfo::of_default(Some(subnet))
         },
-        ipv6_subnet: request.subnet.is_none().then(|| "fd77::8:0/118".parse().unwrap()),
+        ipv6_subnet: request
+            .subnet
+            .is_none()
+            .then(|| "fd77::8:0/118".parse().unwrap()),
         mtu: 1376,
         weave_bridge: "weave".to_owned(),
     };
@@ -91,9 +99,11 @@ fn services_section(project: &Project, excluded: &str) -> String {
 
 #[test]
 fn compose_can_neither_replace_a_network_nor_find_a_reason_to_recreate_a_service() {
-    let expected =
-        "networks:\n  \"back\": !override {\"external\":true,\"name\":\"${COMPOSE_PROJECT_NAME}_back\"}\n";
-    assert_eq!(services_section(&project("", "internal: true"), ""), expected);
+    let expected = "networks:\n  \"back\": !override {\"external\":true,\"name\":\"${COMPOSE_PROJECT_NAME}_back\"}\n";
+    assert_eq!(
+        services_section(&project("", "internal: true"), ""),
+        expected
+    );
 
     let request = docker_request("internal: true");
     assert_eq!(request["IPAM"]["Config"][0]["Subnet"], "10.40.0.0/22");
@@ -111,7 +121,10 @@ fn only_an_unused_bridge_of_the_project_is_replaced() {
 fn the_replacement_of_an_external_bridge_keeps_its_subnet() {
     let expected = ["weave network create proxy --subnet 172.25.0.0/24"];
 
-    assert_eq!(planned("external: true, name: proxy").preparations, expected);
+    assert_eq!(
+        planned("external: true, name: proxy").preparations,
+        expected
+    );
 }
 
 #[test]
@@ -150,10 +163,12 @@ fn ipv4_settings_stay_and_those_of_ipv6_are_dropped() {
     assert_eq!(request["Options"]["com.docker.network.driver.mtu"], "1300");
     assert!(planned(own).warnings.is_empty());
 
-    let both =
-        "driver: bridge, ipam: {driver: weave, config: [{subnet: 172.22.1.0/24}, {subnet: 'fd00::/64'}]}";
+    let both = "driver: bridge, ipam: {driver: weave, config: [{subnet: 172.22.1.0/24}, {subnet: 'fd00::/64'}]}";
     assert_eq!(
-        docker_request(both)["IPAM"]["Config"].as_array().unwrap().len(),
+        docker_request(both)["IPAM"]["Config"]
+            .as_array()
+            .unwrap()
+            .len(),
         1
     );
     assert_eq!(planned(both).warnings.len(), 1);
@@ -168,7 +183,10 @@ fn docker_gets_ipv6_if_the_project_asks_for_it_and_always_a_gateway() {
     let isolated = format!("internal: true, driver_opts: {{{mode}: isolated}}");
 
     assert_eq!(docker_request("")["EnableIPv6"], json!(false));
-    assert_eq!(docker_request("enable_ipv6: true")["EnableIPv6"], json!(true));
+    assert_eq!(
+        docker_request("enable_ipv6: true")["EnableIPv6"],
+        json!(true)
+    );
     assert_eq!(docker_request(&isolated)["Options"][mode], "nat");
 }
 
@@ -268,7 +286,8 @@ fn running_elsewhere(service: &str) -> History {
 
 #[test]
 fn a_user_without_a_choice_is_told_which_services_remain() {
-    let check = |service| placed(None, "")?.check_volumes(&running_elsewhere(service), &names(""), "setup");
+    let check =
+        |service| placed(None, "")?.check_volumes(&running_elsewhere(service), &names(""), "setup");
     assert_eq!(check("web"), Ok(()));
 
     let text = check("db").unwrap_err().text;
@@ -288,8 +307,14 @@ fn a_service_with_a_volume_moves_or_doubles_only_with_the_option() {
 
     for (here, history) in [
         ("db debug dump", running_elsewhere("db")),
-        ("db debug dump", with_db(|history| &mut history.placed_elsewhere)),
-        ("db debug dump", with_db(|history| &mut history.listed_elsewhere)),
+        (
+            "db debug dump",
+            with_db(|history| &mut history.placed_elsewhere),
+        ),
+        (
+            "db debug dump",
+            with_db(|history| &mut history.listed_elsewhere),
+        ),
         ("web", with_db(|history| &mut history.placed_here)),
         ("web", with_db(|history| &mut history.traces_here)),
     ] {
@@ -300,30 +325,42 @@ fn a_service_with_a_volume_moves_or_doubles_only_with_the_option() {
             .text;
 
         assert!(text.contains("--new-volumes db"), "{history:?}: {text}");
-        assert_eq!(placement.check_volumes(&history, &names("db"), "setup"), Ok(()));
+        assert_eq!(
+            placement.check_volumes(&history, &names("db"), "setup"),
+            Ok(())
+        );
     }
 
     // The option is needed only once.
     let mut doubled = running_elsewhere("db");
     doubled.placed_here = names("db");
     let placement = placed(Some("db debug dump"), "").unwrap();
-    assert_eq!(placement.check_volumes(&doubled, &names(""), "setup"), Ok(()));
+    assert_eq!(
+        placement.check_volumes(&doubled, &names(""), "setup"),
+        Ok(())
+    );
 }
 
 #[test]
 fn a_service_without_a_host_is_never_passed_over_in_silence() {
     let project = parse("services: {db: {}, queue: {}, tool: {profiles: [tools]}}");
-    let mut placement = Placement::new(&project, Some(&Choice::Only(names("db"))), "", |_| false).unwrap();
+    let mut placement =
+        Placement::new(&project, Some(&Choice::Only(names("db"))), "", |_| false).unwrap();
 
     let host_map = HostMap([("one".to_owned(), names("db"))].into());
-    let text = placement.check_host_map(&project, &host_map).unwrap_err().text;
+    let text = placement
+        .check_host_map(&project, &host_map)
+        .unwrap_err()
+        .text;
     assert!(text.starts_with("No host would run queue."), "{text}");
 
     placement.warn_of_unplaced(&History {
         known: Some(names("db")),
         ..History::default()
     });
-    assert!(matches!(&placement.warnings[..], [only] if only.starts_with("queue runs on no other host")));
+    assert!(
+        matches!(&placement.warnings[..], [only] if only.starts_with("queue runs on no other host"))
+    );
 }
 
 #[test]
@@ -334,10 +371,18 @@ fn an_image_is_built_only_where_a_service_needs_it() {
       worker: {image: app}
       db: {image: postgres}";
     let project = parse(text);
-    for (excluded, skipped) in [("base web db", 0), ("web worker", 1), ("base web worker", 2)] {
+    for (excluded, skipped) in [
+        ("base web db", 0),
+        ("web worker", 1),
+        ("base web worker", 2),
+    ] {
         let text = services_section(&project, excluded);
         assert_eq!(text.matches("build: !reset").count(), skipped, "{text}");
-        assert_eq!(text.matches("image: \"postgres\"").count(), skipped, "{text}");
+        assert_eq!(
+            text.matches("image: \"postgres\"").count(),
+            skipped,
+            "{text}"
+        );
     }
 }
 

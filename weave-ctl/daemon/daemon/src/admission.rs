@@ -112,7 +112,10 @@ impl Admission {
                 return false;
             }
         }
-        let bucket = self.rates.entry(key).or_insert_with(|| TokenBucket::new(now));
+        let bucket = self
+            .rates
+            .entry(key)
+            .or_insert_with(|| TokenBucket::new(now));
         bucket.take(now, quota.rate)
     }
 
@@ -125,10 +128,15 @@ impl Admission {
         let mut networks = HashMap::new();
         let mut sources = HashMap::new();
         for (_, handshake) in same_class() {
-            *networks.entry(network_of(handshake.source)).or_insert(0_usize) += 1;
+            *networks
+                .entry(network_of(handshake.source))
+                .or_insert(0_usize) += 1;
             *sources.entry(handshake.source).or_insert(0_usize) += 1;
         }
-        if sources.get(&new.source).is_some_and(|n| *n >= quota.per_source) {
+        if sources
+            .get(&new.source)
+            .is_some_and(|n| *n >= quota.per_source)
+        {
             return Some(*same_class().find(|(_, h)| h.source == new.source)?.0);
         }
         if same_class().count() < quota.total {
@@ -219,7 +227,12 @@ mod tests {
         let mut admission = Admission::default();
         // More sources than slots, spread over the whole address space.
         let scattered = |n: u32| IpAddr::from((n << 12).to_be_bytes());
-        assert_admitted(&mut admission, (1..2000).map(scattered), host(1), Class::Known);
+        assert_admitted(
+            &mut admission,
+            (1..2000).map(scattered),
+            host(1),
+            Class::Known,
+        );
         assert!(admission.take_rejected() > 1500);
         // An unknown host shares an address with a known peer.
         let now = Duration::from_secs(30);
@@ -261,7 +274,9 @@ mod tests {
         let mut admission = Admission::default();
         let mut count = 0;
         for millis in 0..10_000 {
-            if let Some(admitted) = admission.admit(Duration::from_millis(millis), host(1), Class::Unknown) {
+            if let Some(admitted) =
+                admission.admit(Duration::from_millis(millis), host(1), Class::Unknown)
+            {
                 admission.done(admitted.ticket);
                 count += 1;
             }
@@ -274,7 +289,8 @@ mod tests {
     fn the_number_of_tracked_sources_is_limited() {
         let mut admission = Admission::default();
         for n in 0..10_000 {
-            if let Some(admitted) = admission.admit(Duration::from_micros(n.into()), host(n), Class::Unknown)
+            if let Some(admitted) =
+                admission.admit(Duration::from_micros(n.into()), host(n), Class::Unknown)
             {
                 admission.done(admitted.ticket);
             }

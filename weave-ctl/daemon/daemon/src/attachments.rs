@@ -16,10 +16,17 @@ const TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Returns the inspector's source. `docker` is the address of the engine, or empty.
 pub(crate) fn source(endpoints: Endpoints, docker: String, data_dir: PathBuf) -> Attachments {
-    Box::new(move |wanted| list(endpoints.clone(), docker.clone(), data_dir.clone(), wanted).boxed())
+    Box::new(move |wanted| {
+        list(endpoints.clone(), docker.clone(), data_dir.clone(), wanted).boxed()
+    })
 }
 
-async fn list(endpoints: Endpoints, docker: String, data_dir: PathBuf, wanted: Wanted) -> Vec<Attachment> {
+async fn list(
+    endpoints: Endpoints,
+    docker: String,
+    data_dir: PathBuf,
+    wanted: Wanted,
+) -> Vec<Attachment> {
     let matching = async |key: &'static str, value: &'static str| {
         if !wanted.states || docker.is_empty() {
             return Vec::new();
@@ -39,7 +46,11 @@ async fn list(endpoints: Endpoints, docker: String, data_dir: PathBuf, wanted: W
         if !wanted.states || docker.is_empty() {
             return Vec::new();
         }
-        let listed = timeout(TIMEOUT, weave_docker::plugin::stopped::list(&docker, &data_dir)).await;
+        let listed = timeout(
+            TIMEOUT,
+            weave_docker::plugin::stopped::list(&docker, &data_dir),
+        )
+        .await;
         listed.ok().and_then(Result::ok).unwrap_or_default()
     };
     let (records, stopped, paused, unhealthy) = tokio::join!(

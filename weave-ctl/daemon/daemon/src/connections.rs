@@ -181,12 +181,16 @@ impl Connections {
         }
         self.next.0 += 1;
         let input = match accepted {
-            Accepted::Stream(_) | Accepted::Applicant(..) if connected.is_over_udp() => return None,
+            Accepted::Stream(_) | Accepted::Applicant(..) if connected.is_over_udp() => {
+                return None;
+            }
             Accepted::Stream(ticket) => {
                 take_stream(ticket, connected.into());
                 return None;
             }
-            Accepted::Applicant(key, token, host) => Input::Applicant(self.next, (key, token, host)),
+            Accepted::Applicant(key, token, host) => {
+                Input::Applicant(self.next, (key, token, host))
+            }
             Accepted::Peer(features) => Input::Connected(Box::new(Handshake {
                 mesh: CompletedHandshake {
                     conn: self.next,
@@ -222,7 +226,9 @@ impl Connections {
                 }
                 tokio::spawn(Arc::clone(shared).dial(target, names, effort));
             }
-            ConnectionCommand::Resolve(name) => drop(tokio::spawn(Arc::clone(shared).resolve(name))),
+            ConnectionCommand::Resolve(name) => {
+                drop(tokio::spawn(Arc::clone(shared).resolve(name)))
+            }
             ConnectionCommand::DialUdp { target } => {
                 tokio::spawn(Arc::clone(shared).dial_udp(target, self.udp.clone()));
             }
@@ -239,7 +245,12 @@ impl Connections {
                 let round_trip = Arc::<AtomicU32>::default();
                 let proven = reader.authenticated();
                 let mut tasks = JoinSet::new();
-                tasks.spawn(read(Arc::clone(shared), conn, reader, Arc::clone(&round_trip)));
+                tasks.spawn(read(
+                    Arc::clone(shared),
+                    conn,
+                    reader,
+                    Arc::clone(&round_trip),
+                ));
                 tasks.spawn(write(Arc::clone(shared), conn, writer, bodies));
                 let live = Live {
                     writer: queue,
@@ -277,7 +288,9 @@ impl Connections {
 
     fn send_and_close(&mut self, conn: ConnId, body: Vec<u8>) {
         if let Some(connected) = self.unstarted.remove(&conn) {
-            tokio::spawn(async move { timeout(LAST_MESSAGE_TIMEOUT, connected.send_and_close(&body)).await });
+            tokio::spawn(async move {
+                timeout(LAST_MESSAGE_TIMEOUT, connected.send_and_close(&body)).await
+            });
         }
     }
 
@@ -318,7 +331,8 @@ impl Shared {
     /// Returns the error for a failure, and passes on the records that have come with it.
     async fn explain(&self, error: HandshakeFailure) -> ConnectionError {
         let reported = ConnectionError::new(error.kind(), &error);
-        if let HandshakeFailure::Refused { records, .. } | HandshakeFailure::Unwelcome(_, _, records) = error
+        if let HandshakeFailure::Refused { records, .. }
+        | HandshakeFailure::Unwelcome(_, _, records) = error
         {
             self.send(Event::Refused(records)).await;
         }
@@ -328,7 +342,9 @@ impl Shared {
 
 /// Returns the current password and the previous one.
 fn both(passwords: Option<&Passwords>) -> (Option<&Password>, Option<&Password>) {
-    passwords.map_or((None, None), |all| (Some(&all.current), all.previous.as_ref()))
+    passwords.map_or((None, None), |all| {
+        (Some(&all.current), all.previous.as_ref())
+    })
 }
 
 async fn read(shared: Arc<Shared>, conn: ConnId, mut reader: Reader, round_trip: Arc<AtomicU32>) {
@@ -340,7 +356,9 @@ async fn read(shared: Arc<Shared>, conn: ConnId, mut reader: Reader, round_trip:
         let micros = reader.round_trip().map_or(0, |time| time.as_micros());
         round_trip.store(u32::try_from(micros).unwrap_or(u32::MAX), Ordering::Relaxed);
         let input = MeshInput::Received { conn, message };
-        shared.send(Event::Mesh(input, reader.take_reservation())).await;
+        shared
+            .send(Event::Mesh(input, reader.take_reservation()))
+            .await;
     }
 }
 
@@ -381,7 +399,10 @@ mod tests {
     }
 
     /// Returns the connections of a host that accepts at the returned port of 127.0.0.1 until the tasks are dropped.
-    fn host(passwords: Option<Passwords>, trusted: TrustedSubnets) -> (Connections, SocketAddr, JoinSet<()>) {
+    fn host(
+        passwords: Option<Passwords>,
+        trusted: TrustedSubnets,
+    ) -> (Connections, SocketAddr, JoinSet<()>) {
         let connections = Connections::new(
             HandshakeConfig {
                 features: features(1),
@@ -413,7 +434,9 @@ mod tests {
     #[tokio::test]
     async fn silent_connections_do_not_block_new_peers() {
         let (mut connections, to_us, _tasks) = host(None, TrustedSubnets::default());
-        connections.execute(ConnectionCommand::KnownPeers(vec!["127.0.0.3".parse().unwrap()]));
+        connections.execute(ConnectionCommand::KnownPeers(vec![
+            "127.0.0.3".parse().unwrap(),
+        ]));
         let from = |host: String| weave_transport::dial(to_us, Some(host.parse().unwrap()));
         let mut silent = Vec::new();
         for n in 0..18 * 16 {
@@ -431,7 +454,10 @@ mod tests {
             )
             .await
             .unwrap();
-            assert_eq!(next_handshake(&mut connections).await.mesh.features.uid, uid);
+            assert_eq!(
+                next_handshake(&mut connections).await.mesh.features.uid,
+                uid
+            );
         }
     }
 
@@ -482,7 +508,8 @@ mod tests {
             current: password.clone(),
             previous: None,
         };
-        let (mut connections, to_us, _tasks) = host(Some(passwords), "127.0.0.2/32".parse().unwrap());
+        let (mut connections, to_us, _tasks) =
+            host(Some(passwords), "127.0.0.2/32".parse().unwrap());
         for (host, trusted) in [("127.0.0.2", true), ("127.0.0.3", false)] {
             let host: IpAddr = host.parse().unwrap();
             let stream = weave_transport::dial(to_us, Some(host)).await.unwrap();

@@ -34,7 +34,9 @@ pub(crate) enum ExitReason {
 
 /// Returns the time for a node whose monotonic clock began at `started`.
 pub(crate) fn time_since(started: Instant) -> Time {
-    let unix = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    let unix = SystemTime::now()
+        .duration_since(UNIX_EPOCH)
+        .unwrap_or_default();
     Time {
         now: started.elapsed(),
         // Linux has had this clock since 2.6.39.
@@ -96,7 +98,10 @@ impl Daemon {
             {
                 return Ok(reason);
             }
-            let deadline = self.node.next_deadline().map(|at| (self.started + at).into());
+            let deadline = self
+                .node
+                .next_deadline()
+                .map(|at| (self.started + at).into());
             if let Some(deadline) = deadline.filter(|at| *at != timer.deadline()) {
                 timer.as_mut().reset(deadline);
             }

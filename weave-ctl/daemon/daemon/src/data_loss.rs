@@ -34,7 +34,10 @@ impl PreviousInstallation {
     pub(crate) async fn find(paths: &Paths, nl: &Netlink) -> Result<Option<Self>, NetError> {
         let found = |name, evidence| Ok(Some(Self { name, evidence }));
         if let Ok(text) = std::fs::read_to_string(paths.data_dir.join(MEMBER_FILE)) {
-            return found(text.trim().parse().ok(), "it has belonged to an address ring");
+            return found(
+                text.trim().parse().ok(),
+                "it has belonged to an address ring",
+            );
         }
         let has_peers = |name: &str| read_peers(&paths.run_dir.join(name)).is_some();
         if has_peers(OPEN_PEERS_FILE) || has_peers(PEERS_FILE) {
@@ -73,9 +76,11 @@ pub async fn history(paths: &Paths, nl: &Netlink) -> Result<History, NetError> {
 /// Returns the file with a copy of the remembered peers. Like running containers, it lasts until the next boot. Peers
 /// that have joined without a password are kept apart, because they must not be dialled with one.
 pub(crate) fn peers_file(paths: &Paths, is_encrypted: bool) -> PathBuf {
-    paths
-        .run_dir
-        .join(if is_encrypted { PEERS_FILE } else { OPEN_PEERS_FILE })
+    paths.run_dir.join(if is_encrypted {
+        PEERS_FILE
+    } else {
+        OPEN_PEERS_FILE
+    })
 }
 
 /// Reads [`peers_file`]; `None` if it lists no peer.
@@ -138,7 +143,10 @@ mod tests {
             None
         );
         std::fs::write(dir.path().join(MEMBER_FILE), "02:00:00:00:00:07\n").unwrap();
-        let found = PreviousInstallation::find(&paths, &nl).await.unwrap().unwrap();
+        let found = PreviousInstallation::find(&paths, &nl)
+            .await
+            .unwrap()
+            .unwrap();
         assert_eq!(found.name, PeerName::from_u64(0x0200_0000_0007));
     }
 }

@@ -23,7 +23,9 @@ pub(crate) const HAS_KEY: &str = "has-key";
 /// # Errors
 /// Fails if there are copies, but none can be read.
 pub fn load(directories: &[PathBuf]) -> anyhow::Result<Option<Credentials>> {
-    let files = directories.iter().map(|directory| directory.join(CREDENTIALS));
+    let files = directories
+        .iter()
+        .map(|directory| directory.join(CREDENTIALS));
     let copies = files.filter(|file| file.symlink_metadata().is_ok()).map(|file| {
         let read = fs::read(&file).and_then(|bytes| {
             // The parser's message could quote the key.
@@ -43,7 +45,8 @@ pub fn save(directories: &[PathBuf], credentials: &Credentials) -> anyhow::Resul
     let mut result = Ok(());
     for directory in directories {
         let saved = replace_private(&directory.join(CREDENTIALS), &text);
-        result = result.and(saved.map_err(|error| anyhow::anyhow!("{}: {error}", directory.display())));
+        result =
+            result.and(saved.map_err(|error| anyhow::anyhow!("{}: {error}", directory.display())));
     }
     result
 }
@@ -54,7 +57,8 @@ pub fn save(directories: &[PathBuf], credentials: &Credentials) -> anyhow::Resul
 /// # Errors
 /// Fails if the saved state cannot be read.
 pub fn name_for_new_key(options: &LaunchOptions) -> anyhow::Result<PeerName> {
-    let file = Some(options.paths.data_dir.join(weave_store::FILE_NAME)).filter(|file| file.exists());
+    let file =
+        Some(options.paths.data_dir.join(weave_store::FILE_NAME)).filter(|file| file.exists());
     let saved = file.map(|file| Store::open(file)?.load()).transpose()?;
     let known = options.name.or_else(|| Some(saved?.identity?.name));
     Ok(known.unwrap_or_else(|| PeerIdentity::name_of(rand::random())))
@@ -70,9 +74,15 @@ pub(crate) fn at_start(
     has_password: bool,
 ) -> anyhow::Result<HostKey> {
     let directories = &options.saved_password.directories;
-    let had_key = store.load()?.flags.get(HAS_KEY).is_some_and(|flag| flag == "yes");
+    let had_key = store
+        .load()?
+        .flags
+        .get(HAS_KEY)
+        .is_some_and(|flag| flag == "yes");
     if options.host_key == Some(false) {
-        let files = directories.iter().map(|directory| directory.join(CREDENTIALS));
+        let files = directories
+            .iter()
+            .map(|directory| directory.join(CREDENTIALS));
         for file in files.filter(|file| file.exists()) {
             fs::remove_file(&file).with_context(|| format!("cannot remove {}", file.display()))?;
         }
@@ -98,7 +108,9 @@ pub(crate) fn at_start(
                 options.paths.data_dir.display()
             )
         }
-        None if has_password && options.kubernetes.is_none() => HostKey::Spare(SecretKey::generate()),
+        None if has_password && options.kubernetes.is_none() => {
+            HostKey::Spare(SecretKey::generate())
+        }
         None => HostKey::None,
     })
 }

@@ -61,9 +61,13 @@ impl Inventory {
             .iter()
             .filter(|one| one.uses.contains(&Use::Expose))
         {
-            items.insert(format!("the exposed address in {}", network_of(exposed.cidr)));
+            items.insert(format!(
+                "the exposed address in {}",
+                network_of(exposed.cidr)
+            ));
         }
-        let describe = |name: &str, of: &str| format!("the name {} ({of})", name.trim_end_matches('.'));
+        let describe =
+            |name: &str, of: &str| format!("the name {} ({of})", name.trim_end_matches('.'));
         for record in stored.attached.values().flat_map(Record::deserialize) {
             items.extend(
                 record

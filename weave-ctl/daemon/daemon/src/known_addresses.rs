@@ -32,7 +32,8 @@ impl KnownAddresses {
         table.confirmed.extend(addresses);
         if table.confirmed.len() > MAX_ADDRESSES {
             let mut calls: Vec<u64> = table.confirmed.values().copied().collect();
-            let (_, oldest_to_keep, _) = calls.select_nth_unstable_by(MAX_ADDRESSES / 2, |a, b| b.cmp(a));
+            let (_, oldest_to_keep, _) =
+                calls.select_nth_unstable_by(MAX_ADDRESSES / 2, |a, b| b.cmp(a));
             let oldest_to_keep = *oldest_to_keep;
             table.confirmed.retain(|_, call| *call >= oldest_to_keep);
         }
@@ -56,7 +57,9 @@ mod tests {
         for n in 0..100_000 {
             known.remember([host(n), host(0)]);
         }
-        assert!(known.contains(host(0)) && known.contains(host(99_999)) && !known.contains(host(1)));
+        assert!(
+            known.contains(host(0)) && known.contains(host(99_999)) && !known.contains(host(1))
+        );
         assert!(
             known
                 .0

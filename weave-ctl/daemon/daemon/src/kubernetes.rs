@@ -60,13 +60,18 @@ pub(super) async fn run(parts: Parts) {
     let (set_ready, ready) = oneshot::channel();
     let bridge = async {
         readiness.send_modify(|state| {
-            *state = Err("the node has no address in the pod network yet: see 'weave doctor'".to_owned())
+            *state =
+                Err("the node has no address in the pod network yet: see 'weave doctor'".to_owned())
         });
         retry("give the bridge an address", || {
             bridge::expose(&settings.expose, &endpoints)
         })
         .await;
-        let addresses = Vec::from_iter(host.addresses(Use::Expose).iter().map(|one| one.ip().to_string()));
+        let addresses = Vec::from_iter(
+            host.addresses(Use::Expose)
+                .iter()
+                .map(|one| one.ip().to_string()),
+        );
         let _ = set_ready.send(addresses.join(","));
 
         let takeover = weave_net::Takeover {

@@ -59,7 +59,10 @@ impl LineFormatter {
             RATE
         };
         let mut budgets = self.budgets.lock().unwrap_or_else(PoisonError::into_inner);
-        let suppressed = budgets.entry(statement.callsite()).or_default().take(now, rate)?;
+        let suppressed = budgets
+            .entry(statement.callsite())
+            .or_default()
+            .take(now, rate)?;
         if suppressed > 0 {
             remarks += &format!(" ({suppressed} similar lines were suppressed)");
         }
@@ -89,7 +92,11 @@ where
             tracing::Level::DEBUG | tracing::Level::TRACE => ("DEBU", ""),
         };
         let Fields(mut fields) = fields;
-        let message = fields.remove("message").as_ref().map(plain).unwrap_or_default();
+        let message = fields
+            .remove("message")
+            .as_ref()
+            .map(plain)
+            .unwrap_or_default();
         let mut spans = Vec::new();
         for span in context.event_scope().into_iter().flatten() {
             spans.insert(0, span.name());
@@ -149,7 +156,9 @@ fn text_line(message: &str, fields: &Map<String, Value>) -> String {
 }
 
 fn plain(value: &Value) -> String {
-    value.as_str().map_or_else(|| value.to_string(), str::to_owned)
+    value
+        .as_str()
+        .map_or_else(|| value.to_string(), str::to_owned)
 }
 
 /// Fields of an event or a span.
@@ -160,7 +169,11 @@ impl Fields {
     /// Returns the level of an event with these fields. The daemon's end can cut off any request, which is no reason for
     /// a warning.
     fn severity(&self, level: tracing::Level) -> tracing::Level {
-        let error = self.0.get("error").and_then(Value::as_str).unwrap_or_default();
+        let error = self
+            .0
+            .get("error")
+            .and_then(Value::as_str)
+            .unwrap_or_default();
         if level == tracing::Level::WARN && error.ends_with(&RequestError::Stopping.to_string()) {
             return tracing::Level::INFO;
         }
@@ -243,9 +256,17 @@ mod tests {
         let stopping = weave_endpoints::Error::from(RequestError::Stopping);
         for (error, level, expected) in [
             (stopping.to_string(), Level::WARN, Level::INFO),
-            (format!("cannot attach: {stopping}"), Level::WARN, Level::INFO),
+            (
+                format!("cannot attach: {stopping}"),
+                Level::WARN,
+                Level::INFO,
+            ),
             (stopping.to_string(), Level::DEBUG, Level::DEBUG),
-            (RequestError::Cancelled.to_string(), Level::WARN, Level::WARN),
+            (
+                RequestError::Cancelled.to_string(),
+                Level::WARN,
+                Level::WARN,
+            ),
         ] {
             let fields = Fields(Map::from_iter([("error".to_owned(), error.into())]));
             assert_eq!(fields.severity(level), expected);

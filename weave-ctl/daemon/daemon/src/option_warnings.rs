@@ -28,12 +28,21 @@ pub fn unusable_values(options: &LaunchOptions) -> Vec<(&'static str, String)> {
         ("ipalloc-default-subnet", subnet.map(usable::pool)),
         ("ipalloc-range6", prefix.map(usable::subnet)),
         ("host", options.config.host.map(usable::host_or_all)),
-        ("dns-listen-address", dns.map(|at| listeners(&at.to_string()))),
+        (
+            "dns-listen-address",
+            dns.map(|at| listeners(&at.to_string())),
+        ),
         ("http-addr", Some(listeners(&options.config.http_addr))),
         ("status-addr", Some(listeners(&options.config.status_addr))),
-        ("metrics-addr", Some(listeners(&options.config.metrics_addr))),
+        (
+            "metrics-addr",
+            Some(listeners(&options.config.metrics_addr)),
+        ),
         ("proxy-listen", Some(proxy.try_for_each(usable::listener))),
-        ("trusted-subnets", Some(hosts(&options.config.trusted_subnets))),
+        (
+            "trusted-subnets",
+            Some(hosts(&options.config.trusted_subnets)),
+        ),
         ("peers-behind", Some(hosts(&options.config.peers_behind))),
         (
             "rekey-after",
@@ -59,7 +68,9 @@ pub fn absent_addresses(options: &LaunchOptions) -> Vec<AbsentAddress> {
         let parsed = list
             .split(',')
             .map(|address| address.trim().parse::<SocketAddr>());
-        parsed.filter_map(|address| Some(address.ok()?.ip())).collect()
+        parsed
+            .filter_map(|address| Some(address.ok()?.ip()))
+            .collect()
     };
     let dns = options.dns.as_ref().and_then(|dns| dns.listen);
     let all = [

@@ -37,7 +37,10 @@ pub(crate) enum IdentityError {
 }
 
 /// Determines the peer name. The caller saves the name, so that changes of hardware or image do not change it.
-pub(crate) fn peer_name(sources: &Sources<'_>, rng: &mut impl Rng) -> Result<PeerName, IdentityError> {
+pub(crate) fn peer_name(
+    sources: &Sources<'_>,
+    rng: &mut impl Rng,
+) -> Result<PeerName, IdentityError> {
     if let Some(name) = sources.given.or(sources.persisted) {
         return Ok(name);
     }
@@ -61,19 +64,27 @@ fn system_ids(sources: &Sources<'_>) -> Result<Vec<u8>, IdentityError> {
             let path = root.join(file);
             match std::fs::read(&path) {
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-                result => return result.map_err(|source| IdentityError::Unreadable { path, source }),
+                result => {
+                    return result.map_err(|source| IdentityError::Unreadable { path, source });
+                }
             }
         }
         Ok(Vec::new())
     };
-    let mut data = first_of(sources.host_root, ["etc/machine-id", "var/lib/dbus/machine-id"])?;
+    let mut data = first_of(
+        sources.host_root,
+        ["etc/machine-id", "var/lib/dbus/machine-id"],
+    )?;
     let uuids = ["sys/class/dmi/id/product_uuid", "sys/hypervisor/uuid"];
     data.extend(first_of(sources.root, uuids)?);
     Ok(data)
 }
 
 fn hash(data: &[u8]) -> PeerName {
-    let digest = Sha256::new().chain_update(SALT).chain_update(data).finalize();
+    let digest = Sha256::new()
+        .chain_update(SALT)
+        .chain_update(data)
+        .finalize();
     let mut mac = [0; 6];
     for (to, from) in mac.iter_mut().zip(digest) {
         *to = from;
@@ -126,7 +137,10 @@ mod tests {
         assert_eq!(hash(UUID.as_bytes()).to_string(), "f6:d5:8f:0a:75:fe");
         let (product, hypervisor) = ("sys/class/dmi/id/product_uuid", "sys/hypervisor/uuid");
         let both = "be:09:0b:d6:df:e7";
-        assert_eq!(derived(&[("etc/machine-id", MACHINE), (product, UUID)]), both);
+        assert_eq!(
+            derived(&[("etc/machine-id", MACHINE), (product, UUID)]),
+            both
+        );
         assert_eq!(
             derived(&[("var/lib/dbus/machine-id", MACHINE), (hypervisor, UUID)]),
             both

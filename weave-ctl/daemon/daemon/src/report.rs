@@ -66,9 +66,13 @@ impl Reporter {
         report.notices.extend(not_isolated.map(Notice::NotIsolated));
 
         let problems = problems::all();
-        report.notices.extend(self.endpoints.degraded(&problems).await);
+        report
+            .notices
+            .extend(self.endpoints.degraded(&problems).await);
 
-        if let (Some(dns), Some(server), Some(options)) = (&mut report.dns, &self.dns, &self.options.dns) {
+        if let (Some(dns), Some(server), Some(options)) =
+            (&mut report.dns, &self.dns, &self.options.dns)
+        {
             dns.upstream = server.upstream();
             dns.address = server.address().to_string();
             dns.ttl = options.ttl;
@@ -84,9 +88,11 @@ impl Reporter {
         process.data_dir = self.options.paths.data_dir.display().to_string();
         process.open_files = std::fs::read_dir("/proc/self/fd").map_or(0, Iterator::count) as u64;
         process.open_files_limit = getrlimit(Resource::RLIMIT_NOFILE).unwrap_or_default().0;
-        process
-            .problems
-            .extend(absent_addresses(&self.options).iter().map(ToString::to_string));
+        process.problems.extend(
+            absent_addresses(&self.options)
+                .iter()
+                .map(ToString::to_string),
+        );
         process.problems.extend(self.standby.failure());
         process.problems.extend(self.watchdog.failure());
         process.problems.extend(self.dns_port_fallback());

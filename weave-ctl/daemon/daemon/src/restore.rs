@@ -79,7 +79,11 @@ pub fn merge(
     );
 
     for exposed in old.exposed {
-        match current.exposed.iter_mut().find(|own| own.cidr == exposed.cidr) {
+        match current
+            .exposed
+            .iter_mut()
+            .find(|own| own.cidr == exposed.cidr)
+        {
             Some(own) => own.uses.extend(exposed.uses),
             None if taken.contains(&exposed.cidr.ip()) => {}
             None => current.exposed.push(exposed),
@@ -87,7 +91,11 @@ pub fn merge(
     }
     backup.set_exposed(&current.exposed);
     for service in old.services {
-        if current.services.iter().all(|own| own.listen != service.listen) {
+        if current
+            .services
+            .iter()
+            .all(|own| own.listen != service.listen)
+        {
             current.services.push(service);
         }
     }
@@ -117,13 +125,18 @@ pub fn merge(
 /// backup is wrong: theirs, and those of later containers, which the daemon claims at its start. An ended container would
 /// otherwise release an address that a later one uses.
 fn drop_ended_containers(backup: &mut Snapshot, old: &Stored, ports: &[Link]) -> BTreeSet<IpAddr> {
-    let addresses_of = |port: &Link| port.identity().map(|identity| identity.addrs).unwrap_or_default();
+    let addresses_of = |port: &Link| {
+        port.identity()
+            .map(|identity| identity.addrs)
+            .unwrap_or_default()
+    };
     let mut outdated = BTreeSet::from_iter(ports.iter().flat_map(addresses_of));
     for (key, value) in &old.attached {
         let record = Record::deserialize(value).unwrap_or_default();
         let addresses = Vec::from_iter(record.networks().iter().map(IpNetwork::ip));
         let present = ports.iter().find(|port| record.has(port)).map(addresses_of);
-        if present.is_some_and(|present| addresses.iter().all(|address| present.contains(address))) {
+        if present.is_some_and(|present| addresses.iter().all(|address| present.contains(address)))
+        {
             outdated.retain(|address| !addresses.contains(address));
         } else if !record.port.is_empty() {
             backup.values.remove(&attached_key(key));
@@ -131,8 +144,9 @@ fn drop_ended_containers(backup: &mut Snapshot, old: &Stored, ports: &[Link]) ->
         }
     }
     backup.values.retain(|key, _| {
-        names::decode(key)
-            .is_none_or(|(owner, address, _)| owner.starts_with(NO_CONTAINER) || !outdated.contains(&address))
+        names::decode(key).is_none_or(|(owner, address, _)| {
+            owner.starts_with(NO_CONTAINER) || !outdated.contains(&address)
+        })
     });
     outdated
 }

@@ -51,8 +51,9 @@ impl SavedPassword {
     }
 
     fn replaced(&self) -> BTreeSet<String> {
-        let text =
-            |directory: &PathBuf| fs::read_to_string(directory.join(REPLACED_PASSWORDS)).unwrap_or_default();
+        let text = |directory: &PathBuf| {
+            fs::read_to_string(directory.join(REPLACED_PASSWORDS)).unwrap_or_default()
+        };
         let all: String = self.directories.iter().map(text).collect();
         all.lines().map(str::to_owned).collect()
     }
@@ -103,8 +104,12 @@ impl SavedPassword {
 }
 
 fn hash(password: &Password) -> String {
-    let hash = Sha256::new_with_prefix(b"weave replaced password\0").chain_update(password.as_bytes());
-    hash.finalize().iter().map(|byte| format!("{byte:02x}")).collect()
+    let hash =
+        Sha256::new_with_prefix(b"weave replaced password\0").chain_update(password.as_bytes());
+    hash.finalize()
+        .iter()
+        .map(|byte| format!("{byte:02x}"))
+        .collect()
 }
 
 fn read(path: &Path) -> Option<Password> {

@@ -22,7 +22,8 @@ pub(crate) struct Storage {
 
 impl Storage {
     fn save(&self, save: &Save) -> anyhow::Result<()> {
-        let fail_with = |why: Option<String>| why.map_or(Ok(()), |why| Err(anyhow::Error::msg(why)));
+        let fail_with =
+            |why: Option<String>| why.map_or(Ok(()), |why| Err(anyhow::Error::msg(why)));
         match save {
             Save::Addresses(changes) => self.store.save_ipam(changes)?,
             Save::LearntAddresses(changes) => self.store.save_ipam_or_delay(changes)?,

@@ -79,7 +79,8 @@ pub fn run(mut options: LaunchOptions) -> anyhow::Result<()> {
         .context("cannot start")?;
     #[cfg(target_env = "gnu")]
     runtime.spawn(crate::memory::release_regularly());
-    let is_service = std::env::var_os("INVOCATION_ID").is_some() && std::os::unix::process::parent_id() == 1;
+    let is_service =
+        std::env::var_os("INVOCATION_ID").is_some() && std::os::unix::process::parent_id() == 1;
     let is_supervised = is_service || options.launch.is_some();
     let ended = runtime.block_on(async {
         let mut signals = Signals::new(&options)?;
@@ -92,7 +93,9 @@ pub fn run(mut options: LaunchOptions) -> anyhow::Result<()> {
         } else {
             drop(connect);
         }
-        let store = Arc::new(Store::open(options.paths.data_dir.join(weave_store::FILE_NAME))?);
+        let store = Arc::new(Store::open(
+            options.paths.data_dir.join(weave_store::FILE_NAME),
+        )?);
         let mut passwords = take_passwords(&mut options);
         // A new peer name or a first password ends the daemon, and starts another one in this process.
         loop {
@@ -113,7 +116,9 @@ pub fn run(mut options: LaunchOptions) -> anyhow::Result<()> {
                 tracing::info!("=== restarting with another peer name ===");
             } else {
                 let is_restarted = signals.is_terminated && is_supervised;
-                standby.exit(is_restarted || reason == ExitReason::HandOver).await;
+                standby
+                    .exit(is_restarted || reason == ExitReason::HandOver)
+                    .await;
                 crate::last_error::clear(&options.paths.run_dir);
                 return anyhow::Ok(is_restarted);
             }
@@ -155,13 +160,18 @@ fn take_passwords(options: &mut LaunchOptions) -> Option<Passwords> {
 /// # Errors
 /// If the hard limit is too low for the daemon.
 pub fn raise_file_limit() -> anyhow::Result<()> {
-    let (soft, hard) = getrlimit(Resource::RLIMIT_NOFILE).context("cannot read the limit on open files")?;
+    let (soft, hard) =
+        getrlimit(Resource::RLIMIT_NOFILE).context("cannot read the limit on open files")?;
     anyhow::ensure!(
         hard >= MIN_OPEN_FILES,
         "weave may open only {hard} files, and needs at least {MIN_OPEN_FILES}. Raise the limit: 'ulimit -n {MAX_OPEN_FILES}' \
          in a shell, LimitNOFILE= in a systemd unit, --ulimit nofile= for a container."
     );
-    if let Err(error) = setrlimit(Resource::RLIMIT_NOFILE, soft.max(hard.min(MAX_OPEN_FILES)), hard) {
+    if let Err(error) = setrlimit(
+        Resource::RLIMIT_NOFILE,
+        soft.max(hard.min(MAX_OPEN_FILES)),
+        hard,
+    ) {
         tracing::warn!(%error, "cannot raise the limit on open files");
     }
     Ok(())
@@ -294,7 +304,8 @@ async fn run_once(
         listeners::leave_dns_port_free(&mut options, &nl).await;
     }
     let saved = SavedState::load(&options, store, &nl, bridge.as_ref(), is_encrypted).await?;
-    let initial = InitialPeers::choose(&mut options, &saved, matches!(host_key, HostKey::Saved(_)))?;
+    let initial =
+        InitialPeers::choose(&mut options, &saved, matches!(host_key, HostKey::Saved(_)))?;
     let warnings = absent_addresses(&options).into_iter();
     for line in warnings
         .map(|absent| absent.to_string())
@@ -377,7 +388,14 @@ async fn run_once(
 
     let domain = options.dns.as_ref().map(|dns| dns.domain.as_str());
     let endpoints = containers.endpoints.clone();
-    let (services, task) = Services::new(&handle, &host, store, endpoints, domain, saved.stored.services);
+    let (services, task) = Services::new(
+        &handle,
+        &host,
+        store,
+        endpoints,
+        domain,
+        saved.stored.services,
+    );
     tasks.spawn(task);
     let inventory = crate::inventory::Keeper::new(store, &options.paths)?;
     tasks.spawn(Arc::clone(&inventory).run());
@@ -408,7 +426,9 @@ async fn run_once(
         (&mut tasks, is_encrypted),
     );
     if let Some(settings) = options.kubernetes.clone() {
-        let password = passwords.as_ref().map(|passwords| passwords.current.clone());
+        let password = passwords
+            .as_ref()
+            .map(|passwords| passwords.current.clone());
         tasks.spawn(crate::kubernetes::run(crate::kubernetes::Parts {
             settings,
             node: handle.clone(),
@@ -449,7 +469,9 @@ async fn run_once(
         leave(&host, &handle).await;
     }
     drop(serving);
-    stop.send_replace(Some(ended.as_ref().err().copied().unwrap_or(ExitReason::Stop)));
+    stop.send_replace(Some(
+        ended.as_ref().err().copied().unwrap_or(ExitReason::Stop),
+    ));
     if let Some((docker, _)) = &docker {
         docker.begin_stop();
     }
@@ -569,7 +591,10 @@ fn serve_http(
 /// Completes with the reason when the daemon has to stop.
 async fn reason(mut stopped: watch::Receiver<Option<ExitReason>>) -> ExitReason {
     let reason = stopped.wait_for(Option::is_some).await;
-    reason.ok().and_then(|reason| *reason).unwrap_or(ExitReason::Stop)
+    reason
+        .ok()
+        .and_then(|reason| *reason)
+        .unwrap_or(ExitReason::Stop)
 }
 
 /// Writes the file in which commands find the addresses of this daemon.

@@ -84,9 +84,11 @@ impl Watchdog {
 
     /// Returns why the daemon is unprotected, for the report.
     pub(crate) fn failure(&self) -> Option<String> {
-        let text =
-            "the process weave-supervise has ended, so nothing would restart the daemon. Run 'weave restart'";
-        self.state.borrow().has_lost_supervisor.then(|| text.to_owned())
+        let text = "the process weave-supervise has ended, so nothing would restart the daemon. Run 'weave restart'";
+        self.state
+            .borrow()
+            .has_lost_supervisor
+            .then(|| text.to_owned())
     }
 }
 
@@ -127,7 +129,10 @@ fn relay(reports: &Receiver<()>, state: &watch::Sender<State>, standby: &Link) {
 /// Returns whether another thread of this process is runnable, or waits for a disk (`proc_pid_stat(5)`).
 fn has_busy_thread() -> bool {
     let own = nix::unistd::gettid().to_string();
-    let threads = fs::read_dir("/proc/self/task").into_iter().flatten().flatten();
+    let threads = fs::read_dir("/proc/self/task")
+        .into_iter()
+        .flatten()
+        .flatten();
 
     threads
         .filter(|thread| thread.file_name() != *own)

@@ -25,7 +25,11 @@ pub fn describe() -> String {
     let either = |condition, yes, no| if condition { yes } else { no };
     let compiler = weave_embedded::BPF_COMPILER.bytes();
     let is_static = cfg!(target_feature = "crt-static");
-    let Formats { protocol, data, api } = formats();
+    let Formats {
+        protocol,
+        data,
+        api,
+    } = formats();
     format!(
         "Build:        {}, {}, {}\nBPF compiler: {}\nFormats:      protocol {protocol}, data {data}, API {api}\n",
         either(cfg!(debug_assertions), "development", "release"),

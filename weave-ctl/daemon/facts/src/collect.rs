@@ -89,7 +89,11 @@ pub(super) async fn collect(env: &Env) -> Observations {
             for link in &links {
                 if bridge.without_program.contains(&link.name)
                     && let Ok(true) = nl
-                        .has_filter(link.index, weave_linux::TcDirection::Ingress, attach::PRIORITY)
+                        .has_filter(
+                            link.index,
+                            weave_linux::TcDirection::Ingress,
+                            attach::PRIORITY,
+                        )
                         .await
                 {
                     bridge.without_program.retain(|name| *name != link.name);
@@ -105,7 +109,11 @@ pub(super) async fn collect(env: &Env) -> Observations {
         }
 
         // A report without `process` comes from Weave Net, which does not create these firewall rules.
-        if root && report.as_ref().is_some_and(|report| report.process.is_some()) {
+        if root
+            && report
+                .as_ref()
+                .is_some_and(|report| report.process.is_some())
+        {
             let checked = firewall(&mut facts, env, &nl, &links, report.as_ref());
             if let Err(late) = time_limit::within(TIMEOUT, "nft", checked).await {
                 facts.port_rules = PortRules::Unchecked(late.to_string());
@@ -130,14 +138,24 @@ pub(super) async fn collect(env: &Env) -> Observations {
     Observations { report, facts }
 }
 
-async fn route_overlap(nl: &Netlink, range: Option<&str>, own_bridges: &[&str]) -> Option<RouteOverlap> {
+async fn route_overlap(
+    nl: &Netlink,
+    range: Option<&str>,
+    own_bridges: &[&str],
+) -> Option<RouteOverlap> {
     match overlap::check_network(nl, range?.parse().ok()?, own_bridges).await {
         Err(NetError::NetworkOverlap { network, route }) => Some(RouteOverlap { network, route }),
         _ => None,
     }
 }
 
-async fn firewall(facts: &mut HostFacts, env: &Env, nl: &Netlink, links: &[Link], report: Option<&Report>) {
+async fn firewall(
+    facts: &mut HostFacts,
+    env: &Env,
+    nl: &Netlink,
+    links: &[Link],
+    report: Option<&Report>,
+) {
     facts.port_rules = match mesh_ports::list(nl.ns()).await {
         Some(shown) => PortRules::Dropped(mesh_ports::dropped_packets(&shown)),
         None => PortRules::Absent,
@@ -150,13 +168,21 @@ async fn firewall(facts: &mut HostFacts, env: &Env, nl: &Netlink, links: &[Link]
     };
     traffic.set_dns_bridges(links, &env.docker_bridge);
     facts.blocking_chains = blocking_chains::find(nl, &traffic).await;
-    let bypasses_stack = |report: &&Report| report.router.connections.iter().any(Connection::bypasses_stack);
+    let bypasses_stack = |report: &&Report| {
+        report
+            .router
+            .connections
+            .iter()
+            .any(Connection::bypasses_stack)
+    };
     let Some(report) = report.filter(bypasses_stack) else {
         return;
     };
     let chains = blocking_chains::watching(nl, report.router.port.wrapping_add(1)).await;
     for chain in chains {
-        facts.skipped.push(format!("the firewall's chain '{chain}'"));
+        facts
+            .skipped
+            .push(format!("the firewall's chain '{chain}'"));
     }
     for underlay in report.fast_datapath.iter().flat_map(|fast| &fast.underlay) {
         let Some(link) = links.iter().find(|link| link.name == underlay.name) else {
@@ -170,7 +196,9 @@ async fn firewall(facts: &mut HostFacts, env: &Env, nl: &Netlink, links: &[Link]
         let own = filters.iter().copied().find(|at| *at == attach::PRIORITY);
         if filters.iter().any(|at| Some(*at) > own) {
             let name = &link.name;
-            facts.skipped.push(format!("the ingress filters of tc on {name}"));
+            facts
+                .skipped
+                .push(format!("the ingress filters of tc on {name}"));
         }
     }
 }
@@ -184,7 +212,9 @@ async fn fetch_report(client: &Client) -> (Option<Report>, Answer) {
     let client = client.clone().without_waiting();
     let answer = match tokio::time::timeout(TIMEOUT, client.request_report()).await {
         Err(_) => Answer::Timeout,
-        Ok(Err(RequestError::Connect { source, .. })) if source.kind() == std::io::ErrorKind::TimedOut => {
+        Ok(Err(RequestError::Connect { source, .. }))
+            if source.kind() == std::io::ErrorKind::TimedOut =>
+        {
             Answer::Timeout
         }
         Ok(Err(error @ RequestError::Connect { .. })) => Answer::NoConnection(error.to_string()),
@@ -204,7 +234,11 @@ async fn fetch_report(client: &Client) -> (Option<Report>, Answer) {
 /// Number of files that a process has open, and its soft limit. The report cannot tell, as it needs a free descriptor.
 fn open_files(pid: i32) -> Option<(u64, u64)> {
     let limits = fs::read_to_string(format!("/proc/{pid}/limits")).ok()?;
-    let limit = limits.split_once("Max open files")?.1.split_whitespace().next()?;
+    let limit = limits
+        .split_once("Max open files")?
+        .1
+        .split_whitespace()
+        .next()?;
     Some((
         fs::read_dir(format!("/proc/{pid}/fd")).ok()?.count() as u64,
         limit.parse().ok()?,
@@ -229,7 +263,9 @@ fn in_bpffs(dir: &Path) -> bool {
 
 fn disk(report: Option<&Report>, paths: &Paths) -> Option<Disk> {
     let process = report.and_then(|report| report.process.as_ref());
-    let dir = process.map_or(paths.data_dir.as_path(), |process| Path::new(&process.data_dir));
+    let dir = process.map_or(paths.data_dir.as_path(), |process| {
+        Path::new(&process.data_dir)
+    });
     let fs = nix::sys::statvfs::statvfs(nearest_existing(dir)).ok()?;
     let unit = fs.fragment_size();
     Some(Disk {
@@ -261,7 +297,9 @@ fn interfaces(facts: &mut HostFacts, report: Option<&Report>, links: &[Link]) {
     let loose = host_ends.filter(|link| link.master.is_none());
     facts.off_bridge = loose.map(|link| link.name.clone()).collect();
     let Some(bridge) = bridge else { return };
-    let ports = links.iter().filter(|link| link.master == Some(bridge.index));
+    let ports = links
+        .iter()
+        .filter(|link| link.master == Some(bridge.index));
     let ports: Vec<String> = ports.map(|link| link.name.clone()).collect();
     let fast = report.and_then(|report| report.fast_datapath.as_ref());
     let without_program = fast
@@ -322,7 +360,10 @@ async fn failed_attempts(records: &[Record]) -> Vec<FailedAttempt> {
     let now = UNIX_EPOCH.elapsed().unwrap_or_default();
     let mut found = Vec::new();
 
-    for record in records.iter().filter(|record| record.runtime == Runtime::Plugin) {
+    for record in records
+        .iter()
+        .filter(|record| record.runtime == Runtime::Plugin)
+    {
         for neighbour in silent_neighbours(record).await.unwrap_or_default() {
             let address = IpAddr::V4(neighbour.address);
 
@@ -343,17 +384,27 @@ async fn failed_attempts(records: &[Record]) -> Vec<FailedAttempt> {
 async fn silent_neighbours(record: &Record) -> Option<Vec<SilentNeighbour>> {
     let ns = record.container.namespace.as_ref()?.open().await?;
 
-    neighbours::silent(&Netlink::open(&ns).await.ok()?).await.ok()
+    neighbours::silent(&Netlink::open(&ns).await.ok()?)
+        .await
+        .ok()
 }
 
 fn holders(records: &[Record]) -> BTreeMap<IpAddr, Holder> {
     let mut holders = BTreeMap::new();
-    for record in records.iter().filter(|record| !record.container.name.is_empty()) {
+    for record in records
+        .iter()
+        .filter(|record| !record.container.name.is_empty())
+    {
         let holder = Holder {
             name: record.container.name.clone(),
             needs_restart: record.runtime == Runtime::Plugin,
         };
-        holders.extend(record.networks().iter().map(|own| (own.ip(), holder.clone())));
+        holders.extend(
+            record
+                .networks()
+                .iter()
+                .map(|own| (own.ip(), holder.clone())),
+        );
     }
     holders
 }
@@ -383,7 +434,11 @@ fn own_bridges(env: &Env, report: Option<&Report>) -> Vec<String> {
 
     let mut routes = weave_types::routes::read().unwrap_or_default();
     routes.retain(|route| route.device.starts_with("br-"));
-    routes.retain(|route| networks.iter().any(|network| network.subnet == route.destination));
+    routes.retain(|route| {
+        networks
+            .iter()
+            .any(|network| network.subnet == route.destination)
+    });
 
     let devices = routes.into_iter().map(|route| route.device);
     devices.chain([env.bridge.clone()]).collect()

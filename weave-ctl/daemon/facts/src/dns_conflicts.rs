@@ -24,7 +24,9 @@ pub(super) async fn find(dns: &Dns) -> DnsConflicts {
             .iter()
             .filter(|one| one["State"] != "running" || !dns.taken.is_empty());
         for id in suspects.filter_map(|one| one["Id"].as_str()) {
-            let container: Value = get(&format!("/containers/{id}/json")).await.unwrap_or_default();
+            let container: Value = get(&format!("/containers/{id}/json"))
+                .await
+                .unwrap_or_default();
             let name = text(&container["Name"]).trim_start_matches('/').to_owned();
             if is_blocked(&container, dns) {
                 found.blocked.push(name);
@@ -43,12 +45,16 @@ fn is_blocked(container: &Value, dns: &Dns) -> bool {
         .into_iter()
         .flatten();
     let mut bindings = ports.flat_map(|(_, bindings)| items(bindings));
-    let has_failed = container["State"]["Running"] == false && !text(&container["State"]["Error"]).is_empty();
-    has_failed && bindings.any(|binding| dns.sockets.iter().any(|socket| collides(binding, *socket)))
+    let has_failed =
+        container["State"]["Running"] == false && !text(&container["State"]["Error"]).is_empty();
+    has_failed
+        && bindings.any(|binding| dns.sockets.iter().any(|socket| collides(binding, *socket)))
 }
 
 fn collides(binding: &Value, socket: SocketAddrV4) -> bool {
-    let ip = text(&binding["HostIp"]).parse().unwrap_or(Ipv4Addr::UNSPECIFIED);
+    let ip = text(&binding["HostIp"])
+        .parse()
+        .unwrap_or(Ipv4Addr::UNSPECIFIED);
     let overlaps = ip.is_unspecified() || socket.ip().is_unspecified() || ip == *socket.ip();
     overlaps && text(&binding["HostPort"]).parse() == Ok(socket.port())
 }
@@ -59,7 +65,8 @@ fn is_misled(container: &Value, dns: &Dns) -> bool {
     let mut domains = items(&config["DnsSearch"]).chain([&container["Config"]["Domainname"]]);
     let mut servers = items(&config["Dns"]).filter_map(|server| text(server).parse().ok());
     container["State"]["Running"] == true
-        && domains.any(|domain| text(domain).trim_end_matches('.') == dns.domain.trim_end_matches('.'))
+        && domains
+            .any(|domain| text(domain).trim_end_matches('.') == dns.domain.trim_end_matches('.'))
         && servers.any(|server| dns.taken.contains(&server))
 }
 

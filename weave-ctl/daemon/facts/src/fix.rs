@@ -50,7 +50,9 @@ async fn adopt(env: &Env, peer: &str) -> Result<String, Failure> {
 async fn post(env: &Env, path: &str, peer: &str) -> Result<String, Failure> {
     let client = env.client();
     match client.request("POST", path, &[("peer", peer)]).await {
-        Ok(reply) if matches!(reply.status, 404 | 405) => bail!("this daemon does not support the repair"),
+        Ok(reply) if matches!(reply.status, 404 | 405) => {
+            bail!("this daemon does not support the repair")
+        }
         response => Ok(client.outcome(response)?.trim().replace('\n', "; ")),
     }
 }
@@ -62,7 +64,9 @@ async fn replug(port: &str, bridge: &str) -> Result<String, NetError> {
     let bridge = nl.link(bridge).await?;
     // The hairpin mode is kept. An interface outside any bridge has no mode to keep, and gets hairpin mode if it leads
     // to a container.
-    let hairpin = link.port.map_or(port.starts_with(HOST_END), |port| port.hairpin);
+    let hairpin = link
+        .port
+        .map_or(port.starts_with(HOST_END), |port| port.hairpin);
     bridge::reset_container_port(&nl, &link, &bridge, hairpin).await?;
     Ok(String::new())
 }

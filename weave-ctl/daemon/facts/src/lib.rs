@@ -48,7 +48,9 @@ async fn confirm(
     }
     tokio::time::sleep(RECHECK_DELAY).await;
     let (observations, mut again) = check(env).await;
-    again.retain(|finding| !finding.temporary || findings.iter().any(|first| finding.confirms(first)));
+    again.retain(|finding| {
+        !finding.temporary || findings.iter().any(|first| finding.confirms(first))
+    });
     weave_doctor::link_causes(&mut again);
     (observations, again)
 }

@@ -18,7 +18,8 @@ pub(super) fn users(
     standby: Option<i32>,
 ) -> Vec<PortUser> {
     let path = format!("/proc/net/{}", protocol.to_lowercase());
-    let tables = ["", "6"].map(|family| fs::read_to_string(format!("{path}{family}")).unwrap_or_default());
+    let tables =
+        ["", "6"].map(|family| fs::read_to_string(format!("{path}{family}")).unwrap_or_default());
     let lines = tables.iter().flat_map(|table| table.lines());
     let found: BTreeMap<u16, u64> = lines.filter_map(|line| socket(line, state)).collect();
     let user = |port| {
@@ -31,7 +32,10 @@ pub(super) fn users(
             who: owner(inode),
         })
     };
-    BTreeSet::from_iter(ports).into_iter().filter_map(user).collect()
+    BTreeSet::from_iter(ports)
+        .into_iter()
+        .filter_map(user)
+        .collect()
 }
 
 /// Local port and inode of a line in `/proc/net`, if the socket has this state.
@@ -57,7 +61,9 @@ fn has_socket(pid: i32, inode: u64) -> bool {
         .into_iter()
         .flatten()
         .flatten();
-    files.any(|file| fs::read_link(file.path()).is_ok_and(|link| link.as_os_str() == wanted.as_str()))
+    files.any(|file| {
+        fs::read_link(file.path()).is_ok_and(|link| link.as_os_str() == wanted.as_str())
+    })
 }
 
 #[cfg(test)]

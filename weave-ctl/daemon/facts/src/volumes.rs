@@ -36,10 +36,15 @@ fn volume_of(container: &Value) -> Option<ServiceVolume> {
 
 /// Returns the name or path of a mount whose data are meant to last, and stay on this host.
 fn local_data(mount: &Value) -> Option<&str> {
-    let is_anonymous = |name: &str| name.len() == 64 && name.bytes().all(|byte| byte.is_ascii_hexdigit());
+    let is_anonymous =
+        |name: &str| name.len() == 64 && name.bytes().all(|byte| byte.is_ascii_hexdigit());
     match mount["Type"].as_str()? {
-        "bind" => mount["Source"].as_str().filter(|path| !is_part_of_host(path)),
-        "volume" if mount["Driver"] == "local" => mount["Name"].as_str().filter(|name| !is_anonymous(name)),
+        "bind" => mount["Source"]
+            .as_str()
+            .filter(|path| !is_part_of_host(path)),
+        "volume" if mount["Driver"] == "local" => {
+            mount["Name"].as_str().filter(|name| !is_anonymous(name))
+        }
         _ => None,
     }
 }
@@ -52,19 +57,25 @@ mod tests {
 
     #[test]
     fn only_writable_lasting_data_count() {
-        let volume = |name: &str| json!({"Type": "volume", "Driver": "local", "Name": name, "RW": true});
+        let volume =
+            |name: &str| json!({"Type": "volume", "Driver": "local", "Name": name, "RW": true});
         for (mount, counts) in [
             (volume("shop_data"), true),
             (volume(&"a".repeat(64)), false),
-            (json!({"Type": "bind", "Source": "/srv/db", "RW": true}), true),
-            (json!({"Type": "bind", "Source": "/srv/db", "RW": false}), false),
+            (
+                json!({"Type": "bind", "Source": "/srv/db", "RW": true}),
+                true,
+            ),
+            (
+                json!({"Type": "bind", "Source": "/srv/db", "RW": false}),
+                false,
+            ),
             (
                 json!({"Type": "bind", "Source": "/var/run/docker.sock", "RW": true}),
                 false,
             ),
         ] {
-            let mut container =
-                json!({"Id": "1", "Labels": {"com.docker.compose.service": "db"}, "Mounts": [mount]});
+            let mut container = json!({"Id": "1", "Labels": {"com.docker.compose.service": "db"}, "Mounts": [mount]});
             assert_eq!(volume_of(&container).is_some(), counts, "{container}");
             container["Labels"]["weave.volumes"] = json!("ignore");
             assert_eq!(volume_of(&container), None);

@@ -49,7 +49,9 @@ pub fn install(conf_dir: &Path, bin_dir: &Path) -> io::Result<()> {
 }
 
 fn install_program(bin_dir: &Path) -> io::Result<()> {
-    let program = weave_embedded::RUNTIME_PLUGIN.bytes().map_err(io::Error::other)?;
+    let program = weave_embedded::RUNTIME_PLUGIN
+        .bytes()
+        .map_err(io::Error::other)?;
     for name in PLUGINS {
         replace(&bin_dir.join(name), &program, 0o755)?;
     }
@@ -78,7 +80,8 @@ fn with_capabilities(file: &Path) -> Option<String> {
         return None;
     }
     let plugin = config.pointer_mut("/plugins/0")?;
-    if *plugin != json!({"name": "weave", "type": PLUGINS[0], "hairpinMode": plugin["hairpinMode"]}) {
+    if *plugin != json!({"name": "weave", "type": PLUGINS[0], "hairpinMode": plugin["hairpinMode"]})
+    {
         return None;
     }
     plugin["capabilities"] = capabilities();

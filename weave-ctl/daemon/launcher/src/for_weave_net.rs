@@ -37,7 +37,8 @@ impl Destination {
             bail!("Weave Net is already running; stop it first with its 'weave stop'");
         }
         // A daemon that doesn't answer must not keep a host from going back.
-        let report = weave_client::within(REPORT_TIMEOUT, env.client().without_waiting().report()).await;
+        let report =
+            weave_client::within(REPORT_TIMEOUT, env.client().without_waiting().report()).await;
         if report.is_ok_and(|report| report.cluster.is_some_and(|cluster| cluster.locked)) {
             bail!(
                 "this cluster accepts only hosts with keys, so Weave Net would be cut off. Nothing was changed. To take all hosts \
@@ -91,7 +92,8 @@ impl Destination {
                 Self::Container(docker) => {
                     let directory = format!("/{DATA_CONTAINER}");
                     let copied =
-                        copy_into(docker, DATA_CONTAINER, &directory, "weavedata.db", &content).await;
+                        copy_into(docker, DATA_CONTAINER, &directory, "weavedata.db", &content)
+                            .await;
                     copied.map_err(|why| failed(&why))?;
                 }
                 Self::File(path) => replace_private(path, &content).map_err(|why| failed(&why))?,
@@ -122,9 +124,15 @@ pub(super) async fn prepare(env: &Env, destination: &Destination) -> Outcome {
     withdraw(&nl, &env.bridge).await?;
     let converted = migration::to_weave_net(&nl, &env.bridge, env.no_fastdp).await;
     note(match converted {
-        Ok(WeaveNetMode::FastDatapath) => "Ready for 'weave launch' of Weave Net 2, with its fast datapath.",
-        Ok(WeaveNetMode::SleeveOnly) => "Ready for 'weave launch' of Weave Net 2, with WEAVE_NO_FASTDP=1.",
-        Err(NetError::NoDevice(_)) if export.is_some() => "Ready for 'weave launch' of Weave Net 2.",
+        Ok(WeaveNetMode::FastDatapath) => {
+            "Ready for 'weave launch' of Weave Net 2, with its fast datapath."
+        }
+        Ok(WeaveNetMode::SleeveOnly) => {
+            "Ready for 'weave launch' of Weave Net 2, with WEAVE_NO_FASTDP=1."
+        }
+        Err(NetError::NoDevice(_)) if export.is_some() => {
+            "Ready for 'weave launch' of Weave Net 2."
+        }
         Err(NetError::NoDevice(_)) => {
             "weave has no state on this host. After 'weave-ctl reset', that of Weave Net is outdated: remove it before \
              its launch, with 'docker rm -v weavedb'."

@@ -78,7 +78,16 @@ pub fn prepare_launch(options: Vec<String>, env: &Env) -> Result<(Vec<String>, E
     };
     let start = block_on(prepare(&settings, &env, bridge, &source))?;
     let protection = protect(&settings, &source, start.shared, &mut env);
-    words.extend([settings.flags, start.flags, protection, options, start.peers].concat());
+    words.extend(
+        [
+            settings.flags,
+            start.flags,
+            protection,
+            options,
+            start.peers,
+        ]
+        .concat(),
+    );
     Ok((words, env))
 }
 
@@ -118,7 +127,12 @@ fn last_secret(env: &Env) -> Option<Shared> {
 }
 
 /// Sets the password, and returns the options that say what it protects.
-fn protect(settings: &Settings, source: &Source, shared: Option<Shared>, env: &mut Env) -> Vec<String> {
+fn protect(
+    settings: &Settings,
+    source: &Source,
+    shared: Option<Shared>,
+    env: &mut Env,
+) -> Vec<String> {
     let mut options = vec!["--follow-secret".to_owned()];
     let marker = env.paths.data_dir.join(UNENCRYPTED);
     let has_saved = env.paths.data_dir.join(file_names::PASSWORD).exists();
@@ -143,7 +157,12 @@ fn protect(settings: &Settings, source: &Source, shared: Option<Shared>, env: &m
     options
 }
 
-async fn prepare(settings: &Settings, env: &Env, bridge: &str, source: &Source) -> Result<Start, Failure> {
+async fn prepare(
+    settings: &Settings,
+    env: &Env,
+    bridge: &str,
+    source: &Source,
+) -> Result<Start, Failure> {
     let api = Api::new().await.map_err(failed)?;
     let range = weave_client::env::variable("IPALLOC_RANGE");
     check_routes(
@@ -177,17 +196,22 @@ fn prepare_kernel() -> Outcome {
         let _checked_below = modprobe.arg("br_netfilter").status();
     }
     if !net.join("bridge").exists() {
-        bail!("Services need the kernel module br_netfilter: run 'modprobe br_netfilter' on this node");
+        bail!(
+            "Services need the kernel module br_netfilter: run 'modprobe br_netfilter' on this node"
+        );
     }
     let mut settings = Vec::from(SYSCTLS.map(|name| (net.join(name), "1")));
     if std::env::var("IPALLOC_RANGE6").is_ok_and(|range| !["", "none"].contains(&range.trim())) {
         // A router ignores advertisements unless it is told otherwise, so the node would lose its default route.
-        let is = |file: PathBuf, value| std::fs::read_to_string(file).is_ok_and(|text| text.trim() == value);
+        let is = |file: PathBuf, value| {
+            std::fs::read_to_string(file).is_ok_and(|text| text.trim() == value)
+        };
         let interfaces = std::fs::read_dir(net.join("ipv6/conf"));
         for entry in interfaces.into_iter().flatten().flatten() {
             let name = entry.file_name();
             let dir = entry.path();
-            let is_other = name != "all" && name != "default" && !name.to_str().is_some_and(is_port);
+            let is_other =
+                name != "all" && name != "default" && !name.to_str().is_some_and(is_port);
             if is_other && is(dir.join("accept_ra"), "1") && is(dir.join("forwarding"), "0") {
                 settings.push((dir.join("accept_ra"), "2"));
             }

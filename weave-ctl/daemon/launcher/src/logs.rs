@@ -34,7 +34,11 @@ pub fn reader(selection: &Selection, env: &Env) -> Result<Command, Failure> {
 
     let daemon = Lock::holder(&paths.run_dir);
     let is_service = daemon.map_or(systemctl::is_init() && !file.exists(), systemd::runs);
-    let lines = |all: &str| selection.lines.map_or(all.to_owned(), |count| count.to_string());
+    let lines = |all: &str| {
+        selection
+            .lines
+            .map_or(all.to_owned(), |count| count.to_string())
+    };
     let reader = if is_service {
         let mut journal = systemd::journal();
         journal.arg(format!("--lines={}", lines("all")));
@@ -60,7 +64,9 @@ pub(crate) fn tail(log: &Path) -> io::Result<String> {
     const LENGTH: u64 = 64 << 10;
     let mut file = File::open(log)?;
     let mut bytes = Vec::new();
-    file.seek(SeekFrom::Start(file.metadata()?.len().saturating_sub(LENGTH)))?;
+    file.seek(SeekFrom::Start(
+        file.metadata()?.len().saturating_sub(LENGTH),
+    ))?;
     file.take(LENGTH).read_to_end(&mut bytes)?;
     Ok(String::from_utf8_lossy(&bytes).into_owned())
 }

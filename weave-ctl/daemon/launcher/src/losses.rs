@@ -42,13 +42,18 @@ pub(super) async fn confirm(env: &Env) -> Outcome {
             losses.push("the leases of the ephemeral hosts that this host has invited, and so their containers' network".to_owned());
         }
     } else if (SavedPassword { directories }).evidence().is_some() {
-        losses.push("the saved password: a later launch is unencrypted unless you give it again".to_owned());
+        losses.push(
+            "the saved password: a later launch is unencrypted unless you give it again".to_owned(),
+        );
     }
     losses.extend(Inventory::read(&env.paths).items);
     if losses.is_empty() {
         return Ok(());
     }
-    note(&format!("This will be lost:\n  - {}", losses.join("\n  - ")));
+    note(&format!(
+        "This will be lost:\n  - {}",
+        losses.join("\n  - ")
+    ));
     let _ = write!(io::stderr(), "Reset this host? [y/N] ");
     let mut answer = String::new();
     io::stdin().read_line(&mut answer).map_err(Failure::error)?;
@@ -71,13 +76,18 @@ pub(super) async fn report(env: &Env) {
 /// Returns a warning for each container that depends on weave. Call it before the DNS port is freed.
 pub(super) async fn warnings(env: &Env) -> Vec<String> {
     let losses = of_dependent_containers(env).await;
-    Vec::from_iter(losses.iter().map(|loss| format!("WARNING: this ends {loss}.")))
+    Vec::from_iter(
+        losses
+            .iter()
+            .map(|loss| format!("WARNING: this ends {loss}.")),
+    )
 }
 
 async fn of_dependent_containers(env: &Env) -> BTreeSet<String> {
     let engine = stop::plugin_record(env).docker;
-    let mut losses =
-        BTreeSet::from_iter(weave_daemon::standby::container_losses(&env.paths.run_dir, &engine).await);
+    let mut losses = BTreeSet::from_iter(
+        weave_daemon::standby::container_losses(&env.paths.run_dir, &engine).await,
+    );
     // Only the daemon knows the sandboxes of other runtimes.
     for record in container::all_records(&env.client().without_waiting(), TIMEOUT).await {
         let labels = record.container.labels;
@@ -104,7 +114,9 @@ pub(super) fn advice(env: &Env, remains: Remains) -> Vec<String> {
     let mut notes = Vec::new();
     match host_key::load(&saved::directories(&env.paths, None)) {
         _ if !has_data || remains == Remains::Nothing => {}
-        Ok(None) => notes.extend((remains == Remains::KeyAndAddresses).then(|| FREE_ADDRESSES.to_owned())),
+        Ok(None) => {
+            notes.extend((remains == Remains::KeyAndAddresses).then(|| FREE_ADDRESSES.to_owned()))
+        }
         Ok(Some(credentials)) => {
             notes.extend(leaves_no_admin(&credentials).then(|| RECOVER.to_owned()));
             notes.extend(key_to_revoke(&credentials).map(|key| advise_revocation(&key)));
@@ -160,7 +172,10 @@ async fn containers(env: &Env) -> Result<Vec<String>, Failure> {
     let mut ports = Netlink::current().await?.links().await?;
     ports.retain(|link| is_port(&link.name) && link.master.is_some());
     let describe = |port: &str| match records.iter().find(|record| record.port == port) {
-        Some(record) => format!("the network of the running container {}", record.container.name),
+        Some(record) => format!(
+            "the network of the running container {}",
+            record.container.name
+        ),
         None => format!("the network of the running container at {port}"),
     };
     Ok(ports.iter().map(|port| describe(&port.name)).collect())

@@ -50,7 +50,9 @@ fn fill(effective: &mut Layer, key: &str, value: Value, origin: Origin) {
         .get(key)
         .is_none_or(|entry| entry.origin == Origin::Default)
     {
-        effective.entries.insert(key.to_owned(), Entry { value, origin });
+        effective
+            .entries
+            .insert(key.to_owned(), Entry { value, origin });
     }
 }
 
@@ -61,7 +63,10 @@ fn add_computed_defaults(effective: &mut Layer, options: &LaunchOptions, report:
     let tls = options.proxy.tls.as_ref();
     let dns = report.and_then(|report| report.dns.as_ref());
     let nickname = report.map_or(&options.nickname, |report| &report.router.nick_name);
-    let subnet = options.ipam.as_ref().map(|ipam| ipam.default_subnet.to_string());
+    let subnet = options
+        .ipam
+        .as_ref()
+        .map(|ipam| ipam.default_subnet.to_string());
     let proxy_addresses = Vec::from_iter(options.proxy.places.iter().map(|(text, _)| text));
     for (key, value) in [
         ("data-dir", path(Some(options.paths.data_dir.as_path()))),
@@ -252,7 +257,9 @@ fn change(env: &Env, edit: impl FnOnce(&mut Layers) -> Outcome) -> Result<Layer,
     launch::check_tls(&checked.proxy, &checked.docker_api)?;
     let running = Running::find(env)?;
     if matches!(running, Running::Service) && !launch::service::uses_saved_options(&paths.run_dir) {
-        bail!("the options of this host are in /etc/default/weave: edit that file, and run 'weave restart'");
+        bail!(
+            "the options of this host are in /etc/default/weave: edit that file, and run 'weave restart'"
+        );
     }
     let apply = |layers| {
         saved::write(paths, layers)?;
@@ -346,7 +353,9 @@ fn remove_override(layers: &mut Layers, name: &str) -> Outcome {
 
 fn check_changeable(key: &str) -> Outcome {
     let advice = match key {
-        "password-file" => "use 'weave password change', or 'weave stop' and 'weave launch --resume'",
+        "password-file" => {
+            "use 'weave password change', or 'weave stop' and 'weave launch --resume'"
+        }
         "host-key" => "use 'weave stop' and 'weave launch --resume'",
         "token-file" => "give it to 'weave join'",
         _ => return Ok(()),

@@ -45,7 +45,9 @@ fn parse(text: &str) -> Result<Option<IpAddr>, &'static str> {
     if port.is_some_and(|port| !matches!(port.parse::<u16>(), Ok(1..))) {
         return Err("has a port that is not between 1 and 65535");
     }
-    let bracketed = host.strip_prefix('[').and_then(|rest| rest.strip_suffix(']'));
+    let bracketed = host
+        .strip_prefix('[')
+        .and_then(|rest| rest.strip_suffix(']'));
     if bracketed.is_none() && port.is_some() && host.contains(':') {
         return Err("has too many colons; give an IPv6 address with a port as [ADDRESS]:PORT");
     }
@@ -68,7 +70,9 @@ fn parse(text: &str) -> Result<Option<IpAddr>, &'static str> {
 
 /// Checks an address that all other hosts will dial.
 pub(crate) fn check_advertised(text: &str, container_ranges: &[IpNetwork]) -> Result<(), String> {
-    let Some(ip) = check(text)? else { return Ok(()) };
+    let Some(ip) = check(text)? else {
+        return Ok(());
+    };
     if ip.is_loopback() {
         return Err(format!(
             "{text:?} is a loopback address, which other hosts cannot reach"

@@ -56,7 +56,8 @@ impl Info {
     /// Addresses of the swarm's managers on other hosts.
     fn peers(&self) -> Vec<String> {
         let managers = self.swarm.remote_managers.iter().flatten();
-        let hosts = managers.filter_map(|manager| manager.addr.rsplit_once(':').map(|(host, _)| host));
+        let hosts =
+            managers.filter_map(|manager| manager.addr.rsplit_once(':').map(|(host, _)| host));
         let hosts = hosts.map(|host| host.trim_matches(['[', ']']));
         let others = hosts.filter(|host| *host != self.swarm.node_addr && is_address(host));
         others.map(str::to_owned).collect()
@@ -99,15 +100,24 @@ pub(crate) fn launch() -> Outcome {
 fn mount_proc_sys(root: &Path) {
     let from = root.join("proc/sys");
     let none = None::<&str>;
-    let mounted = nix::mount::mount(Some(&from), "/proc/sys", none, nix::mount::MsFlags::MS_BIND, none);
+    let mounted = nix::mount::mount(
+        Some(&from),
+        "/proc/sys",
+        none,
+        nix::mount::MsFlags::MS_BIND,
+        none,
+    );
     if let Err(error) = mounted {
         let from = from.display();
-        note(&format!("WARNING: cannot mount {from} over /proc/sys: {error}"));
+        note(&format!(
+            "WARNING: cannot mount {from} over /proc/sys: {error}"
+        ));
     }
 }
 
 async fn info() -> Option<Info> {
-    let response = tokio::time::timeout(TIMEOUT, weave_docker::get_from_default_host("/info")).await;
+    let response =
+        tokio::time::timeout(TIMEOUT, weave_docker::get_from_default_host("/info")).await;
     let why = match response {
         Ok(Ok(info)) => return Some(info),
         Ok(Err(why)) => why.to_string(),
@@ -187,9 +197,13 @@ mod tests {
         ] {
             assert!(line.contains(part), "{line}");
         }
-        let restarted = arguments(root, "10.40.0.0/16", Start::Again, &Info::default(), |_| None).join(" ");
+        let restarted = arguments(root, "10.40.0.0/16", Start::Again, &Info::default(), |_| {
+            None
+        })
+        .join(" ");
         assert!(restarted.ends_with(" --no-dns --resume"), "{restarted}");
-        let none: Info = serde_json::from_value(json!({"Swarm": {"RemoteManagers": null}})).unwrap();
+        let none: Info =
+            serde_json::from_value(json!({"Swarm": {"RemoteManagers": null}})).unwrap();
         assert!(none.peers().is_empty());
     }
 }

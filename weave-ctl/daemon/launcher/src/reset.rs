@@ -51,7 +51,9 @@ pub async fn reset(settings: &Settings, env: &Env) -> Outcome {
                     Re-launch weave before reset or use --force to override.";
         let for_people = "weave is not running, so it cannot hand this host's addresses to another one.\n\
             Run 'weave launch --resume' first; or 'weave reset --force', and then 'weave rmpeer' on another host.";
-        return Err(Failure::error(weave_client::output::wording(text, for_people)));
+        return Err(Failure::error(weave_client::output::wording(
+            text, for_people,
+        )));
     }
     if settings.asks_first {
         losses::confirm(env).await?;
@@ -59,12 +61,18 @@ pub async fn reset(settings: &Settings, env: &Env) -> Outcome {
         losses::report(env).await;
     }
     let client = env.client().without_waiting();
-    let limit = if running { STOP_TIMEOUT } else { Duration::ZERO };
+    let limit = if running {
+        STOP_TIMEOUT
+    } else {
+        Duration::ZERO
+    };
     let report = tokio::time::timeout(limit, client.report()).await;
     let report = report.ok().and_then(Result::ok).unwrap_or_default();
     let is_on_hold = report.restore().is_some();
     // The addresses of a clone belong to its original.
-    let is_shut_out = report.cluster.is_some_and(|cluster| cluster.shut_out.is_some());
+    let is_shut_out = report
+        .cluster
+        .is_some_and(|cluster| cluster.shut_out.is_some());
     let remains = if is_shut_out {
         Remains::Nothing
     } else if running {
@@ -119,7 +127,8 @@ pub async fn reset(settings: &Settings, env: &Env) -> Outcome {
 
 /// Removes the sockets of Docker's plugins, except those on which systemd or the standby process listens.
 pub(super) fn remove_plugin_sockets(env: &Env) {
-    let recorded = PluginRecord::read(&env.paths.run_dir).map_or_else(Vec::new, |record| record.sockets);
+    let recorded =
+        PluginRecord::read(&env.paths.run_dir).map_or_else(Vec::new, |record| record.sockets);
     for socket in recorded.into_iter().chain(stop::plugin_sockets(env)) {
         if !is_in_use(&socket) {
             warn_on_error(remove(&socket));
@@ -263,9 +272,10 @@ pub fn remove(path: &Path) -> io::Result<()> {
         Err(e) => Err(e),
     };
     match removed {
-        Err(e) if e.kind() != io::ErrorKind::NotFound => {
-            Err(io::Error::other(format!("cannot remove {}: {e}", path.display())))
-        }
+        Err(e) if e.kind() != io::ErrorKind::NotFound => Err(io::Error::other(format!(
+            "cannot remove {}: {e}",
+            path.display()
+        ))),
         _ => Ok(()),
     }
 }

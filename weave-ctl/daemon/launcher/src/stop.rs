@@ -152,7 +152,9 @@ pub(super) async fn before_restart(env: &Env, ended_by: EndedBy) -> Outcome {
 
 /// Warns if this host is ephemeral, or such hosts depend on it.
 fn warn_of_leases(purpose: Purpose<'_>, report: &Report) {
-    let Some(cluster) = &report.cluster else { return };
+    let Some(cluster) = &report.cluster else {
+        return;
+    };
     if cluster.lease.is_some() && purpose != Purpose::Relaunch {
         note(
             "NOTE: this ephemeral host leaves the cluster, and disconnects its containers, also from each other.",
@@ -190,7 +192,11 @@ fn warn_of_sleeve(report: &Report) {
     let neighbours = remotes.filter(|remote| remote.needs_daemon);
     let mut hosts = Vec::from_iter(neighbours.map(|one| one.nick_name.as_str()));
     let indirect = report.router.indirect_peers.iter();
-    hosts.extend(indirect.filter(|one| one.needs_daemon).map(|one| &*one.nick_name));
+    hosts.extend(
+        indirect
+            .filter(|one| one.needs_daemon)
+            .map(|one| &*one.nick_name),
+    );
     let has_idle_peers = !report.router.idle_peers.is_empty();
     hosts.extend(has_idle_peers.then_some("all that 'weave hosts' shows as idle"));
     if !hosts.is_empty() {
@@ -199,7 +205,10 @@ fn warn_of_sleeve(report: &Report) {
             hosts.join(", ")
         ));
     }
-    let relayed = report.sleeve.as_ref().and_then(|one| one.counters.get("relayed"));
+    let relayed = report
+        .sleeve
+        .as_ref()
+        .and_then(|one| one.counters.get("relayed"));
     if relayed > Some(&0) {
         note(
             "WARNING: traffic that this host relays for others needs the daemon, and pauses while it is stopped.",
@@ -230,7 +239,11 @@ async fn warn_of_proxy(env: &Env) {
 pub(super) fn plugin_record(env: &Env) -> PluginRecord {
     PluginRecord::read(&env.paths.run_dir).unwrap_or_else(|| PluginRecord {
         bridge_ipam: String::new(),
-        docker: env.docker_host.as_deref().unwrap_or(DEFAULT_HOST).to_owned(),
+        docker: env
+            .docker_host
+            .as_deref()
+            .unwrap_or(DEFAULT_HOST)
+            .to_owned(),
         driver: MESH_DRIVER.to_owned(),
         sockets: Vec::new(),
     })
@@ -339,7 +352,11 @@ pub(super) async fn stop_daemon(paths: &Paths, timeout: Duration) -> Result<bool
 
 /// Ends the daemon and its supervisor, which would start it again. A daemon that still runs after `timeout` is killed.
 /// Returns whether either was running.
-async fn end_daemon(run_dir: &Path, first_signal: Signal, timeout: Duration) -> Result<bool, Failure> {
+async fn end_daemon(
+    run_dir: &Path,
+    first_signal: Signal,
+    timeout: Duration,
+) -> Result<bool, Failure> {
     let mut ended = supervisor::is_running(run_dir);
     supervisor::prevent_restart(run_dir);
     let until = Instant::now() + timeout;
@@ -358,8 +375,9 @@ async fn end_daemon(run_dir: &Path, first_signal: Signal, timeout: Duration) -> 
 /// # Errors
 /// If the daemon runs in another PID namespace: the number in its lock file then means another process here.
 pub(super) fn own_daemon(run_dir: &Path) -> Result<Option<i32>, Failure> {
-    let is_foreign =
-        |pid: i32| !Lock::is_open_in(run_dir, pid) && !is_exiting(pid) && Lock::holder(run_dir) == Some(pid);
+    let is_foreign = |pid: i32| {
+        !Lock::is_open_in(run_dir, pid) && !is_exiting(pid) && Lock::holder(run_dir) == Some(pid)
+    };
     match Lock::holder(run_dir) {
         Some(pid) if is_foreign(pid) => Err(Failure::error(
             "the daemon runs in another PID namespace, such as a container: run this command there, or stop that container",
@@ -368,7 +386,11 @@ pub(super) fn own_daemon(run_dir: &Path) -> Result<Option<i32>, Failure> {
     }
 }
 
-async fn end_process(run_dir: &Path, first_signal: Signal, timeout: Duration) -> Result<bool, Failure> {
+async fn end_process(
+    run_dir: &Path,
+    first_signal: Signal,
+    timeout: Duration,
+) -> Result<bool, Failure> {
     let Some(pid) = own_daemon(run_dir)? else {
         return Ok(false);
     };

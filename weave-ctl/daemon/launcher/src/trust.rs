@@ -30,14 +30,19 @@ pub(crate) fn recovery_text(key: &SecretKey) -> String {
 }
 
 /// Reads a text from a file; for `-` or none, from standard input, at a terminal without showing it.
-pub(crate) fn read_secret(file: Option<&Path>, what: &str) -> Result<zeroize::Zeroizing<String>, Failure> {
+pub(crate) fn read_secret(
+    file: Option<&Path>,
+    what: &str,
+) -> Result<zeroize::Zeroizing<String>, Failure> {
     let secret = match file.filter(|file| *file != Path::new("-")) {
         None if io::stdin().is_terminal() => {
             crate::password::ask(&format!("Paste the {what}: ")).map_err(Failure::error)?
         }
         file => read_password(file.unwrap_or(Path::new("/dev/stdin")), what)?,
     };
-    Ok(String::from_utf8_lossy(secret.as_bytes()).into_owned().into())
+    Ok(String::from_utf8_lossy(secret.as_bytes())
+        .into_owned()
+        .into())
 }
 
 fn read_recovery_key(file: Option<&Path>) -> Result<Secret, Failure> {
@@ -45,22 +50,30 @@ fn read_recovery_key(file: Option<&Path>) -> Result<Secret, Failure> {
     let mut words = text.split_whitespace();
     match words.find_map(|word| word.strip_prefix(RECOVERY_PREFIX)?.parse::<Hex<32>>().ok()) {
         Some(seed) => Ok(Secret::new(&seed.0)),
-        None => bail!("This is not a complete recovery key: one is {RECOVERY_PREFIX} and 64 digits."),
+        None => {
+            bail!("This is not a complete recovery key: one is {RECOVERY_PREFIX} and 64 digits.")
+        }
     }
 }
 
 /// Returns the addresses at which other machines may reach this one, IPv4 first.
-async fn own_addresses(env: &Env, only: Option<std::net::IpAddr>, port: u16) -> Result<Vec<String>, Failure> {
+async fn own_addresses(
+    env: &Env,
+    only: Option<std::net::IpAddr>,
+    port: u16,
+) -> Result<Vec<String>, Failure> {
     let nl = Netlink::current().await?;
     let links = nl.links().await?;
     let weave = links.iter().find(|link| link.name == env.bridge);
     let bridges = container_bridges(&links, &env.docker_bridge).chain(weave);
     let internal = Vec::from_iter(bridges.map(|bridge| bridge.index));
     let mut all = Vec::from_iter(underlay::addresses(&nl).await?);
-    all.retain(|(index, ip)| match only.filter(|only| !only.is_unspecified()) {
-        Some(only) => only == *ip,
-        None => !internal.contains(index) && !ip.is_loopback() && !is_link_local(*ip),
-    });
+    all.retain(
+        |(index, ip)| match only.filter(|only| !only.is_unspecified()) {
+            Some(only) => only == *ip,
+            None => !internal.contains(index) && !ip.is_loopback() && !is_link_local(*ip),
+        },
+    );
     all.sort_by_key(|(_, ip)| ip.is_ipv6());
     let text = |(_, ip): (u32, std::net::IpAddr)| std::net::SocketAddr::new(ip, port).to_string();
     Ok(all.into_iter().take(MAX_ADDRESSES).map(text).collect())
@@ -134,7 +147,9 @@ pub async fn invite(
         own_address::check(address).map_err(|why| Failure::error(format!("--address: {why}")))?;
     }
     if !(1..=MAX_ADDRESSES).contains(&addresses.len()) {
-        bail!("Give 1 to {MAX_ADDRESSES} addresses of this host with --address, each as HOST or HOST:PORT.");
+        bail!(
+            "Give 1 to {MAX_ADDRESSES} addresses of this host with --address, each as HOST or HOST:PORT."
+        );
     }
     let Ok(seconds @ 1..) = u32::try_from(invitation.lifetime.as_secs()) else {
         bail!("--expires must be between 1s and a hundred years.");

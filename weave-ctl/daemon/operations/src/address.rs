@@ -31,20 +31,24 @@ pub fn leading(args: &[String]) -> Result<(Requested, &[String]), Failure> {
 /// Returns whether the text has the form of an address argument: four groups of one to three digits, `/`, one or two
 /// digits, or an IPv6 address, `/` and up to three digits, optionally after `ip:` or `net:`; or `net:default`, or `network:NAME`.
 fn is_address(text: &str) -> bool {
-    let digits =
-        |t: &str, max_len: usize| (1..=max_len).contains(&t.len()) && t.bytes().all(|b| b.is_ascii_digit());
+    let digits = |t: &str, max_len: usize| {
+        (1..=max_len).contains(&t.len()) && t.bytes().all(|b| b.is_ascii_digit())
+    };
     let cidr = without_kind(text);
     text == "net:default"
         || text.starts_with("network:")
         || cidr.split_once('/').is_some_and(|(addr, len)| {
-            let ipv4 = addr.split('.').count() == 4 && addr.split('.').all(|group| digits(group, 3));
+            let ipv4 =
+                addr.split('.').count() == 4 && addr.split('.').all(|group| digits(group, 3));
             digits(len, 2) && ipv4 || digits(len, 3) && addr.parse::<Ipv6Addr>().is_ok()
         })
 }
 
 /// Returns an address argument without `ip:` or `net:`.
 fn without_kind(text: &str) -> &str {
-    let rest = text.strip_prefix("ip:").or_else(|| text.strip_prefix("net:"));
+    let rest = text
+        .strip_prefix("ip:")
+        .or_else(|| text.strip_prefix("net:"));
     rest.unwrap_or(text)
 }
 
@@ -59,7 +63,9 @@ pub fn unexpected_arguments(rest: &[String], default_reason: &str) -> String {
     };
     let bare = |text| Some((text, with_prefix_length(text)?));
     match rest.iter().find_map(bare) {
-        Some((text, example)) => format!("'{text}' has no prefix length: write {example}, for example\n\n"),
+        Some((text, example)) => {
+            format!("'{text}' has no prefix length: write {example}, for example\n\n")
+        }
         None => format!("{default_reason}\n\n"),
     }
 }
@@ -133,7 +139,10 @@ mod tests {
                 "invalid subnet - smaller than minimum size 4: 10.2.3.2/31",
             ),
         ] {
-            assert_eq!(leading(&[text.to_owned()]).unwrap_err(), Failure::error(error));
+            assert_eq!(
+                leading(&[text.to_owned()]).unwrap_err(),
+                Failure::error(error)
+            );
         }
     }
 

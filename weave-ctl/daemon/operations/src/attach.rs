@@ -97,7 +97,10 @@ pub async fn attach(
     };
     let attached = client.send(&request);
     let limit = Some(settings.timeout).filter(|limit| !limit.is_zero());
-    client.waiting_for_addresses(limit, attached).await.map(report)
+    client
+        .waiting_for_addresses(limit, attached)
+        .await
+        .map(report)
 }
 
 /// Warns if a container that joins an internal network has an exit of its own.
@@ -152,9 +155,9 @@ pub async fn detach(text: &str, wanted: Vec<Wanted>, env: &Env) -> Result<Vec<Ip
     let changed = env.client().send(&Detach { target, wanted }).await?;
     match found.err() {
         _ if !changed.addresses.is_empty() => {}
-        Some(NetError::NoNamespace { .. } | NetError::NoProcess(_)) => {
-            note(&format!("container {text} does not exist, and owns no addresses"))
-        }
+        Some(NetError::NoNamespace { .. } | NetError::NoProcess(_)) => note(&format!(
+            "container {text} does not exist, and owns no addresses"
+        )),
         Some(error) => return Err(error.into()),
         None => {}
     }

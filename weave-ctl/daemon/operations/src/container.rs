@@ -37,9 +37,15 @@ impl Running {
     pub async fn target(&self) -> Result<Target, Error> {
         let mut record = Record::of_namespace(&self.opened).await?;
 
-        if self.docker.as_ref().is_some_and(DockerContainer::is_sandbox) {
+        if self
+            .docker
+            .as_ref()
+            .is_some_and(DockerContainer::is_sandbox)
+        {
             let labels = [(sandbox::LABEL.to_owned(), String::new())];
-            record.container.set_labels(labels.into(), &BTreeSet::new())?;
+            record
+                .container
+                .set_labels(labels.into(), &BTreeSet::new())?;
         }
 
         Ok(Target::Running(Box::new(record)))
@@ -78,7 +84,10 @@ pub(super) async fn target(found: &Result<Running, NetError>, text: &str) -> Res
 /// If the name stands for several containers.
 pub(super) async fn find(text: &str, env: &Env) -> Result<Result<Running, NetError>, Failure> {
     if let Some(opened) = container::resolve(text) {
-        return Ok(opened.map(|opened| Running { opened, docker: None }));
+        return Ok(opened.map(|opened| Running {
+            opened,
+            docker: None,
+        }));
     }
     let of_docker = |found: DockerContainer| {
         Ok(Running {
@@ -96,10 +105,18 @@ pub(super) async fn find(text: &str, env: &Env) -> Result<Result<Running, NetErr
             display: text.to_owned(),
             ..container::resolve(&path)?.ok()?
         };
-        Some(Running { opened, docker: None })
+        Some(Running {
+            opened,
+            docker: None,
+        })
     };
     let client = env.client();
-    let records = match client.try_send(&Find { target: named(text) }).await {
+    let records = match client
+        .try_send(&Find {
+            target: named(text),
+        })
+        .await
+    {
         Ok(Ok(found)) => found.records,
         Ok(Err(error)) if error.code == ErrorCode::Rejected => return Err(Failure::error(error)),
         _ => Vec::new(),
@@ -127,7 +144,8 @@ pub(super) async fn find(text: &str, env: &Env) -> Result<Result<Running, NetErr
 /// # Errors
 /// If the name is ambiguous, or the container's namespace can't be read.
 pub async fn records(text: &str, env: &Env) -> Result<Vec<Record>, Failure> {
-    let is_meant = |docker: &DockerContainer| docker.has_name_or_id(text) || docker.is_service(text);
+    let is_meant =
+        |docker: &DockerContainer| docker.has_name_or_id(text) || docker.is_service(text);
     match find(text, env).await? {
         Ok(running) if running.docker.as_ref().is_none_or(is_meant) => {
             let records = records_of(&env.client(), &running.target().await?).await;

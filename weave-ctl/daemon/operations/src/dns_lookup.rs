@@ -13,7 +13,11 @@ const PORT: u16 = 53;
 
 /// Parses an address with an optional port.
 fn endpoint(text: &str) -> Option<SocketAddr> {
-    let address = || text.parse::<IpAddr>().ok().map(|ip| SocketAddr::new(ip, PORT));
+    let address = || {
+        text.parse::<IpAddr>()
+            .ok()
+            .map(|ip| SocketAddr::new(ip, PORT))
+    };
     text.parse().ok().or_else(address)
 }
 
@@ -25,7 +29,9 @@ pub async fn reachable(address: &str, env: &Env) -> Option<String> {
     }
     let nl = Netlink::current().await.ok()?;
     let (_, exposed) = bridge::exposed(&nl, &env.bridge).await.ok()?;
-    exposed.first().map(|cidr| Ipv4Addr::from(cidr.addr).to_string())
+    exposed
+        .first()
+        .map(|cidr| Ipv4Addr::from(cidr.addr).to_string())
 }
 
 /// Returns the address at which WeaveDNS answers this host.
@@ -34,11 +40,13 @@ pub(crate) async fn server(env: &Env) -> Result<SocketAddr, Failure> {
         Some(given) => given.clone(),
         None => env.client().call("GET", "/dns-address-port", &[]).await?,
     };
-    let mut server =
-        endpoint(server.trim()).ok_or_else(|| failure!("\"{server}\" is not the address of a DNS server"))?;
+    let mut server = endpoint(server.trim())
+        .ok_or_else(|| failure!("\"{server}\" is not the address of a DNS server"))?;
     if server.ip().is_unspecified() {
         // The bridge's address is preferred, because another DNS server may listen at the loopback address.
-        let exposed = reachable("0.0.0.0", env).await.and_then(|ip| ip.parse().ok());
+        let exposed = reachable("0.0.0.0", env)
+            .await
+            .and_then(|ip| ip.parse().ok());
         server.set_ip(exposed.unwrap_or(IpAddr::V4(Ipv4Addr::LOCALHOST)));
     }
 

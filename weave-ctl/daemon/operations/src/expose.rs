@@ -73,7 +73,12 @@ async fn dns_domain(env: &Env) -> Result<String, Failure> {
 }
 
 /// Says what `--with-dns` has done, and what is left to the user.
-async fn explain_dns(domain: &str, uses_resolved: bool, wanted: &[Wanted], env: &Env) -> Result<(), Failure> {
+async fn explain_dns(
+    domain: &str,
+    uses_resolved: bool,
+    wanted: &[Wanted],
+    env: &Env,
+) -> Result<(), Failure> {
     if uses_resolved {
         note(&format!("This host now resolves the names in {domain}."));
     } else {
@@ -86,9 +91,13 @@ async fn explain_dns(domain: &str, uses_resolved: bool, wanted: &[Wanted], env: 
         ));
     }
 
-    let names_network = wanted.iter().any(|address| matches!(address, Wanted::Network(_)));
+    let names_network = wanted
+        .iter()
+        .any(|address| matches!(address, Wanted::Network(_)));
     if !names_network && !env.client().report().await?.networks.is_empty() {
-        note("To connect to the containers of a named network, repeat this command with --network NAME.");
+        note(
+            "To connect to the containers of a named network, repeat this command with --network NAME.",
+        );
     }
 
     Ok(())
@@ -127,7 +136,9 @@ pub(super) async fn add(
         with_dns: naming.with_dns,
     };
     let client = env.client();
-    let added = client.waiting_for_addresses(None, client.send(&request)).await?;
+    let added = client
+        .waiting_for_addresses(None, client.send(&request))
+        .await?;
     Ok(added.addresses)
 }
 

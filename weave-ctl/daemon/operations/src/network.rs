@@ -23,7 +23,11 @@ enum InDocker {
 async fn look_up(name: &NetworkName, env: &Env) -> Result<InDocker, Failure> {
     let has_plugin = env.client().report().await?.plugin.is_some();
     let plugin = match PluginRecord::read(&env.paths.run_dir) {
-        Some(plugin) if has_plugin && !plugin.docker.is_empty() && !plugin.bridge_ipam.is_empty() => plugin,
+        Some(plugin)
+            if has_plugin && !plugin.docker.is_empty() && !plugin.bridge_ipam.is_empty() =>
+        {
+            plugin
+        }
         _ => return Ok(InDocker::Unavailable),
     };
     // A host without Docker has nothing to warn of.
@@ -110,10 +114,13 @@ pub async fn remove(name: NetworkName, env: &Env) -> Outcome {
     }
     match in_docker {
         InDocker::Unavailable | InDocker::Missing(_) => {}
-        InDocker::Foreign(why) => note(&format!("NOTE: Docker's network {name} stays, because it {why}.")),
+        InDocker::Foreign(why) => note(&format!(
+            "NOTE: Docker's network {name} stays, because it {why}."
+        )),
         InDocker::Ours(plugin, existing) => {
             let users = existing.remove_if_unused(&plugin).await;
-            let users = users.map_err(|error| failure!("Cannot remove Docker's network {name}: {error}"))?;
+            let users = users
+                .map_err(|error| failure!("Cannot remove Docker's network {name}: {error}"))?;
             if !users.is_empty() {
                 let names = users.join(" ");
                 bail!(

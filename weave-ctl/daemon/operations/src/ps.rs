@@ -29,7 +29,12 @@ pub async fn list(mut wanted: Vec<String>, env: &Env) -> Result<Vec<Entry>, Fail
     need_root()?;
     let nl = Netlink::current().await?;
     let name = &env.bridge;
-    let no_bridge = || Failure::error(wording(NetError::NotAttached.to_string(), NOT_RUNNING.to_owned()));
+    let no_bridge = || {
+        Failure::error(wording(
+            NetError::NotAttached.to_string(),
+            NOT_RUNNING.to_owned(),
+        ))
+    };
     let bridge = nl.find_link(name).await?.ok_or_else(no_bridge)?;
     let exposed = expose::addresses(&nl, &bridge).await?;
     let links = nl.links().await?;
@@ -66,7 +71,11 @@ pub async fn list(mut wanted: Vec<String>, env: &Env) -> Result<Vec<Entry>, Fail
                 };
                 let record = records.get(&found.mac);
                 let name = record.filter(is_named).map(|record| &record.container.name);
-                rows.push(row(name.unwrap_or(&found.display), found.mac, found.addresses()));
+                rows.push(row(
+                    name.unwrap_or(&found.display),
+                    found.mac,
+                    found.addresses(),
+                ));
             }
             continue;
         }

@@ -143,7 +143,13 @@ async fn change(
         for one in &before.host_addresses {
             let address: IpNetwork = parse(&one.address)?;
             if !is_on_named_network(&before, address.ip()) {
-                expose::add(&[Wanted::Exact(address)], access, expose::Naming::default(), env).await?;
+                expose::add(
+                    &[Wanted::Exact(address)],
+                    access,
+                    expose::Naming::default(),
+                    env,
+                )
+                .await?;
             }
         }
         let missing = missing_subnets(&targets, &before, env).await?;
@@ -174,7 +180,11 @@ async fn change(
 /// Returns the subnets in which this host still needs an address: one for each local target with which it shares no
 /// subnet, or the default subnet if the host would otherwise have no address. Addresses on named networks don't
 /// count, as they may be gateways, which go with their containers.
-async fn missing_subnets(targets: &[Target], report: &Report, env: &Env) -> Result<Vec<Wanted>, Failure> {
+async fn missing_subnets(
+    targets: &[Target],
+    report: &Report,
+    env: &Env,
+) -> Result<Vec<Wanted>, Failure> {
     let nl = Netlink::current().await?;
     let name = &env.bridge;
     let (_, exposed) = bridge::exposed(&nl, name).await?;
@@ -200,13 +210,24 @@ async fn register_host_name(report: &Report, env: &Env) -> Result<String, Failur
     let (_, exposed) = bridge::exposed(&Netlink::current().await?, &env.bridge).await?;
     let mut addresses = exposed.iter().map(|cidr| Ipv4Addr::from(cidr.addr));
     let Some(dns) = &report.dns else {
-        return Ok(addresses.next().map_or_else(String::new, |ip| ip.to_string()));
+        return Ok(addresses
+            .next()
+            .map_or_else(String::new, |ip| ip.to_string()));
     };
-    let label = report.router.nick_name.split('.').next().unwrap_or_default();
+    let label = report
+        .router
+        .nick_name
+        .split('.')
+        .next()
+        .unwrap_or_default();
     let label = label.replace(|c: char| !c.is_ascii_alphanumeric() && c != '_', "-");
     let name = format!("{label}.{}", dns.domain.trim_end_matches('.'));
     for address in addresses {
-        crate::names::warn(Names::for_owner(env, OWNER).add(address.into(), &name).await);
+        crate::names::warn(
+            Names::for_owner(env, OWNER)
+                .add(address.into(), &name)
+                .await,
+        );
     }
     Ok(name)
 }

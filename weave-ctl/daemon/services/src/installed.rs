@@ -119,7 +119,10 @@ impl Installed {
     }
 
     /// Returns the plans of the services, after adding the routes that they need in containers.
-    pub(super) async fn plan(&mut self, services: &[(&Service, Findings)]) -> Result<Vec<Plan>, NetError> {
+    pub(super) async fn plan(
+        &mut self,
+        services: &[(&Service, Findings)],
+    ) -> Result<Vec<Plan>, NetError> {
         let mut plans = Vec::new();
         self.sources.clear();
         self.reply_routes
@@ -155,7 +158,8 @@ impl Installed {
         let networks = self.node.networks();
         if let Some(entry) = networks.at(target.ip())
             && !path.as_ref().is_ok_and(|path| {
-                networks.at(path.source) == Some(entry) && (path.local || self.leads_to(path, target.ip()))
+                networks.at(path.source) == Some(entry)
+                    && (path.local || self.leads_to(path, target.ip()))
             })
         {
             let name = &entry.network.name;
@@ -191,7 +195,8 @@ impl Installed {
     /// Routes the replies of a container on this host through the bridge. Returns the protocols for which that worked.
     async fn route_replies(&mut self, service: &Service, target: SocketAddr) -> Vec<Protocol> {
         let addresses = |link: &Link| Some(Identity::from_alias(link.alias.as_deref()?)?.addrs);
-        let has_target = |link: &&Link| addresses(link).is_some_and(|all| all.contains(&target.ip()));
+        let has_target =
+            |link: &&Link| addresses(link).is_some_and(|all| all.contains(&target.ip()));
         let port = self.links.iter().find(has_target);
         let mut routed = Vec::new();
         // An internal network drops replies to addresses outside its subnet.
@@ -202,19 +207,20 @@ impl Installed {
             return routed;
         };
         for protocol in service.listen.protocols() {
-            let ReplyRoute { is_routed, .. } = match self.reply_routes.entry((port.index, target, protocol)) {
-                Entry::Occupied(known) => *known.get(),
-                Entry::Vacant(new) => {
-                    let result = reply_route::ensure(&self.nl, port, target, protocol).await;
-                    if let Err(error) = &result {
-                        tracing::debug!(%error, "a service's target has no reply route");
+            let ReplyRoute { is_routed, .. } =
+                match self.reply_routes.entry((port.index, target, protocol)) {
+                    Entry::Occupied(known) => *known.get(),
+                    Entry::Vacant(new) => {
+                        let result = reply_route::ensure(&self.nl, port, target, protocol).await;
+                        if let Err(error) = &result {
+                            tracing::debug!(%error, "a service's target has no reply route");
+                        }
+                        *new.insert(ReplyRoute {
+                            is_routed: result.unwrap_or(false),
+                            written: Instant::now(),
+                        })
                     }
-                    *new.insert(ReplyRoute {
-                        is_routed: result.unwrap_or(false),
-                        written: Instant::now(),
-                    })
-                }
-            };
+                };
             routed.extend(is_routed.then_some(protocol));
         }
         routed
@@ -222,7 +228,11 @@ impl Installed {
 
     /// Carries the plans out, and adds failures of single services to their status. `keep_rules`: leaves the NAT rules
     /// of the previous daemon in place.
-    pub(super) async fn apply(&mut self, plans: &mut [Plan], keep_rules: bool) -> Result<(), NetError> {
+    pub(super) async fn apply(
+        &mut self,
+        plans: &mut [Plan],
+        keep_rules: bool,
+    ) -> Result<(), NetError> {
         let forwards = self.update_relays(plans).await;
         let mut forwarded = Vec::new();
         for (&(frontend, protocol), choice) in plans.iter().flat_map(|plan| &plan.frontends) {
@@ -250,7 +260,8 @@ impl Installed {
             return Ok(());
         }
         let old = std::mem::replace(&mut self.forwards, forwards.clone());
-        if let Err(error) = conntrack::delete(ns, move |flow| is_stale(flow, &old, &forwards)).await {
+        if let Err(error) = conntrack::delete(ns, move |flow| is_stale(flow, &old, &forwards)).await
+        {
             tracing::warn!(%error, "UDP clients of services may stay with their previous targets");
         }
         Ok(())
@@ -266,7 +277,9 @@ impl Installed {
                 let relay = match running.remove(frontend) {
                     Some(relay) => Ok(relay),
                     // An address has moved to the interface of another service with the same port.
-                    None if self.relays.contains_key(frontend) => Err(std::io::ErrorKind::AddrInUse.into()),
+                    None if self.relays.contains_key(frontend) => {
+                        Err(std::io::ErrorKind::AddrInUse.into())
+                    }
                     None => Relay::start(*frontend, &self.policy),
                 };
                 let (address, protocol) = frontend;

@@ -128,10 +128,21 @@ struct Worker {
 }
 
 impl Worker {
-    async fn run(mut self, saved: Vec<Service>, mut requests: mpsc::Receiver<(ServiceChange, Answer)>) {
+    async fn run(
+        mut self,
+        saved: Vec<Service>,
+        mut requests: mpsc::Receiver<(ServiceChange, Answer)>,
+    ) {
         let mut firewall = self.host.firewall_changes();
-        self.services = saved.into_iter().map(|service| self.watch(service)).collect();
-        self.grace = self.installed.adopt().await.then(|| Instant::now() + START_GRACE);
+        self.services = saved
+            .into_iter()
+            .map(|service| self.watch(service))
+            .collect();
+        self.grace = self
+            .installed
+            .adopt()
+            .await
+            .then(|| Instant::now() + START_GRACE);
         loop {
             // The status shows the error, and the next turn tries again.
             let _ = self.refresh().await;
@@ -156,18 +167,29 @@ impl Worker {
     }
 
     async fn change(&mut self, change: ServiceChange) -> Result<(), RequestError> {
-        let host = self.installed.read_host().await.map_err(RequestError::internal)?;
+        let host = self
+            .installed
+            .read_host()
+            .await
+            .map_err(RequestError::internal)?;
         let mut list = Vec::from_iter(self.services.iter().map(|watched| watched.service.clone()));
         requests::apply(&mut list, change, &host, self.host.config().options.port)?;
-        let new: Vec<Arc<WatchedService>> = list.iter().map(|service| self.watch(service.clone())).collect();
+        let new: Vec<Arc<WatchedService>> = list
+            .iter()
+            .map(|service| self.watch(service.clone()))
+            .collect();
         // The old targets serve the clients until the new ones are known.
-        let looked_up = futures_util::future::join_all(new.iter().map(|watched| watched.first_findings()));
+        let looked_up =
+            futures_util::future::join_all(new.iter().map(|watched| watched.first_findings()));
         let _ = tokio::time::timeout(LOOKUP_TIMEOUT, looked_up).await;
         let old = std::mem::replace(&mut self.services, new);
         self.grace = None;
         let mut done = self.refresh().await.map_err(RequestError::internal);
         if done.is_ok() {
-            let saved = self.store.write(move |store| store.save_services(&list)).await;
+            let saved = self
+                .store
+                .write(move |store| store.save_services(&list))
+                .await;
             done = saved.map_err(|error| RequestError::NotSaved(error.to_string()));
         }
         if done.is_err() {
@@ -189,9 +211,17 @@ impl Worker {
 
     /// Brings kernel, relays and status in line with the services and with what is known about their targets.
     async fn refresh(&mut self) -> Result<(), NetError> {
-        let services = Vec::from_iter(self.services.iter().map(|one| (&one.service, one.findings())));
-        let is_incomplete = services.iter().any(|(_, found)| found.addresses().is_empty());
-        self.grace = self.grace.filter(|end| is_incomplete && Instant::now() < *end);
+        let services = Vec::from_iter(
+            self.services
+                .iter()
+                .map(|one| (&one.service, one.findings())),
+        );
+        let is_incomplete = services
+            .iter()
+            .any(|(_, found)| found.addresses().is_empty());
+        self.grace = self
+            .grace
+            .filter(|end| is_incomplete && Instant::now() < *end);
         let mut plans = self.installed.plan(&services).await?;
         let applied = self.installed.apply(&mut plans, self.grace.is_some()).await;
         let mut status: Vec<ServiceStatus> = plans.into_iter().map(|plan| plan.status).collect();

@@ -42,8 +42,8 @@ impl HostState {
         };
         let addresses = self.addresses.iter().filter(listens);
         let addresses = addresses.map(|(_, ip)| SocketAddr::new(*ip, listen.port));
-        let frontends =
-            addresses.flat_map(|address| listen.protocols().map(move |protocol| (address, protocol)));
+        let frontends = addresses
+            .flat_map(|address| listen.protocols().map(move |protocol| (address, protocol)));
         frontends.collect()
     }
 
@@ -113,7 +113,9 @@ impl Planner<'_> {
         let mut notes = BTreeSet::new();
         for frontend in host.frontends(&service.listen) {
             let targets = self.choose(frontend);
-            let in_kernel = targets.iter().map(|target| self.destination(frontend, *target));
+            let in_kernel = targets
+                .iter()
+                .map(|target| self.destination(frontend, *target));
             let mut in_kernel = in_kernel.collect::<Option<Vec<_>>>().unwrap_or_default();
             let family = usize::from(frontend.0.is_ipv6());
             if !in_kernel.is_empty() && !host.forwarding[family] {
@@ -156,24 +158,40 @@ impl Planner<'_> {
     /// If all are down, all are tried, so that the first one to return serves its clients before the next probe.
     fn choose(&self, (address, protocol): Frontend) -> Vec<SocketAddr> {
         let is_usable = |(_, route): &(_, &Route)| !matches!(route, Route::Unusable(_));
-        let usable = self.routes.iter().filter(is_usable).map(|(target, _)| *target);
+        let usable = self
+            .routes
+            .iter()
+            .filter(is_usable)
+            .map(|(target, _)| *target);
         let rank = |target: SocketAddr| {
             let is_down = self.failure(target, protocol).is_some();
             (is_down, target.is_ipv4() != address.is_ipv4())
         };
         let best = usable.clone().map(rank).min();
-        usable.filter(|target| Some(rank(*target)) == best).collect()
+        usable
+            .filter(|target| Some(rank(*target)) == best)
+            .collect()
     }
 
     fn failure(&self, target: SocketAddr, protocol: Protocol) -> Option<String> {
         match self.routes.get(&target)? {
             Route::Unusable(why) => Some(why.clone()),
-            _ => Some(self.findings.health.get(&target)?.failure(protocol)?.to_string()),
+            _ => Some(
+                self.findings
+                    .health
+                    .get(&target)?
+                    .failure(protocol)?
+                    .to_string(),
+            ),
         }
     }
 
     /// Returns how the kernel forwards to a target; `None` if only the relay can.
-    fn destination(&self, (frontend, protocol): Frontend, address: SocketAddr) -> Option<Destination> {
+    fn destination(
+        &self,
+        (frontend, protocol): Frontend,
+        address: SocketAddr,
+    ) -> Option<Destination> {
         let keeps_client = match self.routes.get(&address)? {
             // The bridge sends no frame from the overlay back into it.
             Route::Overlay(_) if self.service.kind == Kind::Import => return None,
@@ -181,10 +199,12 @@ impl Planner<'_> {
             Route::External => false,
             Route::Local | Route::Unusable(_) => return None,
         };
-        (frontend.is_ipv4() == address.is_ipv4() && !frontend.ip().is_loopback()).then_some(Destination {
-            address,
-            keeps_client,
-        })
+        (frontend.is_ipv4() == address.is_ipv4() && !frontend.ip().is_loopback()).then_some(
+            Destination {
+                address,
+                keeps_client,
+            },
+        )
     }
 
     fn describe_targets(&self, frontends: &BTreeMap<Frontend, Choice>) -> Vec<TargetStatus> {
@@ -207,7 +227,8 @@ impl Planner<'_> {
                 family.any(|address| self.down(*address).is_none())
             };
             // Many servers listen on one address family only, which is no fault.
-            let is_shown = |address: &&SocketAddr| is_up(address.is_ipv4()) || !is_up(address.is_ipv6());
+            let is_shown =
+                |address: &&SocketAddr| is_up(address.is_ipv4()) || !is_up(address.is_ipv6());
             for address in addresses.iter().filter(is_shown) {
                 let kept = Destination {
                     address: *address,
@@ -220,7 +241,9 @@ impl Planner<'_> {
                     address: Some(*address),
                     checked: self.findings.health.contains_key(address),
                     down: self.down(*address),
-                    sees_client: keeping.map(|((_, protocol), _)| protocol.to_string()).collect(),
+                    sees_client: keeping
+                        .map(|((_, protocol), _)| protocol.to_string())
+                        .collect(),
                     ..named.clone()
                 });
             }
@@ -231,7 +254,8 @@ impl Planner<'_> {
     /// Returns why an address is down; `None` if it is up. If only one of the two protocols fails, the text names it.
     fn down(&self, address: SocketAddr) -> Option<String> {
         let protocols = self.service.listen.protocols();
-        let mut failures = protocols.map(|protocol| Some((protocol, self.failure(address, protocol)?)));
+        let mut failures =
+            protocols.map(|protocol| Some((protocol, self.failure(address, protocol)?)));
         let (protocol, why) = failures.clone().flatten().next()?;
         if failures.all(|failure| failure.is_some()) {
             Some(why)

@@ -58,7 +58,8 @@ impl Relay {
     pub(super) fn start((frontend, protocol): Frontend, policy: &Enforced) -> io::Result<Self> {
         let targets = watch::Sender::default();
         let mut task = JoinSet::new();
-        for port in (FIRST_PORT + frontend.port() % PORTS..=u16::MAX).filter(|port| *port != frontend.port())
+        for port in (FIRST_PORT + frontend.port() % PORTS..=u16::MAX)
+            .filter(|port| *port != frontend.port())
         {
             let address = SocketAddr::new(frontend.ip(), port);
             let balancer = Balancer {
@@ -231,7 +232,9 @@ async fn copy(client: &mut TcpStream, target: SocketAddr) -> io::Result<()> {
         stream.set_nodelay(true)?;
         sockopt::set(stream, libc::SOL_SOCKET, libc::SO_KEEPALIVE, 1)?;
     }
-    tokio::io::copy_bidirectional(client, &mut server).await.map(drop)
+    tokio::io::copy_bidirectional(client, &mut server)
+        .await
+        .map(drop)
 }
 
 /// Socket towards the target for one UDP client. Dropping it ends the session.
@@ -306,7 +309,12 @@ async fn serve_udp(listener: Arc<UdpSocket>, mut balancer: Balancer) {
             let target = session.target;
             let server = Arc::new(server);
             let used = Arc::<Notify>::default();
-            let replies = relay_replies(session, server.clone(), (listener.clone(), client), used.clone());
+            let replies = relay_replies(
+                session,
+                server.clone(),
+                (listener.clone(), client),
+                used.clone(),
+            );
             let replies = tasks.spawn(async move {
                 replies.await;
                 client

@@ -95,7 +95,9 @@ fn check_port(port: u16, mesh_port: u16) -> Result<(), RequestError> {
 
 fn check_targets(targets: &[Target], mesh_port: u16) -> Result<(), RequestError> {
     if !(1..=MAX_TARGETS).contains(&targets.len()) {
-        return Err(BadRequest(format!("a service needs 1 to {MAX_TARGETS} targets")));
+        return Err(BadRequest(format!(
+            "a service needs 1 to {MAX_TARGETS} targets"
+        )));
     }
     targets
         .iter()

@@ -65,7 +65,10 @@ impl<T> Sessions<T> {
                 .take_while(|(key, _)| groups(**key)[level - 1] == largest);
             largest = *members.max_by_key(|(_, size)| **size)?.0;
         }
-        self.by_client.range((largest, 0)..).next().map(|(key, _)| *key)
+        self.by_client
+            .range((largest, 0)..)
+            .next()
+            .map(|(key, _)| *key)
     }
 
     /// Drops a session, if it still exists.

@@ -126,7 +126,9 @@ impl Resolver {
             let with_port = |ip| SocketAddr::new(ip, target.port);
             let lookup: Lookup =
                 found.map(|ips| ips.into_iter().take(MAX_ADDRESSES).map(with_port).collect());
-            if findings.send_if_modified(|all| all.lookups.insert(position, lookup.clone()) != Some(lookup)) {
+            if findings.send_if_modified(|all| {
+                all.lookups.insert(position, lookup.clone()) != Some(lookup)
+            }) {
                 self.found.notify_one();
             }
         };
@@ -199,18 +201,21 @@ impl Resolver {
         let name = host.trim_end_matches('.').to_ascii_lowercase();
         let is_ours = matches!(&self.domain, Some(domain) if name.ends_with(&format!(".{domain}")));
         // An export must not resolve to a machine in the host's search domain while its container is stopped.
-        let is_external = !is_ours && !host.contains(':') && (kind == Kind::Import || host.contains('.'));
-        let mut unknown = "no such name in WeaveDNS, and no such attached container on this host".to_owned();
+        let is_external =
+            !is_ours && !host.contains(':') && (kind == Kind::Import || host.contains('.'));
+        let mut unknown =
+            "no such name in WeaveDNS, and no such attached container on this host".to_owned();
         if self.has_host_keys() && !is_ours {
-            unknown +=
-                "; for a container on a host with a scope, write NAME.PROJECT with the domain of WeaveDNS";
+            unknown += "; for a container on a host with a scope, write NAME.PROJECT with the domain of WeaveDNS";
         }
         match container_ips {
             Ok(ips) if !ips.is_empty() => Ok(Ok(ips)),
             _ if is_external => {
                 let found = tokio::net::lookup_host((host, 0)).await;
                 let found = found.map_err(|e| e.to_string())?;
-                Ok(Ok(found.map(|address| address.ip().to_canonical()).collect()))
+                Ok(Ok(found
+                    .map(|address| address.ip().to_canonical())
+                    .collect()))
             }
             _ => Ok(Err(unknown)),
         }
@@ -263,7 +268,9 @@ impl Resolver {
                 continue;
             }
             probes.push(probe(address, INTERVAL));
-            if findings.send_if_modified(|all| all.health.insert(address, health.clone()) != Some(health)) {
+            if findings
+                .send_if_modified(|all| all.health.insert(address, health.clone()) != Some(health))
+            {
                 self.found.notify_one();
             }
         }

@@ -187,7 +187,9 @@ impl<R: Rng> ResponseBuilder<R> {
         let verdict = match client.access {
             // For a client without full access, `Forward` is turned into a refusal below.
             Access::Denied => Verdict::Forward,
-            Access::Full | Access::Local => self.answer_locally(request, zone, outside, client, out),
+            Access::Full | Access::Local => {
+                self.answer_locally(request, zone, outside, client, out)
+            }
         };
         if verdict != Verdict::Forward || client.access == Access::Full {
             return verdict;
@@ -314,13 +316,17 @@ impl<R: Rng> ResponseBuilder<R> {
         };
         self.choose(client, has_type);
         let room = client.limit(query).saturating_sub(out.len());
-        let fit = (room / (RECORD_HEAD + length)).max(1).min(self.chosen.len());
+        let fit = (room / (RECORD_HEAD + length))
+            .max(1)
+            .min(self.chosen.len());
         if fit < self.chosen.len() {
             flags |= wire::TC;
         }
         for answer in self.chosen.iter().take(fit) {
             match (question.kind, answer.addr, answer.ipv6) {
-                (wire::A, Some(addr), _) => put_record(out, wire::A, self.local.ttl, &addr.octets()),
+                (wire::A, Some(addr), _) => {
+                    put_record(out, wire::A, self.local.ttl, &addr.octets())
+                }
                 (_, _, Some(addr)) => put_record(out, wire::AAAA, self.local.ttl, &addr.octets()),
                 _ => {}
             }

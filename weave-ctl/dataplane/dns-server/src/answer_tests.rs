@@ -71,7 +71,13 @@ fn zone() -> Zone {
 fn respond_to(request: &Message, client: Client) -> (Verdict, Message) {
     let mut out = Vec::new();
     let request = request.to_vec().unwrap();
-    let verdict = builder(1).answer(&request, &zone(), &OutsideNames::default(), client, &mut out);
+    let verdict = builder(1).answer(
+        &request,
+        &zone(),
+        &OutsideNames::default(),
+        client,
+        &mut out,
+    );
     (verdict, Message::from_vec(&out).unwrap())
 }
 
@@ -168,7 +174,13 @@ fn unknown_names_are_forwarded_beside_docker() {
         ("7.0.32.10.in-addr.arpa.", Verdict::Missing),
     ] {
         let request = query(name, RecordType::A).to_vec().unwrap();
-        let found = builder.answer(&request, &zone(), &OutsideNames::default(), UDP, &mut Vec::new());
+        let found = builder.answer(
+            &request,
+            &zone(),
+            &OutsideNames::default(),
+            UDP,
+            &mut Vec::new(),
+        );
         assert_eq!(found, verdict, "{name}");
     }
 }
@@ -281,7 +293,11 @@ fn each_asker_gets_the_names_of_one_scope() {
         assert_eq!(ask(&zone, asker, name), expected, "{asker} asks for {name}");
     }
     zone.containers.set("private", None);
-    assert_eq!(ask(&zone, "shop", "cache"), "", "a private name stays private");
+    assert_eq!(
+        ask(&zone, "shop", "cache"),
+        "",
+        "a private name stays private"
+    );
 }
 
 #[test]
@@ -298,14 +314,44 @@ fn names_and_types() {
         ("seven.weave.local.", T::MX, Verdict::Local, R::NoError, 0),
         ("seven.weave.local.", T::ANY, Verdict::Local, R::NoError, 0),
         ("eight.weave.local.", T::A, Verdict::Missing, R::NXDomain, 0),
-        ("eight.weave.local.", T::AAAA, Verdict::Missing, R::NXDomain, 0),
+        (
+            "eight.weave.local.",
+            T::AAAA,
+            Verdict::Missing,
+            R::NXDomain,
+            0,
+        ),
         ("sub.weave.local.", T::A, Verdict::Missing, R::NXDomain, 0),
         ("weave.local.", T::A, Verdict::Missing, R::NXDomain, 0),
         ("eight.", T::A, Verdict::Missing, R::NXDomain, 0),
-        ("7.0.32.10.in-addr.arpa.", T::PTR, Verdict::Reverse, R::NoError, 1),
-        ("7.0.32.10.IN-ADDR.ARPA.", T::PTR, Verdict::Reverse, R::NoError, 1),
-        ("7.0.32.10.in-addr.arpa.", T::A, Verdict::Missing, R::NXDomain, 0),
-        ("32.10.in-addr.arpa.", T::PTR, Verdict::Missing, R::NXDomain, 0),
+        (
+            "7.0.32.10.in-addr.arpa.",
+            T::PTR,
+            Verdict::Reverse,
+            R::NoError,
+            1,
+        ),
+        (
+            "7.0.32.10.IN-ADDR.ARPA.",
+            T::PTR,
+            Verdict::Reverse,
+            R::NoError,
+            1,
+        ),
+        (
+            "7.0.32.10.in-addr.arpa.",
+            T::A,
+            Verdict::Missing,
+            R::NXDomain,
+            0,
+        ),
+        (
+            "32.10.in-addr.arpa.",
+            T::PTR,
+            Verdict::Missing,
+            R::NXDomain,
+            0,
+        ),
         (
             "07.0.32.10.in-addr.arpa.",
             T::PTR,
@@ -353,7 +399,11 @@ fn names_and_types() {
                 (asked.queries[0].name.to_ascii(), 1)
             );
         }
-        assert!(message.edns.is_none() && message.additionals.is_empty() && message.authorities.is_empty());
+        assert!(
+            message.edns.is_none()
+                && message.additionals.is_empty()
+                && message.authorities.is_empty()
+        );
     }
 }
 
@@ -384,7 +434,13 @@ fn other_names_are_forwarded() {
     let mut request = query("a.x.", RecordType::A).to_vec().unwrap();
     request.splice(12..17, *b"\x01a\x07x\x05weave\x05local\0");
     assert_eq!(
-        builder(1).answer(&request, &zone(), &OutsideNames::default(), UDP, &mut Vec::new()),
+        builder(1).answer(
+            &request,
+            &zone(),
+            &OutsideNames::default(),
+            UDP,
+            &mut Vec::new()
+        ),
         Verdict::Forward
     );
 }
@@ -475,10 +531,17 @@ fn local_addresses_come_first_in_random_order() {
     let mut named = Zone::default();
     let address = [10, 32, 0, 9].into();
     named.set("x.weave.local.", all.iter().map(on_network).collect());
-    named.set_reverse(address, Some(("client.weave.local.", NameScope::Plain, tags)));
+    named.set_reverse(
+        address,
+        Some(("client.weave.local.", NameScope::Plain, tags)),
+    );
     let asker = Asker::Address(address);
     let firsts = BTreeSet::from_iter((0..200).map(|_| resolve(&named, Client { asker, ..UDP })[0]));
-    assert_eq!(firsts.len(), 6, "no replica is preferred on a named network");
+    assert_eq!(
+        firsts.len(),
+        6,
+        "no replica is preferred on a named network"
+    );
 
     let near = Client {
         subnet: Some("10.32.0.5/31".parse().unwrap()),
@@ -495,7 +558,11 @@ fn local_addresses_come_first_in_random_order() {
         all.iter().map(set).collect()
     };
     zone.set("x.weave.local.", gone(|last| last == 3));
-    assert_eq!(resolve(&zone, UDP), [3], "unreachable addresses are left out");
+    assert_eq!(
+        resolve(&zone, UDP),
+        [3],
+        "unreachable addresses are left out"
+    );
     zone.set("x.weave.local.", gone(|_| false));
     assert_eq!(
         resolve(&zone, UDP).len(),
@@ -517,7 +584,11 @@ fn malformed_queries() {
         change(&mut request);
         resolve(&request)
     };
-    assert_eq!(with(&|r| r[2] |= 0x80), (Verdict::Ignore, vec![]), "a response");
+    assert_eq!(
+        with(&|r| r[2] |= 0x80),
+        (Verdict::Ignore, vec![]),
+        "a response"
+    );
     assert_eq!(resolve(&good[..11]), (Verdict::Ignore, vec![]));
     for (request, what) in [
         (with(&|r| r[5] = 0), "no question"),
@@ -528,7 +599,11 @@ fn malformed_queries() {
         let (verdict, out) = request;
         assert_eq!((verdict, out.len()), (Verdict::Malformed, 12), "{what}");
         let message = Message::from_vec(&out).unwrap();
-        assert_eq!(message.metadata.response_code, ResponseCode::FormErr, "{what}");
+        assert_eq!(
+            message.metadata.response_code,
+            ResponseCode::FormErr,
+            "{what}"
+        );
     }
     let two = with(&|r| {
         let question = r[12..].to_vec();
@@ -561,16 +636,28 @@ fn local_domains() {
     );
     // The domain makes this bare name too long.
     let domain = format!("{0}.{0}.{0}", "d".repeat(63));
-    let mut builder = ResponseBuilder::new(LocalDomain::new(&domain, 1).unwrap(), StdRng::seed_from_u64(1));
+    let mut builder = ResponseBuilder::new(
+        LocalDomain::new(&domain, 1).unwrap(),
+        StdRng::seed_from_u64(1),
+    );
     let request = query(&"x".repeat(63), RecordType::A).to_vec().unwrap();
-    let verdict = builder.answer(&request, &zone(), &OutsideNames::default(), UDP, &mut Vec::new());
+    let verdict = builder.answer(
+        &request,
+        &zone(),
+        &OutsideNames::default(),
+        UDP,
+        &mut Vec::new(),
+    );
     assert_eq!(verdict, Verdict::Missing);
 }
 
 #[test]
 fn a_failure_repeats_the_question() {
     let mut out = Vec::new();
-    put_servfail(&query("Example.com.", RecordType::A).to_vec().unwrap(), &mut out);
+    put_servfail(
+        &query("Example.com.", RecordType::A).to_vec().unwrap(),
+        &mut out,
+    );
     let message = Message::from_vec(&out).unwrap();
     assert_eq!(message.metadata.response_code, ResponseCode::ServFail);
     assert_eq!(message.queries[0].name.to_ascii(), "Example.com.");
@@ -591,15 +678,17 @@ fn mangled() -> impl Strategy<Value = Vec<u8>> {
     });
     let changes = prop::collection::vec((any::<prop::sample::Index>(), any::<u8>()), 0..6);
     let tail = prop::collection::vec(any::<u8>(), 0..40);
-    (base, changes, tail, any::<prop::sample::Index>()).prop_map(|(mut bytes, changes, tail, cut)| {
-        for (place, value) in changes {
-            let place = place.index(bytes.len());
-            bytes[place] = value;
-        }
-        bytes.extend(tail);
-        bytes.truncate(12 + cut.index(bytes.len()));
-        bytes
-    })
+    (base, changes, tail, any::<prop::sample::Index>()).prop_map(
+        |(mut bytes, changes, tail, cut)| {
+            for (place, value) in changes {
+                let place = place.index(bytes.len());
+                bytes[place] = value;
+            }
+            bytes.extend(tail);
+            bytes.truncate(12 + cut.index(bytes.len()));
+            bytes
+        },
+    )
 }
 
 proptest! {
@@ -660,7 +749,13 @@ fn access_limits_the_names_a_client_may_resolve() {
     };
     let mut out = Vec::new();
     assert_eq!(
-        builder(1).answer(&[0xff; 40], &zone(), &OutsideNames::default(), client, &mut out),
+        builder(1).answer(
+            &[0xff; 40],
+            &zone(),
+            &OutsideNames::default(),
+            client,
+            &mut out
+        ),
         Verdict::Ignore
     );
     assert!(out.is_empty());
@@ -669,7 +764,11 @@ fn access_limits_the_names_a_client_may_resolve() {
 #[test]
 fn only_queries_that_depend_on_missing_names_are_held() {
     let mut zone = zone();
-    let subjects = ["many.weave.local.", "db.example.com.weave.local.", "192.0.2.1"];
+    let subjects = [
+        "many.weave.local.",
+        "db.example.com.weave.local.",
+        "192.0.2.1",
+    ];
     let ranges = vec!["10.32.0.0/12".parse().unwrap()];
     zone.gaps = Gaps::OtherPeers(Expected::new(subjects.into_iter(), ranges));
     let local = LocalDomain::new("weave.local", 1).unwrap().beside_docker();

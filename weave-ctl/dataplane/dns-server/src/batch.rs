@@ -60,7 +60,11 @@ impl Batch {
     /// query are skipped.
     pub(crate) fn receive(&mut self, socket: &impl AsRawFd) -> io::Result<()> {
         self.received.clear();
-        let mut buffers = Vec::from_iter(self.queries.iter_mut().map(|query| [IoSliceMut::new(query)]));
+        let mut buffers = Vec::from_iter(
+            self.queries
+                .iter_mut()
+                .map(|query| [IoSliceMut::new(query)]),
+        );
         let control_space = nix::cmsg_space!(libc::in_pktinfo, TimeSpec);
         let mut headers = MultiHeaders::<SockaddrIn>::preallocate(MAX_BATCH, Some(control_space));
         let flags = MsgFlags::MSG_DONTWAIT;
@@ -78,7 +82,9 @@ impl Batch {
                         server = Some(info.ipi_spec_dst.s_addr.to_ne_bytes().into());
                         interface = info.ipi_ifindex.cast_unsigned();
                     }
-                    ControlMessageOwned::ScmTimestampns(time) => age = unix_now.saturating_sub(time.into()),
+                    ControlMessageOwned::ScmTimestampns(time) => {
+                        age = unix_now.saturating_sub(time.into())
+                    }
                     _ => {}
                 }
             }
@@ -136,8 +142,10 @@ pub(crate) fn send(socket: &impl AsRawFd, mut endpoints: &[Endpoints], mut answe
             ipi_addr: libc::in_addr { s_addr: 0 },
         });
         let control = Vec::from_iter(info.as_ref().map(ControlMessage::Ipv4PacketInfo));
-        let mut headers =
-            MultiHeaders::<SockaddrIn>::preallocate(clients.len(), server.is_some().then(address_space));
+        let mut headers = MultiHeaders::<SockaddrIn>::preallocate(
+            clients.len(),
+            server.is_some().then(address_space),
+        );
         let socket = socket.as_raw_fd();
         let flags = MsgFlags::MSG_DONTWAIT;
         let sent = sendmmsg(socket, &mut headers, &buffers, &clients, &control, flags);

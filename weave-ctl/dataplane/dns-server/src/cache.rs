@@ -64,7 +64,9 @@ impl Cache {
         if key.len() > MAX_KEY {
             return;
         }
-        let Some(ttl @ 1..) = lifetime(answer) else { return };
+        let Some(ttl @ 1..) = lifetime(answer) else {
+            return;
+        };
         self.remove(&key);
         self.number += 1;
         self.bytes += size(&key, answer);
@@ -81,7 +83,11 @@ impl Cache {
             let Some((key, number)) = self.order.pop_front() else {
                 break;
             };
-            if self.entries.get(&key).is_some_and(|entry| entry.number == number) {
+            if self
+                .entries
+                .get(&key)
+                .is_some_and(|entry| entry.number == number)
+            {
                 self.remove(&key);
             }
         }
@@ -154,7 +160,9 @@ pub(crate) fn put_answer(answer: &[u8], request: &[u8], age: u32, out: &mut Vec<
         *to = *from;
     }
     let mut reader = Reader::new(answer);
-    let Some(header) = reader.header() else { return };
+    let Some(header) = reader.header() else {
+        return;
+    };
     let asked = Query::read(request).ok().and_then(|query| query.question);
     if let (1, Some(question), Some(asked)) = (header.counts[0], reader.question(), asked)
         && question.name.eq_ignore_ascii_case(asked.name)
@@ -208,7 +216,15 @@ mod tests {
     }
 
     fn soa(ttl: u32, minimum: u32) -> Record {
-        let data = SOA::new(name("ns.example."), name("root.example."), 1, 2, 3, 4, minimum);
+        let data = SOA::new(
+            name("ns.example."),
+            name("root.example."),
+            1,
+            2,
+            3,
+            4,
+            minimum,
+        );
         Record::from_rdata(name("example."), ttl, RData::SOA(data))
     }
 
@@ -260,7 +276,11 @@ mod tests {
                 60,
             ),
             (&[60], &|m| m.metadata.truncation = true, 0),
-            (&[60], &|m| m.metadata.response_code = ResponseCode::ServFail, 0),
+            (
+                &[60],
+                &|m| m.metadata.response_code = ResponseCode::ServFail,
+                0,
+            ),
             (&[], &missing, 0),
         ] {
             assert_eq!(

@@ -73,7 +73,12 @@ pub async fn lookup_with(
 }
 
 /// Queries like `dig`: over UDP, then over TCP if the answer was truncated.
-async fn query(server: SocketAddr, name: &Hostname, kind: u16, mode: Mode) -> io::Result<Vec<IpAddr>> {
+async fn query(
+    server: SocketAddr,
+    name: &Hostname,
+    kind: u16,
+    mode: Mode,
+) -> io::Result<Vec<IpAddr>> {
     let name = zone::wire(name.as_str()).ok_or(io::ErrorKind::InvalidInput)?;
     let udp_size = (mode == Mode::DryRun).then_some(crate::dry_run::MARK);
     let question = wire::query(&name, kind, udp_size);
@@ -90,14 +95,16 @@ async fn query(server: SocketAddr, name: &Hostname, kind: u16, mode: Mode) -> io
     if parsed.flags & wire::TC != 0 {
         parsed = parse(&timeout(TIMEOUT, query_over_tcp(&sockets, server, &question)).await??)?;
     }
-    let Response { flags, addresses, .. } = parsed;
+    let Response {
+        flags, addresses, ..
+    } = parsed;
     let failed = |why: &str| Err(io::Error::other(why));
     match flags & wire::RCODE {
         rcode::OK | rcode::NXDOMAIN => Ok(addresses),
         rcode::REFUSED => failed("it refuses queries from this host's address (REFUSED)"),
-        rcode::SERVFAIL => {
-            failed("the name is outside its domain, and no other DNS server has answered (SERVFAIL)")
-        }
+        rcode::SERVFAIL => failed(
+            "the name is outside its domain, and no other DNS server has answered (SERVFAIL)",
+        ),
         code => failed(&format!("it reports the error code {code}")),
     }
 }
@@ -148,14 +155,19 @@ mod tests {
             let (length, from) = udp.recv_from(&mut buffer).await.unwrap();
             // A packet that is not the response comes first.
             udp.send_to(b"noise", from).await.unwrap();
-            udp.send_to(&reply(&buffer[..length], false), from).await.unwrap();
+            udp.send_to(&reply(&buffer[..length], false), from)
+                .await
+                .unwrap();
         });
         tokio::spawn(async move {
             let (mut stream, _) = tcp.accept().await.unwrap();
             let mut question = vec![0; stream.read_u16().await.unwrap().into()];
             stream.read_exact(&mut question).await.unwrap();
             let answer = reply(&question, true);
-            stream.write_u16(answer.len().try_into().unwrap()).await.unwrap();
+            stream
+                .write_u16(answer.len().try_into().unwrap())
+                .await
+                .unwrap();
             stream.write_all(&answer).await.unwrap();
         });
         let found = lookup(server, &"web".parse().unwrap()).await.unwrap();

@@ -144,7 +144,8 @@ impl ClientNetworks {
 
     /// Returns the sender of a query from an unknown source. It must not get the view of a container whose address it forges.
     fn stranger(&self, arrival: &Arrival) -> Asker {
-        let is_forged = self.is_nearby(arrival.source) || self.secondary.contains_key(&arrival.source);
+        let is_forged =
+            self.is_nearby(arrival.source) || self.secondary.contains_key(&arrival.source);
         let address = if is_forged {
             Ipv4Addr::UNSPECIFIED
         } else {
@@ -174,7 +175,10 @@ mod tests {
 
         for (subnet, interface) in clients {
             let subnet = subnet.parse().unwrap();
-            networks.host.clients.push(ClientSubnet { subnet, interface });
+            networks
+                .host
+                .clients
+                .push(ClientSubnet { subnet, interface });
         }
 
         for (address, interface) in secondary {
@@ -219,7 +223,11 @@ mod tests {
             ("172.18.0.9", OTHER_BRIDGE, "nobody"),
             ("10.32.0.2", DOCKER0, "nobody"),
         ] {
-            assert_eq!(sender(source, interface), expected, "{source} on {interface}");
+            assert_eq!(
+                sender(source, interface),
+                expected,
+                "{source} on {interface}"
+            );
         }
     }
 

@@ -210,7 +210,10 @@ mod tests {
         let earlier = Instant::now();
         let [now, ..] = times();
         let mut table = Table::new(true);
-        assert!(matches!(table.admit(Sender::At(OTHER, now)), Admission::Unknown));
+        assert!(matches!(
+            table.admit(Sender::At(OTHER, now)),
+            Admission::Unknown
+        ));
         table.set(clients(1, Restriction::None), now);
         let admit = |address, arrived| table.admit(Sender::At(address, arrived));
         assert!(matches!(admit(OTHER, earlier), Admission::Ended));

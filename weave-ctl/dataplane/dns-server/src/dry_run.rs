@@ -45,7 +45,12 @@ impl Drop for DryRun<'_> {
 impl Shared {
     /// Returns the name in a sandbox's label that stands for the containers which `name` means. Applications know one container
     /// by several names, such as its service, an alias, and its own name.
-    pub(crate) fn listed_synonym(&self, asker: Asker, rules: &Arc<NameRules>, name: &str) -> Option<String> {
+    pub(crate) fn listed_synonym(
+        &self,
+        asker: Asker,
+        rules: &Arc<NameRules>,
+        name: &str,
+    ) -> Option<String> {
         let addresses = |name| {
             BTreeSet::from_iter(
                 self.resolve_locally(asker, rules, name)
@@ -62,8 +67,10 @@ impl Shared {
 
     /// Returns what a name of the cluster means to an asker, in each spelling of the name.
     fn resolve_locally(&self, asker: Asker, rules: &Arc<NameRules>, name: &str) -> Vec<Resolution> {
-        let mut builder =
-            ResponseBuilder::new(self.local.clone().beside_docker(), SmallRng::seed_from_u64(0));
+        let mut builder = ResponseBuilder::new(
+            self.local.clone().beside_docker(),
+            SmallRng::seed_from_u64(0),
+        );
         builder.rules = Some(Arc::clone(rules));
         let client = Client {
             transport: Transport::Tcp,
@@ -115,7 +122,12 @@ impl Handle {
     /// Returns what a name of the cluster means to the container with the address `client`, under each name that its rules may
     /// have for it.
     #[must_use]
-    pub fn resolve_locally(&self, client: IpAddr, rules: &Arc<NameRules>, name: &str) -> Vec<Resolution> {
+    pub fn resolve_locally(
+        &self,
+        client: IpAddr,
+        rules: &Arc<NameRules>,
+        name: &str,
+    ) -> Vec<Resolution> {
         let mut all = self.0.resolve_locally(Asker::Address(client), rules, name);
         if let Some(listed) = self.0.listed_synonym(Asker::Address(client), rules, name) {
             all.extend(all.clone().into_iter().map(|one| Resolution {

@@ -189,7 +189,9 @@ impl Egress {
             .into_iter()
             .chain(client.synonym.clone())
             .filter(|name| client.rules.has(name))
-            .filter(|name| verdict != Verdict::Local || !client.rules.has_as_outside(name, &self.domain));
+            .filter(|name| {
+                verdict != Verdict::Local || !client.rules.has_as_outside(name, &self.domain)
+            });
         let resolved = Vec::from_iter(names.flat_map(|name| resolutions(&name, &answer, verdict)));
         if resolved.is_empty() {
             return;
@@ -207,7 +209,10 @@ impl Egress {
             self.opener.get()?.send(opening).ok()?;
             is_done.await.ok()
         };
-        if !matches!(tokio::time::timeout(OPEN_TIMEOUT, opened).await, Ok(Some(()))) {
+        if !matches!(
+            tokio::time::timeout(OPEN_TIMEOUT, opened).await,
+            Ok(Some(()))
+        ) {
             put_servfail(request, response);
         }
     }
@@ -230,9 +235,12 @@ impl Egress {
         if self.dry_runs.include(request) {
             return None;
         }
-        let answer =
-            Response::read(response).filter(|answer| !answer.addresses.is_empty() || answer.has_services)?;
-        Some((wire::text(Query::read(request).ok()?.question?.name), answer))
+        let answer = Response::read(response)
+            .filter(|answer| !answer.addresses.is_empty() || answer.has_services)?;
+        Some((
+            wire::text(Query::read(request).ok()?.question?.name),
+            answer,
+        ))
     }
 }
 

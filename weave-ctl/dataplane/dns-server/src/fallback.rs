@@ -79,7 +79,12 @@ pub async fn serve_tcp(
 ) -> io::Result<()> {
     let relay = Relay::new(listener.as_fd().try_clone_to_owned()?, expected_within)?;
     let listener = TcpListener::from_std(listener)?;
-    let next = || async { Ok(serve_connection(listener.accept().await?.0, Arc::clone(&relay))) };
+    let next = || async {
+        Ok(serve_connection(
+            listener.accept().await?.0,
+            Arc::clone(&relay),
+        ))
+    };
     relay.serve(next, stop).await
 }
 
@@ -162,9 +167,11 @@ impl Relay {
     async fn wait_for_daemon(&self) -> io::Result<bool> {
         let _place = self.waiting.try_acquire().map_err(io::Error::other)?;
         let mut is_back = self.daemon_is_back.subscribe();
-        Ok(timeout_at(self.deadline, is_back.wait_for(|is_back| *is_back))
-            .await
-            .is_ok())
+        Ok(
+            timeout_at(self.deadline, is_back.wait_for(|is_back| *is_back))
+                .await
+                .is_ok(),
+        )
     }
 
     /// Sends a query to a server in the container, over the transport on which it arrived.
@@ -173,7 +180,9 @@ impl Relay {
         let socket = open_beside(&self.socket, kind).await?;
         let exchange = async {
             if kind == Type::STREAM {
-                let mut stream = TcpSocket::from_std_stream(socket.into()).connect(server).await?;
+                let mut stream = TcpSocket::from_std_stream(socket.into())
+                    .connect(server)
+                    .await?;
                 write_frame(&mut stream, query).await?;
                 return read_frame(&mut stream).await;
             }
@@ -219,7 +228,9 @@ async fn read_at_most(stream: &mut TcpStream, max_length: usize) -> io::Result<V
 
 pub(crate) async fn write_frame(stream: &mut TcpStream, message: &[u8]) -> io::Result<()> {
     let length = u16::try_from(message.len()).map_err(io::Error::other)?;
-    stream.write_all(&[&length.to_be_bytes(), message].concat()).await
+    stream
+        .write_all(&[&length.to_be_bytes(), message].concat())
+        .await
 }
 
 #[cfg(test)]
@@ -263,7 +274,10 @@ mod tests {
             let (mut relay, _) = docker_tcp.accept().await?;
             assert_eq!(read_frame(&mut relay).await?, QUERY);
             write_frame(&mut relay, &response(given)).await?;
-            assert_eq!(u16::from(read_frame(&mut client).await?[3]) & RCODE, expected);
+            assert_eq!(
+                u16::from(read_frame(&mut client).await?[3]) & RCODE,
+                expected
+            );
         }
         Ok(())
     }

@@ -31,7 +31,10 @@ pub(crate) struct Request {
 
 /// Returns the response to a query as soon as it is known; nothing if there is to be none.
 pub(crate) async fn answer(shared: &Shared, mut request: Request) -> Vec<u8> {
-    let mut builder = ResponseBuilder::new(shared.local.clone(), SmallRng::seed_from_u64(rand::random()));
+    let mut builder = ResponseBuilder::new(
+        shared.local.clone(),
+        SmallRng::seed_from_u64(rand::random()),
+    );
     let mut out = Vec::new();
     let deadline = Instant::now() + TIMEOUT;
     let mut from_docker = None;
@@ -49,9 +52,13 @@ pub(crate) async fn answer(shared: &Shared, mut request: Request) -> Vec<u8> {
             }
         };
         let outside = &*shared.outside;
-        if let Some(limited) = restricted.as_mut().filter(|client| client.rules.limits_lookups()) {
+        if let Some(limited) = restricted
+            .as_mut()
+            .filter(|client| client.rules.limits_lookups())
+        {
             let search = outside.search_list(&shared.zone.read(), client.asker);
-            let find_synonym = |rules: &_, name: &str| shared.listed_synonym(client.asker, rules, name);
+            let find_synonym =
+                |rules: &_, name: &str| shared.listed_synonym(client.asker, rules, name);
             match shared
                 .egress
                 .screen(limited, &search.domains, &request.message, find_synonym)
@@ -64,7 +71,13 @@ pub(crate) async fn answer(shared: &Shared, mut request: Request) -> Vec<u8> {
             }
         }
         builder.rules = restricted.as_ref().map(|client| Arc::clone(&client.rules));
-        let verdict = builder.answer(&request.message, &shared.zone.read(), outside, client, &mut out);
+        let verdict = builder.answer(
+            &request.message,
+            &shared.zone.read(),
+            outside,
+            client,
+            &mut out,
+        );
         shared.counters.count(verdict);
         let upstream = match &restricted {
             Some(restricted) => shared.upstream_for(restricted, client.asker),
@@ -95,12 +108,15 @@ pub(crate) async fn answer(shared: &Shared, mut request: Request) -> Vec<u8> {
             Verdict::Forward if shared.is_docker(upstream) => match unconfirmed {
                 Some(response) => out = response,
                 None => {
-                    from_docker =
-                        Some(resolve_upstream(shared, upstream, client.asker, request.clone()).await);
+                    from_docker = Some(
+                        resolve_upstream(shared, upstream, client.asker, request.clone()).await,
+                    );
                     continue;
                 }
             },
-            Verdict::Forward => out = resolve_upstream(shared, upstream, client.asker, request.clone()).await,
+            Verdict::Forward => {
+                out = resolve_upstream(shared, upstream, client.asker, request.clone()).await
+            }
             _ => {}
         }
         if let Some(restricted) = &restricted {

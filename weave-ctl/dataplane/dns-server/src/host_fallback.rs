@@ -64,7 +64,8 @@ impl Settings {
     pub fn is_reached_at(&self, nameserver: Ipv4Addr) -> bool {
         let listens_at = |ip| self.addresses.iter().any(|address| *address.ip() == ip);
 
-        listens_at(nameserver) || (listens_at(Ipv4Addr::UNSPECIFIED) && self.networks.is_nearby(nameserver))
+        listens_at(nameserver)
+            || (listens_at(Ipv4Addr::UNSPECIFIED) && self.networks.is_nearby(nameserver))
     }
 
     /// Opens one of the server's sockets again.
@@ -177,7 +178,11 @@ impl Forwarder {
         }
     }
 
-    async fn serve_connection(self: Arc<Self>, mut client: TcpStream, _slot: Slot) -> io::Result<()> {
+    async fn serve_connection(
+        self: Arc<Self>,
+        mut client: TcpStream,
+        _slot: Slot,
+    ) -> io::Result<()> {
         loop {
             let query = timeout(TIMEOUT, read_query(&mut client)).await??;
             let Some(response) = self.resolve(&query, Transport::Tcp).await else {
@@ -193,8 +198,7 @@ impl Forwarder {
         let is_sandbox = self.settings.sandboxes.contains(&arrival.source.into());
 
         let mut internal = self.settings.internal_subnets.iter();
-        let is_internal =
-            matches!(client.asker, Asker::Address(own) if internal.any(|subnet| subnet.contains(own)));
+        let is_internal = matches!(client.asker, Asker::Address(own) if internal.any(|subnet| subnet.contains(own)));
 
         if client.access != Access::Full || is_sandbox || is_internal {
             return None;
@@ -275,7 +279,9 @@ mod tests {
         let socket = std::net::UdpSocket::from(settings.bind(&key).unwrap());
         let client = UdpSocket::bind("127.0.0.1:0").await.unwrap();
         client.connect(socket.local_addr().unwrap()).await.unwrap();
-        tokio::spawn(async move { serve(&key, socket.into(), settings, std::future::pending()).await });
+        tokio::spawn(
+            async move { serve(&key, socket.into(), settings, std::future::pending()).await },
+        );
         for (name, expected) in [
             ("www.example.", rcode::OK),
             ("missing.example.", rcode::NXDOMAIN),

@@ -65,7 +65,8 @@ impl State {
     fn client(&mut self, address: IpAddr) -> &mut Client {
         if self.clients.len() >= MAX_CLIENTS && !self.clients.contains_key(&address) {
             let oldest = self.clients.values().map(|client| client.serial).min();
-            self.clients.retain(|_, client| Some(client.serial) != oldest);
+            self.clients
+                .retain(|_, client| Some(client.serial) != oldest);
         }
         self.serial += 1;
         let client = self.clients.entry(address).or_default();

@@ -14,8 +14,11 @@ pub(crate) fn listen_at(ip: Ipv4Addr) -> bool {
         column(&Ipv6Addr::UNSPECIFIED.octets()),
     ];
     ["udp", "udp6"].iter().any(|name| {
-        let list = std::fs::read_to_string(format!("/proc/thread-self/net/{name}")).unwrap_or_default();
-        let mut bound = list.lines().filter_map(|line| line.split_whitespace().nth(1));
+        let list =
+            std::fs::read_to_string(format!("/proc/thread-self/net/{name}")).unwrap_or_default();
+        let mut bound = list
+            .lines()
+            .filter_map(|line| line.split_whitespace().nth(1));
         bound.any(|address| local_addresses.iter().any(|local| local == address))
     })
 }

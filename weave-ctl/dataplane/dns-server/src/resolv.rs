@@ -113,7 +113,8 @@ impl ResolvConf {
         };
         let all = self.own.iter().any(IpAddr::is_unspecified);
         let host = if all { host_addresses() } else { Vec::new() };
-        let is_own = |ip: IpAddr| self.own.contains(&ip) || host.contains(&ip) || all && ip.is_loopback();
+        let is_own =
+            |ip: IpAddr| self.own.contains(&ip) || host.contains(&ip) || all && ip.is_loopback();
         let leads_here = |ip: IpAddr| {
             self.redirected
                 .iter()
@@ -182,17 +183,26 @@ mod tests {
             "the file is not read before the interval has passed"
         );
         let (servers, changed) = resolv.servers(later(1));
-        assert_eq!((texts(servers), changed), (vec!["192.0.2.1".to_owned()], true));
+        assert_eq!(
+            (texts(servers), changed),
+            (vec!["192.0.2.1".to_owned()], true)
+        );
 
         let new = dir.path().join("new");
         std::fs::write(&new, "nameserver 192.0.2.2\nnameserver 172.17.0.1\n").unwrap();
         std::fs::rename(&new, &path).unwrap();
         let (servers, changed) = resolv.servers(later(2));
-        assert_eq!((texts(servers), changed), (vec!["192.0.2.2".to_owned()], true));
+        assert_eq!(
+            (texts(servers), changed),
+            (vec!["192.0.2.2".to_owned()], true)
+        );
 
         std::fs::remove_file(&path).unwrap();
         let (servers, changed) = resolv.servers(later(3));
-        assert_eq!((texts(servers), changed), (vec!["192.0.2.2".to_owned()], false));
+        assert_eq!(
+            (texts(servers), changed),
+            (vec!["192.0.2.2".to_owned()], false)
+        );
         std::fs::write(&path, "").unwrap();
         assert_eq!(
             resolv.servers(later(4)),

@@ -63,7 +63,11 @@ impl Listen {
     }
 
     /// Keeps a server that listens at these addresses from sending queries to itself.
-    pub(crate) fn exclude_from(self, upstream: &Upstream, addresses: impl Iterator<Item = SocketAddrV4>) {
+    pub(crate) fn exclude_from(
+        self,
+        upstream: &Upstream,
+        addresses: impl Iterator<Item = SocketAddrV4>,
+    ) {
         let mut own = Vec::new();
         let mut redirected = Vec::new();
         for address in addresses {
@@ -198,7 +202,8 @@ impl Shared {
         if !client.rules.limits_lookups() {
             return &self.upstream;
         }
-        self.chosen.get_or_init(|| Arc::new(of_host.with_servers(chosen)))
+        self.chosen
+            .get_or_init(|| Arc::new(of_host.with_servers(chosen)))
     }
 
     /// Returns the egress rules for a query.
@@ -208,12 +213,14 @@ impl Shared {
         match asker {
             Asker::Host => Admission::Unrestricted,
             // The port of a secondary interface may be reported later than that of the weave interface.
-            Asker::Address(address) => match clients.admit(Sender::At(arrival.source.into(), arrival.time)) {
-                Admission::Unrestricted if address != arrival.source => {
-                    clients.admit(Sender::At(address, arrival.time))
+            Asker::Address(address) => {
+                match clients.admit(Sender::At(arrival.source.into(), arrival.time)) {
+                    Admission::Unrestricted if address != arrival.source => {
+                        clients.admit(Sender::At(address, arrival.time))
+                    }
+                    admission => admission,
                 }
-                admission => admission,
-            },
+            }
             Asker::Container(_) | Asker::Unknown => {
                 let address = zone.containers.weave_address_of(asker);
                 clients.admit(Sender::Inside(address, self.started))
@@ -233,10 +240,14 @@ impl Shared {
     ) -> Verdict {
         out.clear();
         match self.admit(zone, client.asker, arrival) {
-            Admission::Unrestricted => match builder.answer(request, zone, &self.outside, client, out) {
-                Verdict::Forward if self.is_docker(self.upstream(builder.bypasses_docker)) => Verdict::Hold,
-                verdict => verdict,
-            },
+            Admission::Unrestricted => {
+                match builder.answer(request, zone, &self.outside, client, out) {
+                    Verdict::Forward if self.is_docker(self.upstream(builder.bypasses_docker)) => {
+                        Verdict::Hold
+                    }
+                    verdict => verdict,
+                }
+            }
             Admission::Unknown | Admission::Restricted(_) => Verdict::Hold,
             Admission::Ended => Verdict::Ignore,
         }
@@ -288,7 +299,9 @@ impl Shared {
     }
 
     fn networks_mut(&self) -> RwLockWriteGuard<'_, ClientNetworks> {
-        self.networks.write().unwrap_or_else(PoisonError::into_inner)
+        self.networks
+            .write()
+            .unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -300,7 +313,10 @@ impl Handle {
     /// Returns the names in wire format that a container must not get from Docker's server, which knows no projects.
     #[must_use]
     pub fn unsafe_with_docker(&self, asker: Asker) -> Vec<Vec<u8>> {
-        self.0.zone.read().unsafe_with_docker(asker, &self.0.local.domain)
+        self.0
+            .zone
+            .read()
+            .unsafe_with_docker(asker, &self.0.local.domain)
     }
 
     /// Returns the address for the status and for containers. Unless it was given, that is the address of Docker's bridge
@@ -349,7 +365,14 @@ impl Handle {
             return given.port() == PORT && [ip, Ipv4Addr::UNSPECIFIED].contains(given.ip());
         }
         // A server that listens on all addresses does not get those of the weave bridge.
-        if self.0.networks().host.exposed.iter().any(|own| own.ip() == ip) {
+        if self
+            .0
+            .networks()
+            .host
+            .exposed
+            .iter()
+            .any(|own| own.ip() == ip)
+        {
             return self.addresses().iter().any(|address| *address.ip() == ip);
         }
         self.answers_at(ip)
@@ -400,7 +423,8 @@ impl Handle {
     }
 
     fn answers_at(&self, ip: Ipv4Addr) -> bool {
-        let gives_way = |address| self.0.listen.redirects_to(address) && other_servers::listen_at(ip);
+        let gives_way =
+            |address| self.0.listen.redirects_to(address) && other_servers::listen_at(ip);
         self.addresses()
             .into_iter()
             .any(|address| *address.ip() == ip && !gives_way(address))
@@ -410,7 +434,11 @@ impl Handle {
     #[must_use]
     pub fn addresses(&self) -> Vec<SocketAddrV4> {
         let listeners = lock(&self.0.listeners);
-        listeners.all.values().map(|listener| listener.address).collect()
+        listeners
+            .all
+            .values()
+            .map(|listener| listener.address)
+            .collect()
     }
 
     /// Returns the current upstream servers, with their port only if it is not 53.
@@ -429,8 +457,14 @@ impl Handle {
     ///
     /// # Errors
     /// Fails if the runtime does not accept the sockets.
-    pub fn start_in_container(&self, sockets: Sockets, asker: watch::Receiver<Asker>) -> io::Result<Server> {
-        let Shared { local, upstream, .. } = &*self.0;
+    pub fn start_in_container(
+        &self,
+        sockets: Sockets,
+        asker: watch::Receiver<Asker>,
+    ) -> io::Result<Server> {
+        let Shared {
+            local, upstream, ..
+        } = &*self.0;
         let Sockets {
             udp,
             tcp,
@@ -473,7 +507,8 @@ impl Handle {
     pub fn set_secondary_clients(&self, clients: SecondaryClients) {
         if self.0.networks().secondary != clients {
             let exits = clients.values().filter(|client| client.is_exit);
-            self.0.zone.write().other_exits = exits.map(|client| client.weave_address.into()).collect();
+            self.0.zone.write().other_exits =
+                exits.map(|client| client.weave_address.into()).collect();
 
             self.0.networks_mut().secondary = clients;
             self.notify_observer();
@@ -485,7 +520,9 @@ impl Handle {
     /// of its bridge. Must be called inside a tokio runtime.
     pub async fn set_addresses(&self, addresses: HostAddresses) {
         let docker = addresses.docker;
-        let mut wanted: BTreeSet<Ipv4Addr> = ipv4(&addresses.exposed).map(|own| own.addr.into()).collect();
+        let mut wanted: BTreeSet<Ipv4Addr> = ipv4(&addresses.exposed)
+            .map(|own| own.addr.into())
+            .collect();
         wanted.insert(docker.unwrap_or(Ipv4Addr::LOCALHOST));
 
         self.0
@@ -644,10 +681,12 @@ impl Sockets {
     /// Opens both sockets. Port 0 selects any free port.
     fn open(listen: SocketAddrV4, tcp_key: Key, udp_key: Key) -> Result<Self, StartError> {
         let failed = |transport| move |error| StartError::new(transport, listen, error);
-        let (tcp, tcp_claim) = weave_sockets::open(tcp_key, || tcp::bind(listen)).map_err(failed("TCP"))?;
+        let (tcp, tcp_claim) =
+            weave_sockets::open(tcp_key, || tcp::bind(listen)).map_err(failed("TCP"))?;
         let port = tcp.local_addr().map_err(failed("TCP"))?.port();
         let address = SocketAddrV4::new(*listen.ip(), port);
-        let (udp, udp_claim) = weave_sockets::open(udp_key, || udp::bind(address)).map_err(failed("UDP"))?;
+        let (udp, udp_claim) =
+            weave_sockets::open(udp_key, || udp::bind(address)).map_err(failed("UDP"))?;
         Ok(Self {
             udp,
             tcp,
@@ -775,9 +814,21 @@ impl Server {
         let source = ServerSource::File(config.resolv_conf, config.upstream_port);
         let upstream = Upstream::new(source, config.fallback_timeout);
         let responder = Responder::new(config.local.clone().beside_docker());
-        let egress = Egress::new(crate::wire::text(&config.local.domain), config.awaits_policy);
-        let common = (Arc::default(), Arc::new(Mutex::new(responder)), Arc::new(egress));
-        let server = Self::new((config.local, zone), (upstream, None), common, config.listen);
+        let egress = Egress::new(
+            crate::wire::text(&config.local.domain),
+            config.awaits_policy,
+        );
+        let common = (
+            Arc::default(),
+            Arc::new(Mutex::new(responder)),
+            Arc::new(egress),
+        );
+        let server = Self::new(
+            (config.local, zone),
+            (upstream, None),
+            common,
+            config.listen,
+        );
         if let Listen::At(address) = config.listen {
             let shared = &server.0.0;
             shared.add_single(Listener::start(shared, address)?);

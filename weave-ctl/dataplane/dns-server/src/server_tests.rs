@@ -223,7 +223,9 @@ fn loopback(last: u8, port: u16) -> SocketAddrV4 {
 
 /// Replaces the file atomically.
 fn write_resolv_conf(path: &Path, others: &[&UpstreamServer]) {
-    let lines = others.iter().map(|o| format!("nameserver {}\n", o.address.ip()));
+    let lines = others
+        .iter()
+        .map(|o| format!("nameserver {}\n", o.address.ip()));
     let new = path.with_extension("new");
     std::fs::write(&new, lines.collect::<String>()).unwrap();
     std::fs::rename(&new, path).unwrap();
@@ -255,8 +257,14 @@ async fn answers_over_both_transports() {
     let all: BTreeSet<Ipv4Addr> = (0..50).map(|i| [10, 32, 1, i].into()).collect();
     let got = |message: &Message| -> BTreeSet<Ipv4Addr> {
         let data = message.answers.iter().map(|record| record.data.clone());
-        data.map(|data| if let RData::A(a) = data { a.0 } else { panic!() })
-            .collect()
+        data.map(|data| {
+            if let RData::A(a) = data {
+                a.0
+            } else {
+                panic!()
+            }
+        })
+        .collect()
     };
     let mut asked = query("many.weave.local.", 2);
     let plain = resolve(to, &asked);
@@ -272,7 +280,9 @@ async fn answers_over_both_transports() {
     assert!(!largest.metadata.truncation && got(&largest) == all);
 
     let mut stream = connect(to);
-    stream.write_all(&frame(&query("many.weave.local.", 3))).unwrap();
+    stream
+        .write_all(&frame(&query("many.weave.local.", 3)))
+        .unwrap();
     let whole = read_frame(&mut stream).unwrap();
     assert!(!whole.metadata.truncation && got(&whole) == all);
 
@@ -307,7 +317,9 @@ async fn port_is_free_only_after_stop() {
     );
     // An open connection with a query does not delay the stop.
     let mut stream = connect(to);
-    stream.write_all(&frame(&query("seven.weave.local.", 1))).unwrap();
+    stream
+        .write_all(&frame(&query("seven.weave.local.", 1)))
+        .unwrap();
     read_frame(&mut stream).unwrap();
     server.stop().await;
     let again = Server::start(config(to), zone()).expect("free");
@@ -322,7 +334,9 @@ async fn responses_leave_from_the_queried_address() {
     // A connected socket accepts only responses from the address that it queried.
     assert!(address(&resolve(to, &query("seven.weave.local.", 1))).is_some());
     let mut stream = connect(to);
-    stream.write_all(&frame(&query("seven.weave.local.", 1))).unwrap();
+    stream
+        .write_all(&frame(&query("seven.weave.local.", 1)))
+        .unwrap();
     assert!(address(&read_frame(&mut stream).unwrap()).is_some());
     server.stop().await;
 }
@@ -357,7 +371,13 @@ async fn listeners_follow_the_addresses_of_the_bridge() {
     assert_eq!(listening(&server), [*ours.ip(), *gone.ip()]);
     let to = |address: SocketAddrV4| SocketAddrV4::new(*address.ip(), port);
     for address_of_ours in [ours, gone] {
-        assert!(address(&resolve(to(address_of_ours), &query("seven.weave.local.", 1))).is_some());
+        assert!(
+            address(&resolve(
+                to(address_of_ours),
+                &query("seven.weave.local.", 1)
+            ))
+            .is_some()
+        );
     }
     // The server must release the removed address and use the one that has become free.
     drop(holder);
@@ -368,7 +388,13 @@ async fn listeners_follow_the_addresses_of_the_bridge() {
     assert_eq!(listening(&server), [*ours.ip(), *others.ip()]);
     UdpSocket::bind(to(gone)).expect("free again");
     for address_of_ours in [ours, others] {
-        assert!(address(&resolve(to(address_of_ours), &query("seven.weave.local.", 1))).is_some());
+        assert!(
+            address(&resolve(
+                to(address_of_ours),
+                &query("seven.weave.local.", 1)
+            ))
+            .is_some()
+        );
     }
     // With Docker, the server listens on Docker's bridge and releases the loopback address.
     let docker = Some(*gone.ip());
@@ -398,7 +424,10 @@ fn host_addresses(docker: Option<Ipv4Addr>, exposed: &[SocketAddrV4]) -> HostAdd
 #[tokio::test(flavor = "multi_thread")]
 async fn the_next_upstream_server_answers_for_a_dead_one() {
     let dead = UpstreamServer::new(loopback(31, 0), silent);
-    let live = UpstreamServer::new(loopback(32, dead.address.port()), with_address([192, 0, 2, 32]));
+    let live = UpstreamServer::new(
+        loopback(32, dead.address.port()),
+        with_address([192, 0, 2, 32]),
+    );
     let (server, _dir) = start_with(&[&dead, &live], TIMEOUT);
     let to = server.handle().address();
     assert_eq!(server.handle().upstream().len(), 2);
@@ -412,8 +441,13 @@ async fn the_next_upstream_server_answers_for_a_dead_one() {
     let mut stream = connect(to);
     stream.write_all(&frame(&query("b.example.", 1))).unwrap();
     assert!(address(&read_frame(&mut stream).unwrap()).is_some());
-    assert!(live.queried_labels().len() >= 21 && live.queried_labels().contains(&"tcp b".to_owned()));
-    assert!(!dead.queried_labels().is_empty(), "the dead server was asked too");
+    assert!(
+        live.queried_labels().len() >= 21 && live.queried_labels().contains(&"tcp b".to_owned())
+    );
+    assert!(
+        !dead.queried_labels().is_empty(),
+        "the dead server was asked too"
+    );
     assert_eq!(server.handle().counts().forwarded, 21);
     server.stop().await;
 }
@@ -429,7 +463,10 @@ async fn the_first_upstream_server_decides_although_it_is_slower_and_loses_a_que
         std::thread::sleep(Duration::from_millis(200));
         vec![reply(&query, [192, 0, 2, 41])]
     });
-    let second = UpstreamServer::new(loopback(42, first.address.port()), with_address([192, 0, 2, 42]));
+    let second = UpstreamServer::new(
+        loopback(42, first.address.port()),
+        with_address([192, 0, 2, 42]),
+    );
     let (server, _dir) = start_with(&[&first, &second], TIMEOUT);
 
     for id in 0..3 {
@@ -573,7 +610,9 @@ async fn truncated_responses_make_clients_use_tcp() {
         let answer = resolve(to, &query("large.example.", 1));
         assert!(answer.metadata.truncation && answer.answers.is_empty());
         let mut stream = connect(to);
-        stream.write_all(&frame(&query("large.example.", 1))).unwrap();
+        stream
+            .write_all(&frame(&query("large.example.", 1)))
+            .unwrap();
         let answer = read_frame(&mut stream).unwrap();
         assert!(!answer.metadata.truncation && address(&answer).is_some());
     }
@@ -612,7 +651,10 @@ async fn a_connection_that_announces_an_overlong_query_is_closed() {
 #[tokio::test(flavor = "multi_thread")]
 async fn changed_upstream_servers_are_used() {
     let old = UpstreamServer::new(loopback(39, 0), with_address([192, 0, 2, 39]));
-    let new = UpstreamServer::new(loopback(40, old.address.port()), with_address([192, 0, 2, 40]));
+    let new = UpstreamServer::new(
+        loopback(40, old.address.port()),
+        with_address([192, 0, 2, 40]),
+    );
     let (server, dir) = start_with(&[&old], TIMEOUT);
     let to = server.handle().address();
     let asked = query("a.example.", 1);
@@ -683,7 +725,11 @@ async fn garbage_does_not_stop_the_server() {
         if answer.metadata.id != 9 && answer.metadata.response_code == ResponseCode::NoError {
             break answer;
         }
-        assert_eq!(answer.metadata.response_code, ResponseCode::FormErr, "{answer:?}");
+        assert_eq!(
+            answer.metadata.response_code,
+            ResponseCode::FormErr,
+            "{answer:?}"
+        );
     };
     assert_eq!(
         (last.metadata.id, address(&last)),
@@ -694,9 +740,11 @@ async fn garbage_does_not_stop_the_server() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn one_client_cannot_exhaust_the_server() {
-    let other = UpstreamServer::new(loopback(42, 0), |query, _| match first_label(&query).as_str() {
-        "slow" => Vec::new(),
-        _ => vec![reply(&query, [192, 0, 2, 42])],
+    let other = UpstreamServer::new(loopback(42, 0), |query, _| {
+        match first_label(&query).as_str() {
+            "slow" => Vec::new(),
+            _ => vec![reply(&query, [192, 0, 2, 42])],
+        }
     });
     let (server, _dir) = start_with(&[&other], TIMEOUT);
     let to = server.handle().address();
@@ -712,7 +760,12 @@ async fn one_client_cannot_exhaust_the_server() {
     let probe = client(to);
     let local = query("seven.weave.local.", 1).to_vec().unwrap();
     probe.set_read_timeout(Some(TIMEOUT / 600)).unwrap();
-    let is_answered = (0..600).any(|_| probe.send(&local).and_then(|_| probe.recv(&mut [0; 512])).is_ok());
+    let is_answered = (0..600).any(|_| {
+        probe
+            .send(&local)
+            .and_then(|_| probe.recv(&mut [0; 512]))
+            .is_ok()
+    });
     assert!(is_answered, "no answer after the flood");
     let connections: Vec<TcpStream> = (0..300).map(|_| connect(to)).collect();
     // A client with another address.
@@ -730,7 +783,9 @@ async fn one_client_cannot_exhaust_the_server() {
     second.connect(&to.into()).unwrap();
     let mut second = TcpStream::from(second);
     second.set_read_timeout(Some(TIMEOUT)).unwrap();
-    second.write_all(&frame(&query("seven.weave.local.", 1))).unwrap();
+    second
+        .write_all(&frame(&query("seven.weave.local.", 1)))
+        .unwrap();
     assert!(address(&read_frame(&mut second).unwrap()).is_some());
     drop(connections);
     assert!(server.handle().counts().refused > 0);

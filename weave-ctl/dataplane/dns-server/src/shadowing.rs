@@ -89,7 +89,10 @@ impl OutsideNames {
         rules: Option<&NameRules>,
         answers: &[Answer],
     ) -> Rivals {
-        if self.host.is_none() || zone.members.is_none() || answers.iter().all(|answer| answer.local) {
+        if self.host.is_none()
+            || zone.members.is_none()
+            || answers.iter().all(|answer| answer.local)
+        {
             return Rivals::default();
         }
 
@@ -158,9 +161,12 @@ impl OutsideNames {
         }
 
         // Without an upstream server, a project must keep its own names, whereas the least trusted hosts get the benefit of no doubt.
-        let is_from_scoped_host = foreign.iter().any(|answer| zone.is_from_scoped_host(answer));
+        let is_from_scoped_host = foreign
+            .iter()
+            .any(|answer| zone.is_from_scoped_host(answer));
         for outside in &mut names {
-            let is_suspect = outside.is_presumed || (is_from_scoped_host && outside.name.contains('.'));
+            let is_suspect =
+                outside.is_presumed || (is_from_scoped_host && outside.name.contains('.'));
             outside.is_presumed = is_suspect && !foreign.is_empty();
         }
 
@@ -216,7 +222,10 @@ impl OutsideNames {
         {
             return;
         }
-        let found = timeout(TIMEOUT, exists(&name, &upstream)).await.ok().flatten();
+        let found = timeout(TIMEOUT, exists(&name, &upstream))
+            .await
+            .ok()
+            .flatten();
         let mut known = lock(&self.known);
         let earlier = known.get(&name).map(|known| known.exists);
         let exists = found.or(earlier).unwrap_or(name.is_presumed);

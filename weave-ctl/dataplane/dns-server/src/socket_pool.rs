@@ -40,7 +40,9 @@ pub(crate) struct SocketPool {
 /// Opens a non-blocking socket in the container that `other` is in, at the address whose queries aren't redirected.
 pub(crate) async fn open_beside(other: &(impl AsRawFd + Sync), kind: Type) -> io::Result<Socket> {
     let container = Netns::of_socket(other).map_err(io::Error::other)?;
-    let opened = container.run(move || Socket::new(Domain::IPV4, kind, None)).await;
+    let opened = container
+        .run(move || Socket::new(Domain::IPV4, kind, None))
+        .await;
     let socket = opened.map_err(io::Error::other)??;
     socket.set_nonblocking(true)?;
     socket.bind(&SocketAddrV4::new(IN_CONTAINER_ADDRESS, 0).into())?;

@@ -75,7 +75,9 @@ pub(crate) async fn serve(shared: Arc<Shared>, listener: TcpListener) {
                 let shared = shared.clone();
                 connections.spawn(async move {
                     // Errors of one connection concern only its client, which sees the connection close.
-                    let _ = shared.charge(serve_connection(&shared, stream, *from.ip())).await;
+                    let _ = shared
+                        .charge(serve_connection(&shared, stream, *from.ip()))
+                        .await;
                     drop(slot);
                 });
             }
@@ -88,12 +90,17 @@ pub(crate) async fn serve(shared: Arc<Shared>, listener: TcpListener) {
     }
 }
 
-async fn serve_connection(shared: &Shared, mut stream: TcpStream, from: Ipv4Addr) -> io::Result<()> {
+async fn serve_connection(
+    shared: &Shared,
+    mut stream: TcpStream,
+    from: Ipv4Addr,
+) -> io::Result<()> {
     let _ = stream.set_nodelay(true);
     let arrival = arrival_of(&stream, from)?;
     shared.wait_until_identified().await;
 
-    let mut builder = ResponseBuilder::new(shared.local.clone(), StdRng::seed_from_u64(rand::random()));
+    let mut builder =
+        ResponseBuilder::new(shared.local.clone(), StdRng::seed_from_u64(rand::random()));
     let mut waiting = FuturesUnordered::new();
     let mut read = Vec::new();
     let mut is_open = true;
@@ -182,7 +189,8 @@ fn established_at(stream: &TcpStream) -> io::Result<std::time::Instant> {
     let now = std::time::Instant::now();
     let silence = sockopt::tcp_info(stream, offset_of!(libc::tcp_info, tcpi_last_data_sent))?;
     let age = Duration::from_millis(silence.into()) + TICK;
-    now.checked_sub(age).ok_or(io::ErrorKind::InvalidData.into())
+    now.checked_sub(age)
+        .ok_or(io::ErrorKind::InvalidData.into())
 }
 
 /// Returns the response of the cache or of an upstream server.

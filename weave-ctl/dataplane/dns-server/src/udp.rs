@@ -58,7 +58,12 @@ pub(crate) fn bind(listen: SocketAddrV4) -> io::Result<UdpSocket> {
 }
 
 /// Answers queries on a socket until the other end of `stopped` is closed. The socket stays usable for the next daemon.
-pub(crate) fn serve(shared: &Shared, socket: &UdpSocket, stopped: &PipeReader, jobs: &mpsc::Sender<Job>) {
+pub(crate) fn serve(
+    shared: &Shared,
+    socket: &UdpSocket,
+    stopped: &PipeReader,
+    jobs: &mpsc::Sender<Job>,
+) {
     let mut responder = Responder::new(shared.local.clone());
     while wait_for_query(socket, stopped) {
         match responder.batch.receive(socket) {
@@ -220,7 +225,9 @@ impl Job {
     /// Returns the ends of the query, and its response.
     async fn run(self, shared: &Shared) -> (Endpoints, Vec<u8>) {
         match self {
-            Self::Hold(endpoints, request, _slot) => (endpoints, held::answer(shared, request).await),
+            Self::Hold(endpoints, request, _slot) => {
+                (endpoints, held::answer(shared, request).await)
+            }
             Self::Forward(query) => {
                 let mut out = Vec::new();
                 let upstream = shared.upstream(query.bypasses_docker);

@@ -245,11 +245,17 @@ impl Upstream {
 
         // TCP retransmits by itself.
         if transport == Transport::Udp {
-            attempts.extend(servers.iter().cycle().take(MAX_RETRIES).map(|&server| Attempt {
-                server,
-                pause: RETRY_INTERVAL,
-                is_retry: true,
-            }));
+            attempts.extend(
+                servers
+                    .iter()
+                    .cycle()
+                    .take(MAX_RETRIES)
+                    .map(|&server| Attempt {
+                        server,
+                        pause: RETRY_INTERVAL,
+                        is_retry: true,
+                    }),
+            );
         }
 
         attempts
@@ -281,7 +287,11 @@ impl Upstream {
 
     /// Returns the first conclusive response (see [`is_conclusive`]), or else the first error response, or `None` if no
     /// server answers in time.
-    pub(crate) async fn query_servers(&self, request: &[u8], transport: Transport) -> Option<Vec<u8>> {
+    pub(crate) async fn query_servers(
+        &self,
+        request: &[u8],
+        transport: Transport,
+    ) -> Option<Vec<u8>> {
         let mut attempts = self.attempts(transport);
         let mut running = FuturesUnordered::new();
         let mut unanswered = Vec::new();

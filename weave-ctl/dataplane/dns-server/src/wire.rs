@@ -379,7 +379,11 @@ mod tests {
         ] {
             assert_eq!(Reader::new(bytes).question().is_some(), good, "{bytes:?}");
         }
-        let long = [[b"\x3f".as_slice(), &[b'a'; 63]].concat().repeat(4), vec![0; 5]].concat();
+        let long = [
+            [b"\x3f".as_slice(), &[b'a'; 63]].concat().repeat(4),
+            vec![0; 5],
+        ]
+        .concat();
         assert_eq!(Reader::new(&long).question(), None, "257 bytes");
     }
 }

@@ -117,7 +117,8 @@ fn parse_response(response: &[u8], port: u16) -> Option<u32> {
     let found_port = u16::from_be_bytes(*response.get(HEADER_LEN + 4..)?.first_chunk()?);
     let uid = word(HEADER_LEN + 64)?;
     let inode = word(HEADER_LEN + 68)?;
-    let open = kind == SOCK_DIAG_BY_FAMILY && state != TCP_LISTEN && found_port == port && inode != 0;
+    let open =
+        kind == SOCK_DIAG_BY_FAMILY && state != TCP_LISTEN && found_port == port && inode != 0;
     open.then_some(uid)
 }
 
@@ -146,8 +147,8 @@ fn in_table(table: &str, from: SocketAddr, to: SocketAddr) -> Option<u32> {
         let [_, local, remote, _, _, _, _, uid, _, inode, ..] = words[..] else {
             return None;
         };
-        let [is_from, is_to] =
-            [(&ends[0], local), (&ends[1], remote)].map(|(end, word)| end.iter().any(|e| e == word));
+        let [is_from, is_to] = [(&ends[0], local), (&ends[1], remote)]
+            .map(|(end, word)| end.iter().any(|e| e == word));
         (is_from && is_to && inode != "0").then(|| uid.parse().ok())?
     })
 }
@@ -175,7 +176,9 @@ mod tests {
                 continue;
             };
             let port = listener.local_addr().unwrap().port();
-            let client = TcpStream::connect(format!("{connect}:{port}")).await.unwrap();
+            let client = TcpStream::connect(format!("{connect}:{port}"))
+                .await
+                .unwrap();
             let (stream, remote) = listener.accept().await.unwrap();
             let local = stream.local_addr().unwrap();
             assert_eq!(
@@ -197,7 +200,10 @@ mod tests {
             );
             // A listening socket on that port is not the remote end.
             let other = SocketAddr::new("127.0.0.9".parse().unwrap(), port);
-            assert_eq!((owner(other, local), find_in_proc(other, local)), (None, None));
+            assert_eq!(
+                (owner(other, local), find_in_proc(other, local)),
+                (None, None)
+            );
         }
     }
 
@@ -211,7 +217,10 @@ mod tests {
         response[80] = 5;
         response[84] = 1;
         assert_eq!(
-            (parse_response(&response, 7), parse_response(&response[..87], 7)),
+            (
+                parse_response(&response, 7),
+                parse_response(&response[..87], 7)
+            ),
             (Some(5), None)
         );
     }

@@ -56,7 +56,10 @@ impl Guard {
 
     /// True for a connection from a container, and for a connection from another host to a loopback address.
     pub(crate) fn is_refused(&self, stream: &TcpStream, remote: SocketAddr) -> bool {
-        let ours = stream.local_addr().ok().map(|ours| ours.ip().to_canonical());
+        let ours = stream
+            .local_addr()
+            .ok()
+            .map(|ours| ours.ip().to_canonical());
         // Equal addresses at both ends mean that the host connects to itself; the kernel accepts such packets from
         // nowhere else. The incoming interface would mislead here: the kernel reports the one with that address, not
         // `lo`.
@@ -67,7 +70,8 @@ impl Guard {
         if ours.is_some_and(|ours| ours.is_loopback()) {
             return !is_own(remote.ip().to_canonical());
         }
-        let ingress = incoming_interface(stream, remote).and_then(|index| if_indextoname(index).ok());
+        let ingress =
+            incoming_interface(stream, remote).and_then(|index| if_indextoname(index).ok());
         let ingress = ingress.as_ref().and_then(|name| name.to_str().ok());
         // The interface may have gone, together with its container.
         ingress.is_none_or(|ingress| self.is_container(remote.ip().to_canonical(), Some(ingress)))
@@ -125,7 +129,9 @@ fn parse_interface(mut control: &[u8]) -> Option<u32> {
         let data = control.get(HEADER..length)?;
         let offset = match (level, kind) {
             (libc::IPPROTO_IP, libc::IP_PKTINFO) => Some(offset_of!(libc::in_pktinfo, ipi_ifindex)),
-            (libc::IPPROTO_IPV6, libc::IPV6_PKTINFO) => Some(offset_of!(libc::in6_pktinfo, ipi6_ifindex)),
+            (libc::IPPROTO_IPV6, libc::IPV6_PKTINFO) => {
+                Some(offset_of!(libc::in6_pktinfo, ipi6_ifindex))
+            }
             _ => None,
         };
         if let Some(offset) = offset {
@@ -139,7 +145,8 @@ fn parse_interface(mut control: &[u8]) -> Option<u32> {
 /// Returns the router for refused connections.
 pub(crate) fn refuse_all() -> Router {
     let text = "containers and other hosts may not use this interface: send the request from the host itself";
-    Router::new().fallback(move |uri: Uri| async move { reply::refusal(&uri, ErrorCode::Forbidden, text) })
+    Router::new()
+        .fallback(move |uri: Uri| async move { reply::refusal(&uri, ErrorCode::Forbidden, text) })
 }
 
 /// Returns the router for connections beyond their caller's quota.
@@ -184,7 +191,9 @@ pub(crate) fn refuse_web_pages(router: Router, listens_at: Option<SocketAddr>) -
     router.layer(from_fn(move |request: Request, next: Next| async move {
         let headers = request.headers();
         // Requests for images have no `Origin` header.
-        let cross_site = headers.get("sec-fetch-site").is_some_and(|site| site != "none");
+        let cross_site = headers
+            .get("sec-fetch-site")
+            .is_some_and(|site| site != "none");
         if cross_site || headers.contains_key(ORIGIN) || (loopback && !is_local_name(headers)) {
             let text = "web pages may not use this interface";
             return reply::refusal(request.uri(), ErrorCode::Forbidden, text);
@@ -198,7 +207,9 @@ fn is_local_name(headers: &HeaderMap) -> bool {
     let Some(host) = headers.get(HOST) else {
         return true;
     };
-    let Ok(host) = host.to_str() else { return false };
+    let Ok(host) = host.to_str() else {
+        return false;
+    };
     let name = match host.rsplit_once(':') {
         Some((name, port)) if port.bytes().all(|b| b.is_ascii_digit()) => name,
         _ => host,
@@ -218,7 +229,10 @@ mod tests {
     fn containers_are_recognised_by_address_and_bridge() {
         let guard = Guard {
             bridge: "weave".to_owned(),
-            ranges: vec!["10.32.0.0/12".parse().unwrap(), "fd77::/64".parse().unwrap()],
+            ranges: vec![
+                "10.32.0.0/12".parse().unwrap(),
+                "fd77::/64".parse().unwrap(),
+            ],
         };
         for (from, ingress, container) in [
             ("127.0.0.1", Some("lo"), false),

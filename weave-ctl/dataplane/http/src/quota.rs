@@ -46,13 +46,17 @@ impl ConnectionQuota {
         if self.count(count) < limit {
             return true;
         }
-        let idle = |connection: &Connection| count(connection) && !connection.busy.load(Ordering::Relaxed);
+        let idle =
+            |connection: &Connection| count(connection) && !connection.busy.load(Ordering::Relaxed);
         // Close the oldest idle connection of the caller with the most connections.
         let mut counts = BTreeMap::new();
         for connection in self.connections.values() {
             *counts.entry(connection.caller).or_insert(0_usize) += 1;
         }
-        let candidates = self.connections.iter().filter(|(_, connection)| idle(connection));
+        let candidates = self
+            .connections
+            .iter()
+            .filter(|(_, connection)| idle(connection));
         let size = |(_, connection): &(_, &Connection)| counts.get(&connection.caller);
         let victim = candidates.rev().max_by_key(size).map(|(number, _)| *number);
         let Some(number) = victim else {

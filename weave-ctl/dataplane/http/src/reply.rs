@@ -40,7 +40,9 @@ pub fn no_content() -> Response {
 pub fn error(status: StatusCode, text: impl std::fmt::Display) -> Response {
     let mut response = body(status, TEXT, format!("{text}\n"));
     let nosniff = HeaderValue::from_static("nosniff");
-    response.headers_mut().insert(X_CONTENT_TYPE_OPTIONS, nosniff);
+    response
+        .headers_mut()
+        .insert(X_CONTENT_TYPE_OPTIONS, nosniff);
     response
 }
 
@@ -57,7 +59,10 @@ pub fn not_found() -> Response {
 /// Creates an error response of `/v1`.
 pub fn json_error(error: &v1::Error) -> Response {
     let mut response = (status_of(error.code), axum::Json(error)).into_response();
-    if matches!(error.code, ErrorCode::Stopping | ErrorCode::TooManyConnections) {
+    if matches!(
+        error.code,
+        ErrorCode::Stopping | ErrorCode::TooManyConnections
+    ) {
         response
             .headers_mut()
             .insert(RETRY_AFTER, HeaderValue::from_static("1"));

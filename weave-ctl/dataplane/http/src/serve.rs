@@ -87,10 +87,17 @@ impl Listener {
         let socket = if address.starts_with('/') {
             bind_unix(Path::new(address))
         } else {
-            let all = address.strip_prefix(':').map(|port| format!("0.0.0.0:{port}"));
+            let all = address
+                .strip_prefix(':')
+                .map(|port| format!("0.0.0.0:{port}"));
             bind_tcp(all.as_deref().unwrap_or(address)).await
         };
-        let listener = |socket| Some(Self { socket, guard: None });
+        let listener = |socket| {
+            Some(Self {
+                socket,
+                guard: None,
+            })
+        };
         socket.map(listener).map_err(|source| BindError {
             address: address.to_owned(),
             source,
@@ -104,7 +111,10 @@ impl Listener {
     pub fn inherited(listener: std::os::unix::net::UnixListener) -> io::Result<Self> {
         listener.set_nonblocking(true)?;
         let socket = Socket::Unix(UnixListener::from_std(listener)?, None);
-        Ok(Self { socket, guard: None })
+        Ok(Self {
+            socket,
+            guard: None,
+        })
     }
 
     /// Refuses TCP connections from containers, and those from other hosts to a loopback address.
@@ -132,7 +142,13 @@ impl Listener {
                 let caller = Caller::over_tcp(&stream, remote);
                 let access = match caller {
                     Caller::Root => Some(Access::Root),
-                    _ if self.guard.as_ref().is_some_and(|g| g.is_refused(&stream, remote)) => None,
+                    _ if self
+                        .guard
+                        .as_ref()
+                        .is_some_and(|g| g.is_refused(&stream, remote)) =>
+                    {
+                        None
+                    }
                     _ => Some(Access::Reader),
                 };
                 Accepted {

@@ -68,7 +68,11 @@ fn checksum(bytes: &[u8]) -> u16 {
 }
 
 /// Announces each address through a device, which must be up.
-pub(crate) async fn announce(ns: &Netns, link: &Link, addresses: Vec<IpAddr>) -> Result<(), NetError> {
+pub(crate) async fn announce(
+    ns: &Netns,
+    link: &Link,
+    addresses: Vec<IpAddr>,
+) -> Result<(), NetError> {
     let Some(mac) = link.mac else { return Ok(()) };
     let index = link.index;
     let action = format!("announce addresses on {}", link.name);
@@ -110,7 +114,8 @@ pub fn packet_address(index: u32, protocol: u16) -> io::Result<SockAddr> {
     address.sll_family = u16::try_from(libc::AF_PACKET).map_err(io::Error::other)?;
     address.sll_protocol = protocol.to_be();
     address.sll_ifindex = i32::try_from(index).map_err(io::Error::other)?;
-    let length = libc::socklen_t::try_from(size_of::<libc::sockaddr_ll>()).map_err(io::Error::other)?;
+    let length =
+        libc::socklen_t::try_from(size_of::<libc::sockaddr_ll>()).map_err(io::Error::other)?;
     // SAFETY: the storage holds a complete sockaddr_ll of that length.
     Ok(unsafe { SockAddr::new(storage, length) })
 }

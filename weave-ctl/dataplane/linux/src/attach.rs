@@ -168,14 +168,26 @@ impl Pair {
 
 /// Creates the pair, with the container end in its namespace under its final name. The host end counts as unfinished until
 /// it is configured, so that nothing else brings it up, and the daemon after a crash deletes it.
-async fn create_pair(nl: &Netlink, request: &AttachRequest<'_>, bridge: &Link) -> Result<(), NetError> {
+async fn create_pair(
+    nl: &Netlink,
+    request: &AttachRequest<'_>,
+    bridge: &Link,
+) -> Result<(), NetError> {
     let port = request.port;
     let Interface { name, mac, mtu, .. } = &request.interface;
     let guest = LinkUnspec::new_with_name(name)
         .mtu(if *mtu == 0 { bridge.mtu } else { *mtu })
         .append_extra_attribute(LinkAttribute::NetNsFd(request.ns.as_fd().as_raw_fd()));
     let guest_end = port.replace(HOST_END, GUEST_END);
-    pair::create(nl, bridge, (port, &guest_end), guest, *mac, UNFINISHED_GROUP).await
+    pair::create(
+        nl,
+        bridge,
+        (port, &guest_end),
+        guest,
+        *mac,
+        UNFINISHED_GROUP,
+    )
+    .await
 }
 
 /// Configures both ends of the pair and adds the missing addresses and routes. `created`: whether the pair is new.
@@ -197,7 +209,10 @@ async fn configure<E: From<NetError>, F: Future<Output = Result<(), E>>>(
     if created {
         apply_kernel_settings(nl, host, guest, link).await?;
         if addrs.iter().any(IpNetwork::is_ipv6) {
-            guest.ns().sysctl(vec![ipv6::enable_setting(&link.name)]).await?;
+            guest
+                .ns()
+                .sysctl(vec![ipv6::enable_setting(&link.name)])
+                .await?;
         }
 
         bridge::set_hairpin(nl, host, request.interface.hairpin).await?;
@@ -219,13 +234,17 @@ async fn configure<E: From<NetError>, F: Future<Output = Result<(), E>>>(
     let identity = match &known {
         // Addresses that are neither stored nor requested were added by the container itself, and are not permitted.
         Some(known) => known.with(addrs.iter().map(IpNetwork::ip)),
-        None => Identity::new(link.mac.unwrap_or_default(), current.iter().map(IpNetwork::ip))
-            .seen_as(request.interface.substitute_mac),
+        None => Identity::new(
+            link.mac.unwrap_or_default(),
+            current.iter().map(IpNetwork::ip),
+        )
+        .seen_as(request.interface.substitute_mac),
     };
     let identity = identity.allowing(request.sources.clone());
     current.retain(|address| identity.has(address.ip()));
     // An interface without a stored identity, as Weave Net leaves it, gets one only with a new address or source.
-    let is_unrestricted = known.is_none() && !created && added.is_empty() && request.sources == Sources::None;
+    let is_unrestricted =
+        known.is_none() && !created && added.is_empty() && request.sources == Sources::None;
     if !is_unrestricted && known.as_ref() != Some(&identity) {
         identity.write(nl, host.index).await?;
     }
@@ -247,8 +266,14 @@ async fn configure<E: From<NetError>, F: Future<Output = Result<(), E>>>(
     if !added.is_empty() {
         if created {
             // The bridge drops the announcement as long as the new port is not in the state "forwarding".
-            wait_until(|| async { Ok(nl.link(&host.name).await?.port.is_none_or(|port| port.forwarding)) })
-                .await?;
+            wait_until(|| async {
+                Ok(nl
+                    .link(&host.name)
+                    .await?
+                    .port
+                    .is_none_or(|port| port.forwarding))
+            })
+            .await?;
         }
         let addresses = added.iter().map(IpNetwork::ip).collect();
         arp::announce(guest.ns(), link, addresses).await?;
@@ -312,8 +337,15 @@ pub async fn update_inherited_pair(nl: &Netlink, port: &Link, ns: &Netns) -> Res
 
     // Weave Net turns the offload off unless it has Open vSwitch, which makes the container several times slower.
     let name = pair.guest.name;
-    let enabled = ns.run(move || driver::set_checksum_offload(&name, true)).await?;
-    enabled.map_err(|error| NetError::kernel(format!("turn on checksum offload behind {}", port.name), error))
+    let enabled = ns
+        .run(move || driver::set_checksum_offload(&name, true))
+        .await?;
+    enabled.map_err(|error| {
+        NetError::kernel(
+            format!("turn on checksum offload behind {}", port.name),
+            error,
+        )
+    })
 }
 
 /// Waits until the kernel has completed a change of a new interface, or for [`PORT_TIMEOUT`].

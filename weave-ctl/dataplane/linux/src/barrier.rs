@@ -18,7 +18,9 @@ use netlink_packet_route::RouteNetlinkMessage as Message;
 use weave_common::DECRYPTED_MARK;
 use weave_types::address::IpNetwork;
 
-use super::classic_bpf::{self, Program, TC_ACT_SHOT, TC_ACT_UNSPEC, if_equal, if_source, statement};
+use super::classic_bpf::{
+    self, Program, TC_ACT_SHOT, TC_ACT_UNSPEC, if_equal, if_source, statement,
+};
 use super::expose::Exposed;
 use super::filter::ingress_filter;
 use super::firewall::managed::Tables;
@@ -96,7 +98,11 @@ pub enum SourceHiding {
 /// Returns the script that replaces the rules which mark frames for the filter; `None` if no rules are needed. It fails on a
 /// kernel without the bridge family of nftables.
 #[must_use]
-pub fn marking_script(bridges: &Bridges, exposed: &[Exposed], hiding: SourceHiding) -> Option<String> {
+pub fn marking_script(
+    bridges: &Bridges,
+    exposed: &[Exposed],
+    hiding: SourceHiding,
+) -> Option<String> {
     if exposed.is_empty() {
         return None;
     }
@@ -129,7 +135,10 @@ pub fn marking_script(bridges: &Bridges, exposed: &[Exposed], hiding: SourceHidi
         let ip = nft::family(network.is_ipv6());
         if verdict == Verdict::Pass {
             let _ = writeln!(script, "{ip} saddr {network} return");
-        } else if exposed.iter().any(|one| one.cidr.is_ipv6() == network.is_ipv6()) {
+        } else if exposed
+            .iter()
+            .any(|one| one.cidr.is_ipv6() == network.is_ipv6())
+        {
             let _ = writeln!(script, "{ip} saddr {network} goto vouch");
         }
     }
@@ -148,7 +157,9 @@ fn hiding_rules() -> String {
         migration::CAPTURE,
         openvswitch::devices::DATAPATH,
     ];
-    let other_port = ports.map(|prefix| format!("iifname != \"{prefix}*\"")).join(" ");
+    let other_port = ports
+        .map(|prefix| format!("iifname != \"{prefix}*\""))
+        .join(" ");
 
     format!(
         "{other_port} accept
@@ -220,7 +231,8 @@ pub async fn apply(
     }
     let link = nl.link(bridge).await?;
     let filter = classic_bpf::filter(&link, TcDirection::Ingress, PRIORITY, &program);
-    let action = format!("filter the frames from {bridge} to this host (needs the kernel module cls_bpf)");
+    let action =
+        format!("filter the frames from {bridge} to this host (needs the kernel module cls_bpf)");
     nl.add_clsact(&action, &link).await?;
     nl.replace(&action, filter).await
 }
@@ -231,7 +243,10 @@ pub async fn apply(
 /// If the kernel refuses.
 pub async fn exists(nl: &Netlink, bridge: &str) -> Result<bool, NetError> {
     match nl.find_link(bridge).await? {
-        Some(link) => nl.has_filter(link.index, TcDirection::Ingress, PRIORITY).await,
+        Some(link) => {
+            nl.has_filter(link.index, TcDirection::Ingress, PRIORITY)
+                .await
+        }
         None => Ok(false),
     }
 }
@@ -271,7 +286,12 @@ fn pass_if_marked() -> Program {
             MARK.cast_signed(),
             Verdict::Pass.program(),
         ),
-        if_equal(ETHERNET_SOURCE, GROUP_BIT, GROUP_BIT, Verdict::Pass.program()),
+        if_equal(
+            ETHERNET_SOURCE,
+            GROUP_BIT,
+            GROUP_BIT,
+            Verdict::Pass.program(),
+        ),
     ]
     .concat()
 }
@@ -292,13 +312,19 @@ fn family_program(bridges: &Bridges, exposed: &[Exposed], marking: Marking) -> P
     }
     // `expose` also admits the networks behind containers that are routers.
     let is_exposed = exposed.iter().any(|one| one.access() == Some(Use::Expose));
-    let others = if is_exposed { Verdict::Pass } else { Verdict::Drop };
+    let others = if is_exposed {
+        Verdict::Pass
+    } else {
+        Verdict::Drop
+    };
     [program, others.program()].concat()
 }
 
 fn program(bridges: &Bridges, exposed: &[Exposed], marking: Marking) -> Program {
-    let (ipv4, ipv6): (Vec<_>, Vec<_>) = exposed.iter().cloned().partition(|one| one.cidr.is_ipv4());
-    let if_protocol = |ether_type, body| if_equal(SKF_AD_OFF + SKF_AD_PROTOCOL, 0xffff, ether_type, body);
+    let (ipv4, ipv6): (Vec<_>, Vec<_>) =
+        exposed.iter().cloned().partition(|one| one.cidr.is_ipv4());
+    let if_protocol =
+        |ether_type, body| if_equal(SKF_AD_OFF + SKF_AD_PROTOCOL, 0xffff, ether_type, body);
     let untagged = [
         // The kernel removes any number of tags with the ID 0 after this filter, so a second tag could hide the family.
         if_protocol(libc::ETH_P_8021Q, Verdict::Drop.program()),
@@ -307,6 +333,11 @@ fn program(bridges: &Bridges, exposed: &[Exposed], marking: Marking) -> Program 
         if_protocol(libc::ETH_P_IPV6, family_program(bridges, &ipv6, marking)),
     ];
     // A frame of a VLAN passes: it needs a device that the admin has made.
-    let filter = if_equal(SKF_AD_OFF + SKF_AD_VLAN_TAG, VLAN_ID_MASK, 0, untagged.concat());
+    let filter = if_equal(
+        SKF_AD_OFF + SKF_AD_VLAN_TAG,
+        VLAN_ID_MASK,
+        0,
+        untagged.concat(),
+    );
     [filter, Verdict::Pass.program()].concat()
 }

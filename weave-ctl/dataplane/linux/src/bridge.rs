@@ -2,7 +2,9 @@
 //! to 9.4).
 
 use netlink_packet_route::link::{BridgeStpState, InfoKind, InfoVxlan, LinkAttribute};
-use netlink_packet_route::neighbour::{NeighbourAttribute, NeighbourFlags, NeighbourMessage, NeighbourState};
+use netlink_packet_route::neighbour::{
+    NeighbourAttribute, NeighbourFlags, NeighbourMessage, NeighbourState,
+};
 use netlink_packet_route::{AddressFamily, RouteNetlinkMessage as Message};
 use rtnetlink::{LinkBridge, LinkBridgePort, LinkMessageBuilder, LinkUnspec, LinkVxlan};
 use weave_common::esp::SOURCE_PORTS;
@@ -71,7 +73,8 @@ pub async fn ensure(nl: &Netlink, config: &BridgeConfig) -> Result<Link, NetErro
         let message = LinkMessageBuilder::<LinkBridge>::new(name)
             .address(config.mac.to_vec())
             .build();
-        nl.create_link(&format!("create bridge {name}"), message).await?;
+        nl.create_link(&format!("create bridge {name}"), message)
+            .await?;
     }
     let bridge = nl.link(name).await?;
     check_kind(&bridge)?;
@@ -82,7 +85,8 @@ pub async fn ensure(nl: &Netlink, config: &BridgeConfig) -> Result<Link, NetErro
         .stp_state(BridgeStpState::Disabled)
         .mcast_snooping(false)
         .build();
-    nl.change_link(&format!("set up bridge {name}"), options).await?;
+    nl.change_link(&format!("set up bridge {name}"), options)
+        .await?;
     // An address set explicitly after creation does not change with the ports.
     nl.set_mac(&bridge, config.mac).await?;
     nl.set_mtu(&bridge, config.mtu).await?;
@@ -142,10 +146,16 @@ pub async fn apply_sysctls(nl: &Netlink, name: &str) -> Result<(), NetError> {
 pub(crate) fn sysctls(name: &str) -> Vec<(String, &'static str)> {
     vec![
         (format!("net/ipv6/conf/{name}/accept_ra"), "0"),
-        (format!("net/ipv4/neigh/{name}/base_reachable_time_ms"), "5000"),
+        (
+            format!("net/ipv4/neigh/{name}/base_reachable_time_ms"),
+            "5000",
+        ),
         (format!("net/ipv4/neigh/{name}/delay_first_probe_time"), "2"),
         (format!("net/ipv4/neigh/{name}/ucast_solicit"), "1"),
-        (format!("net/ipv6/neigh/{name}/base_reachable_time_ms"), "5000"),
+        (
+            format!("net/ipv6/neigh/{name}/base_reachable_time_ms"),
+            "5000",
+        ),
         (format!("net/ipv6/neigh/{name}/delay_first_probe_time"), "2"),
         (format!("net/ipv6/neigh/{name}/ucast_solicit"), "1"),
         // Without this setting, removing the first address of a subnet removes all of them.
@@ -186,8 +196,11 @@ pub async fn add_overlay_port(
         .mcast_flood(flags.flood)
         .bcast_flood(flags.flood)
         .build();
-    nl.change_link(&format!("set bridge port options of {}", link.name), options)
-        .await?;
+    nl.change_link(
+        &format!("set bridge port options of {}", link.name),
+        options,
+    )
+    .await?;
     bring_up(nl, link).await
 }
 
@@ -247,7 +260,9 @@ pub(crate) async fn ensure_vxlan_for(
         _ => e,
     };
     let found = match nl.find_link(name).await? {
-        Some(link) if !link.is(&InfoKind::Vxlan) => return Err(NetError::wrong_kind(&link, "vxlan")),
+        Some(link) if !link.is(&InfoKind::Vxlan) => {
+            return Err(NetError::wrong_kind(&link, "vxlan"));
+        }
         // The device belongs to another program, for example to an Open vSwitch datapath.
         Some(link) if link.master.is_some_and(|m| m != bridge.index) => return Err(taken()),
         Some(link)
@@ -278,7 +293,9 @@ pub(crate) async fn ensure_vxlan_for(
     // The kernel opens the UDP socket when the device is set up.
     let result = match flags {
         Some(flags) => add_overlay_port(nl, &link, bridge, flags).await,
-        None => devices::prepare_port(nl, &link).await.map(|()| link.clone()),
+        None => devices::prepare_port(nl, &link)
+            .await
+            .map(|()| link.clone()),
     };
     if result.is_err() && found.is_none() {
         // The first error is reported; an error of the cleanup is ignored.
@@ -300,7 +317,8 @@ pub(crate) async fn add_port(nl: &Netlink, link: &Link, bridge: &Link) -> Result
 /// If the kernel refuses, for example because the name is taken. The device may then be left down.
 pub async fn rename(nl: &Netlink, link: &Link, name: &str) -> Result<(), NetError> {
     let down = LinkUnspec::new_with_index(link.index).down().build();
-    nl.change_link(&format!("set {} down", link.name), down).await?;
+    nl.change_link(&format!("set {} down", link.name), down)
+        .await?;
     let action = format!("rename {} to {name}", link.name);
     nl.set(&action, link.index, LinkAttribute::IfName(name.to_owned()))
         .await
@@ -315,7 +333,8 @@ pub async fn remove_port(nl: &Netlink, link: &Link) -> Result<(), NetError> {
         return Ok(());
     }
     let action = format!("remove {} from its bridge", link.name);
-    nl.set(&action, link.index, LinkAttribute::Controller(0)).await
+    nl.set(&action, link.index, LinkAttribute::Controller(0))
+        .await
 }
 
 /// Removes the host end of a container interface from its bridge and adds it again with the correct port options.
@@ -362,16 +381,20 @@ pub async fn pin_mac(
         message.header.family = AddressFamily::Bridge;
         message.header.ifindex = port.index;
         message.header.state = NeighbourState::Noarp;
-        message.header.flags = NeighbourFlags::Controller | NeighbourFlags::from_bits_retain(STICKY);
+        message.header.flags =
+            NeighbourFlags::Controller | NeighbourFlags::from_bits_retain(STICKY);
         message.attributes = vec![NeighbourAttribute::LinkLayerAddress(mac.into())];
         message
     };
     let action = format!("set the bridge's entry for {}", port.name);
     if let Some(earlier) = earlier.filter(|earlier| Some(*earlier) != mac) {
-        let _may_be_gone = nl.change(&action, Message::DelNeighbour(entry(earlier))).await;
+        let _may_be_gone = nl
+            .change(&action, Message::DelNeighbour(entry(earlier)))
+            .await;
     }
     if let Some(mac) = mac {
-        nl.replace(&action, Message::NewNeighbour(entry(mac))).await?;
+        nl.replace(&action, Message::NewNeighbour(entry(mac)))
+            .await?;
     }
     let options = LinkBridgePort::new(port.index).flood(mac.is_none()).build();
     nl.change_link(&action, options).await
@@ -403,7 +426,11 @@ pub async fn delete_all(nl: &Netlink, bridge: &str) -> Result<Vec<String>, NetEr
     let mut removed = Vec::new();
     let mut errors = Vec::new();
     errors.extend(devices::remove(nl).await.err());
-    let ours = nl.links().await?.into_iter().filter(|link| is_ours(link, master));
+    let ours = nl
+        .links()
+        .await?
+        .into_iter()
+        .filter(|link| is_ours(link, master));
     for link in ours.chain(bridge.clone()) {
         match nl.delete(&link).await {
             Ok(()) => removed.push(link.name),
@@ -430,7 +457,10 @@ fn is_ours(link: &Link, bridge: Option<u32>) -> bool {
 ///
 /// # Errors
 /// [`NetError::NotAttached`] if the bridge is missing. Also fails if devices or addresses cannot be read.
-pub async fn exposed(nl: &Netlink, bridge: &str) -> Result<(Mac, Vec<weave_types::address::Cidr>), NetError> {
+pub async fn exposed(
+    nl: &Netlink,
+    bridge: &str,
+) -> Result<(Mac, Vec<weave_types::address::Cidr>), NetError> {
     let link = nl.find_link(bridge).await?.ok_or(NetError::NotAttached)?;
     let addresses = nl.addresses(link.index).await?;
     Ok((link.mac.unwrap_or_default(), addresses))
@@ -502,7 +532,10 @@ mod tests {
         let nl = new_host().await;
         ip(nl.ns(), "link add weave type veth peer name x").await;
         let error = ensure(&nl, &config(1376)).await.unwrap_err().to_string();
-        assert!(error.contains("\"weave\" exists and is of kind veth"), "{error}");
+        assert!(
+            error.contains("\"weave\" exists and is of kind veth"),
+            "{error}"
+        );
         let ovs = Link {
             kind: Some("openvswitch".to_owned()),
             ..Link::default()

@@ -21,12 +21,20 @@ pub(crate) fn first_fault(faults: &[(bool, &'static str)]) -> Option<&'static st
 /// Returns the first fault of the bridge, if any.
 #[must_use]
 pub fn bridge_fault(wanted: &BridgeConfig, found: Option<&Link>) -> Option<&'static str> {
-    let Some(found) = found else { return Some(MISSING) };
+    let Some(found) = found else {
+        return Some(MISSING);
+    };
     first_fault(&[
         (!found.up, "was down"),
         (found.mtu != wanted.mtu, "had the wrong MTU"),
-        (found.mac != Some(wanted.mac), "had the wrong Ethernet address"),
-        (found.restricts_flooding, "had STP or multicast snooping enabled"),
+        (
+            found.mac != Some(wanted.mac),
+            "had the wrong Ethernet address",
+        ),
+        (
+            found.restricts_flooding,
+            "had STP or multicast snooping enabled",
+        ),
         (
             ipv6::stored_range(found) != wanted.ipv6,
             "had lost the range of IPv6 addresses",
@@ -37,20 +45,31 @@ pub fn bridge_fault(wanted: &BridgeConfig, found: Option<&Link>) -> Option<&'sta
 /// Returns the first fault of a bridge port, if any. `flags`: expected options of an overlay port; `None` for the port
 /// of a container.
 #[must_use]
-pub fn port_fault(found: Option<&Link>, bridge: &Link, flags: Option<PortFlags>) -> Option<&'static str> {
-    let Some(found) = found else { return Some(MISSING) };
+pub fn port_fault(
+    found: Option<&Link>,
+    bridge: &Link,
+    flags: Option<PortFlags>,
+) -> Option<&'static str> {
+    let Some(found) = found else {
+        return Some(MISSING);
+    };
     // Weave Net gave container ports the MTU of the bridge, which is sufficient.
     let min_mtu = flags.map_or(bridge.mtu, |_| MIN_PORT_MTU);
     let port = found.port.unwrap_or_default();
     let has_wrong_options = |flags: PortFlags| {
-        port.isolated != flags.isolated || !port.learning || port.floods.iter().any(|on| *on != flags.flood)
+        port.isolated != flags.isolated
+            || !port.learning
+            || port.floods.iter().any(|on| *on != flags.flood)
     };
     first_fault(&[
         (found.master != Some(bridge.index), NOT_IN_BRIDGE),
         (!found.up, "was down"),
         (found.mtu < min_mtu, "had the wrong MTU"),
         (found.running && !port.forwarding, "was blocked"),
-        (flags.is_some_and(has_wrong_options), "had the wrong port options"),
+        (
+            flags.is_some_and(has_wrong_options),
+            "had the wrong port options",
+        ),
     ])
 }
 
@@ -101,7 +120,11 @@ mod tests {
         };
         for (change, container, overlay) in [
             ("link show", None, None),
-            ("link set a0 nomaster", Some(NOT_IN_BRIDGE), Some(NOT_IN_BRIDGE)),
+            (
+                "link set a0 nomaster",
+                Some(NOT_IN_BRIDGE),
+                Some(NOT_IN_BRIDGE),
+            ),
             ("link set a0 down", Some("was down"), Some("was down")),
             (
                 "link set a0 mtu 1000",
@@ -118,15 +141,25 @@ mod tests {
             add_overlay_port(&nl, &link, &bridge, flags).await.unwrap();
             ip(nl.ns(), change).await;
             let found = nl.link("a0").await.unwrap();
-            assert_eq!(port_fault(Some(&found), &bridge, None), container, "{change}");
+            assert_eq!(
+                port_fault(Some(&found), &bridge, None),
+                container,
+                "{change}"
+            );
             assert_eq!(
                 port_fault(Some(&found), &bridge, Some(flags)),
                 overlay,
                 "{change}"
             );
-            reset_container_port(&nl, &found, &bridge, true).await.unwrap();
+            reset_container_port(&nl, &found, &bridge, true)
+                .await
+                .unwrap();
             let found = nl.link("a0").await.unwrap();
-            assert_eq!(port_fault(Some(&found), &bridge, None), None, "after {change}");
+            assert_eq!(
+                port_fault(Some(&found), &bridge, None),
+                None,
+                "after {change}"
+            );
             assert!(found.port.unwrap().hairpin);
         }
         assert_eq!(port_fault(None, &bridge, None), Some(MISSING));
@@ -137,7 +170,10 @@ mod tests {
             running: true,
             ..Link::default()
         };
-        assert_eq!(port_fault(Some(&blocked), &bridge, None), Some("was blocked"));
+        assert_eq!(
+            port_fault(Some(&blocked), &bridge, None),
+            Some("was blocked")
+        );
         // A port without a carrier never forwards: no fault.
         let idle = Link {
             running: false,

@@ -63,7 +63,10 @@ pub(crate) fn if_source(network: IpNetwork, mut body: Program) -> Program {
     } else {
         IPV6_SOURCE
     };
-    for (mask, value) in words(network.mask()).into_iter().zip(words(network.network())) {
+    for (mask, value) in words(network.mask())
+        .into_iter()
+        .zip(words(network.network()))
+    {
         if mask != 0 {
             body = if_equal(offset, mask, value, body);
         }
@@ -78,18 +81,31 @@ pub(crate) fn if_bytes(offset: i32, bytes: &[u8], mut body: Program) -> Program 
     for chunk in bytes.chunks(4) {
         end += chunk.len() as i32;
         let mask = u32::MAX >> (32 - 8 * chunk.len());
-        let value = chunk.iter().fold(0, |word, byte| word << 8 | i32::from(*byte));
+        let value = chunk
+            .iter()
+            .fold(0, |word, byte| word << 8 | i32::from(*byte));
         body = if_equal(end - 4, mask.cast_signed(), value, body);
     }
     body
 }
 
 /// Returns the request that gives a device a filter with this program.
-pub(crate) fn filter(link: &Link, direction: TcDirection, priority: u16, program: &[Vec<u8>]) -> Message {
+pub(crate) fn filter(
+    link: &Link,
+    direction: TcDirection,
+    priority: u16,
+    program: &[Vec<u8>],
+) -> Message {
     let options = [
-        (TCA_BPF_OPS_LEN, (program.len() as u16).to_ne_bytes().to_vec()),
+        (
+            TCA_BPF_OPS_LEN,
+            (program.len() as u16).to_ne_bytes().to_vec(),
+        ),
         (TCA_BPF_OPS, program.concat()),
-        (TCA_BPF_FLAGS, TCA_BPF_FLAG_ACT_DIRECT.to_ne_bytes().to_vec()),
+        (
+            TCA_BPF_FLAGS,
+            TCA_BPF_FLAG_ACT_DIRECT.to_ne_bytes().to_vec(),
+        ),
     ];
     let options = options.map(|(kind, value)| TcOption::Other(DefaultNla::new(kind, value)));
 

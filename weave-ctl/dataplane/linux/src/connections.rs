@@ -59,7 +59,8 @@ pub fn abort(connections: &[Connection]) -> io::Result<()> {
 #[must_use]
 pub fn count() -> usize {
     let read = |path| std::fs::read_to_string(path).unwrap_or_default();
-    let statistics = read("/proc/thread-self/net/sockstat") + &read("/proc/thread-self/net/sockstat6");
+    let statistics =
+        read("/proc/thread-self/net/sockstat") + &read("/proc/thread-self/net/sockstat6");
     let mut count = read("/proc/sys/net/netfilter/nf_conntrack_count")
         .trim()
         .parse()
@@ -87,8 +88,7 @@ pub fn list() -> io::Result<Vec<Connection>> {
     let socket = netlink_sys::Socket::new(NETLINK_SOCK_DIAG)?;
     let range = std::fs::read_to_string("/proc/sys/net/ipv4/ip_local_port_range")?;
     let range: Vec<u16> = range.split_whitespace().flat_map(str::parse).collect();
-    let is_client =
-        |end: SocketAddr| matches!(range[..], [first, last] if (first..=last).contains(&end.port()));
+    let is_client = |end: SocketAddr| matches!(range[..], [first, last] if (first..=last).contains(&end.port()));
     let mut connections = Vec::new();
     for protocol in [TCP, UDP] {
         let mut sockets = Vec::new();
@@ -103,8 +103,8 @@ pub fn list() -> io::Result<Vec<Connection>> {
         let listeners = sockets.extract_if(.., |([_, remote], ..)| remote.port() == 0);
         let listeners: BTreeSet<u16> = listeners.map(|([local, _], ..)| local.port()).collect();
         for ([local, remote], family, id, is_accepted) in sockets {
-            let looks_accepted =
-                listeners.contains(&local.port()) || !is_client(local) && remote.port() >= FIRST_CLIENT_PORT;
+            let looks_accepted = listeners.contains(&local.port())
+                || !is_client(local) && remote.port() >= FIRST_CLIENT_PORT;
             let is_accepted = is_accepted.unwrap_or(looks_accepted);
             connections.push(Connection {
                 protocol,
@@ -177,9 +177,13 @@ fn exchange(
     ]
     .concat();
     let mut ids = Vec::new();
-    let done = raw_netlink::exchange(socket, &raw_netlink::request(kind, flags, 0, &body), |reply| {
-        ids.extend(field(reply.body, 4).map(|id| (id, is_accepted(reply.body))));
-    });
+    let done = raw_netlink::exchange(
+        socket,
+        &raw_netlink::request(kind, flags, 0, &body),
+        |reply| {
+            ids.extend(field(reply.body, 4).map(|id| (id, is_accepted(reply.body))));
+        },
+    );
     // The socket has been closed meanwhile, or the kernel lacks the protocol.
     ignore_errno(ignore_errno(done, libc::ENOENT), libc::ESTALE).map(|()| ids)
 }

@@ -84,7 +84,13 @@ impl Container {
     #[must_use]
     pub fn port(&self) -> String {
         let digest = Sha256::digest(format!("{}:{}", self.ns.id().dev, self.ns.id().ino));
-        let hex = || digest.iter().take(4).map(|byte| format!("{byte:02x}")).collect();
+        let hex = || {
+            digest
+                .iter()
+                .take(4)
+                .map(|byte| format!("{byte:02x}"))
+                .collect()
+        };
         format!(
             "{HOST_END}{:.7}",
             self.pid.map_or_else(hex, |pid| pid.to_string())
@@ -159,8 +165,8 @@ fn from_pid(pid: &str) -> Result<Container, NetError> {
     let number: u32 = pid.parse().map_err(|_| missing())?;
     let ns = Netns::of_pid(number).map_err(|_| missing())?;
     // A named namespace has one owner in IPAM, whether it is given with `pid:` or with `netns:`.
-    let id =
-        namespaces::name_of(ns.id()).map_or_else(|| anonymous_id(ns.id()), |name| format!("netns:{name}"));
+    let id = namespaces::name_of(ns.id())
+        .map_or_else(|| anonymous_id(ns.id()), |name| format!("netns:{name}"));
     Ok(Container::of_process(number, id, ns))
 }
 
@@ -210,7 +216,10 @@ mod tests {
         ] {
             assert_eq!(resolve(text).unwrap().unwrap_err().to_string(), error);
         }
-        let error = resolve("netns:no-such-one").unwrap().unwrap_err().to_string();
+        let error = resolve("netns:no-such-one")
+            .unwrap()
+            .unwrap_err()
+            .to_string();
         assert!(
             error.starts_with("no network namespace at /run/netns/no-such-one"),
             "{error}"

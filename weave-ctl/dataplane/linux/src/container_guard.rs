@@ -11,7 +11,9 @@ use weave_types::EMBEDDED_DNS;
 
 use crate::firewall::nft;
 use crate::nfnetlink::kernel::{self, EQUAL, META_FAMILY, NOT_EQUAL};
-use crate::nfnetlink::{self, accept, compare, discard, load, message, meta, nested, nfta, number, text};
+use crate::nfnetlink::{
+    self, accept, compare, discard, load, message, meta, nested, nfta, number, text,
+};
 use crate::problems::Feature;
 use crate::{NetError, Netlink, Netns, namespaces, plugin_pair, secondary};
 
@@ -91,7 +93,10 @@ impl Guard {
     }
 
     fn creation(&self) -> Vec<Vec<u8>> {
-        let mut all = vec![table(kernel::NEW_TABLE, libc::NLM_F_CREATE | libc::NLM_F_EXCL)];
+        let mut all = vec![table(
+            kernel::NEW_TABLE,
+            libc::NLM_F_CREATE | libc::NLM_F_EXCL,
+        )];
         for chain in [PREROUTING, POSTROUTING] {
             let hook = nested(
                 nfta::CHAIN_HOOK,
@@ -270,7 +275,8 @@ mod tests {
         for (kind, passes) in [(NEIGHBOUR_ADVERTISEMENT, true), (ECHO_REQUEST, false)] {
             let send = move || {
                 let socket = Socket::new(Domain::IPV6, Type::RAW, Some(Protocol::ICMPV6)).unwrap();
-                let neighbour = SocketAddrV6::new(Ipv6Addr::new(0xfd00, 0, 0, 0, 0, 0, 0, 1), 0, 0, 0);
+                let neighbour =
+                    SocketAddrV6::new(Ipv6Addr::new(0xfd00, 0, 0, 0, 0, 0, 0, 1), 0, 0, 0);
 
                 socket.send_to(&[kind, 0, 0, 0, 0, 0, 0, 0], &neighbour.into())
             };

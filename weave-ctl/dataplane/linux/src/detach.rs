@@ -40,7 +40,10 @@ pub async fn remove_addresses(
     let Some(inside) = inside.filter(|inside| inside.peer == Some(port.index)) else {
         return Ok(());
     };
-    let present = guest.all_addresses_in(None, inside.index).await?.into_iter();
+    let present = guest
+        .all_addresses_in(None, inside.index)
+        .await?
+        .into_iter();
     let (removed, mut kept): (Vec<_>, Vec<_>) =
         present.partition(|own| gone.iter().any(|one| one.ip() == own.ip()));
     for address in removed {
@@ -76,7 +79,9 @@ impl Deleter {
     /// If the kernel refuses.
     pub async fn delete(&self, host: &Link) -> Result<(), NetError> {
         let action = format!("delete {}", host.name);
-        let marked = self.nl.set(&action, host.index, LinkAttribute::Group(GROUP));
+        let marked = self
+            .nl
+            .set(&action, host.index, LinkAttribute::Group(GROUP));
         ignore_errno(marked.await, libc::ENODEV)?;
         let _guard = self.deletion_lock.lock().await;
         if self.nl.link_by_index(host.index).await?.is_none() {
@@ -128,7 +133,11 @@ mod tests {
         }
         let deleter = Deleter::new(nl.clone());
         let ports = nl.links().await.unwrap().into_iter();
-        let ports = Vec::from_iter(ports.filter(|link| link.name.starts_with("vethwepl")).skip(1));
+        let ports = Vec::from_iter(
+            ports
+                .filter(|link| link.name.starts_with("vethwepl"))
+                .skip(1),
+        );
         let deleted = join_all(ports.iter().map(|port| deleter.delete(port))).await;
         assert!(deleted.iter().all(Result::is_ok), "{deleted:?}");
         let left: Vec<String> = nl

@@ -31,7 +31,9 @@ pub enum NetError {
     #[error("Link not found")]
     NotAttached,
     /// Invalid name of a network device.
-    #[error("\"{0}\" cannot be the name of a network device: 1 to 15 characters, no '/', ':' or blanks")]
+    #[error(
+        "\"{0}\" cannot be the name of a network device: 1 to 15 characters, no '/', ':' or blanks"
+    )]
     BadName(String),
     /// An Open vSwitch datapath has the name of the bridge (control.md 7.1).
     #[error(
@@ -157,7 +159,11 @@ impl NetError {
     pub(crate) fn wrong_kind(link: &crate::link::Link, wanted: &'static str) -> Self {
         let name = link.name.clone();
         let found = link.kind.as_deref().unwrap_or("hardware").to_owned();
-        Self::WrongKind { name, found, wanted }
+        Self::WrongKind {
+            name,
+            found,
+            wanted,
+        }
     }
 
     /// Creates a [`NetError::Kernel`]; `action` completes the sentence "cannot …".

@@ -148,8 +148,9 @@ pub fn add_use(list: &mut Vec<Exposed>, cidr: IpNetwork, purpose: Use, masquerad
 /// [`Use::Expose`] if the address has it, and otherwise every use.
 pub fn remove_use(list: &mut Vec<Exposed>, cidr: IpNetwork, purpose: Option<Use>) {
     list.retain_mut(|known| {
-        let is_kept =
-            known.cidr != cidr || known.uses.remove(&purpose.unwrap_or(Use::Expose)) || purpose.is_some();
+        let is_kept = known.cidr != cidr
+            || known.uses.remove(&purpose.unwrap_or(Use::Expose))
+            || purpose.is_some();
         known.with_dns &= known.uses.contains(&Use::Expose);
 
         is_kept && !known.uses.is_empty()
@@ -218,7 +219,11 @@ pub async fn restore_route(nl: &Netlink, bridge: &Link, cidr: IpNetwork) -> Resu
         IpNetwork::V6(cidr) => ipv6_route(bridge, cidr),
     };
     let Some(route) = route else { return Ok(false) };
-    let action = format!("add the route to {} through {}", network_of(cidr), bridge.name);
+    let action = format!(
+        "add the route to {} through {}",
+        network_of(cidr),
+        bridge.name
+    );
     match nl.add(&action, Message::NewRoute(route)).await {
         // The route exists; a policy rule or a more specific route takes precedence.
         Err(error) if error.errno() == Some(libc::EEXIST) => Ok(false),
@@ -333,7 +338,11 @@ mod tests {
         for _ in 0..2 {
             add_address(&nl, "weave", cidr).await.unwrap();
         }
-        assert!(ip(nl.ns(), "addr show weave").await.contains("10.32.0.5/12"));
+        assert!(
+            ip(nl.ns(), "addr show weave")
+                .await
+                .contains("10.32.0.5/12")
+        );
         let bridge = nl.link("weave").await.unwrap();
         let before = ip(nl.ns(), "route").await;
         assert!(!restore_route(&nl, &bridge, cidr).await.unwrap());
@@ -348,18 +357,29 @@ mod tests {
 
     #[test]
     fn saved_addresses_are_merged_with_those_of_the_bridge() {
-        let saved = [exposed("10.32.0.5/12", false), exposed("10.99.0.1/24", true)];
+        let saved = [
+            exposed("10.32.0.5/12", false),
+            exposed("10.99.0.1/24", true),
+        ];
         assert_eq!(
             merge_exposed(&saved, &[], None, ""),
             saved,
             "saved addresses that the bridge has lost"
         );
         let on_bridge = ["10.77.0.1/24", "10.32.0.5/12"].map(|c| c.parse().unwrap());
-        let all = [saved[0].clone(), saved[1].clone(), exposed("10.77.0.1/24", true)];
+        let all = [
+            saved[0].clone(),
+            saved[1].clone(),
+            exposed("10.77.0.1/24", true),
+        ];
         assert_eq!(merge_exposed(&saved, &on_bridge, None, ""), all);
         let range = Ipv6Range::new("10.32.0.0/12".parse().unwrap(), "fd77::/64").ok();
         let on_bridge = ["fd77::5/64", "fd00:1::1/64"].map(|c| c.parse().unwrap());
-        let all = [saved[0].clone(), saved[1].clone(), exposed("fd00:1::1/64", true)];
+        let all = [
+            saved[0].clone(),
+            saved[1].clone(),
+            exposed("fd00:1::1/64", true),
+        ];
         assert_eq!(merge_exposed(&saved, &on_bridge, range, ""), all);
     }
 
@@ -396,7 +416,12 @@ mod tests {
 
     #[test]
     fn reachable_address_is_in_the_same_subnet() {
-        let cidrs = |texts: &[&str]| texts.iter().map(|t| t.parse().unwrap()).collect::<Vec<Cidr>>();
+        let cidrs = |texts: &[&str]| {
+            texts
+                .iter()
+                .map(|t| t.parse().unwrap())
+                .collect::<Vec<Cidr>>()
+        };
         let exposed = cidrs(&["10.32.0.5/12", "10.99.0.1/24"]);
         let address = reachable_from(&exposed, &cidrs(&["10.99.0.7/24"]));
         assert_eq!(address, Some(Ipv4Addr::new(10, 99, 0, 1)));

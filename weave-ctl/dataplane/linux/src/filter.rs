@@ -26,7 +26,9 @@ fn qdisc(link: &Link) -> TcMessage {
     let mut qdisc = TcMessage::with_index(link.index.cast_signed());
     qdisc.header.parent = TcHandle::CLSACT;
     qdisc.header.handle = clsact(0);
-    qdisc.attributes.push(TcAttribute::Kind("clsact".to_owned()));
+    qdisc
+        .attributes
+        .push(TcAttribute::Kind("clsact".to_owned()));
     qdisc
 }
 
@@ -62,8 +64,12 @@ impl Netlink {
     }
 
     async fn has_any_filter(&self, link: &Link) -> Result<bool, NetError> {
-        let ingress = self.filter_priorities(link.index, TcDirection::Ingress).await?;
-        let egress = self.filter_priorities(link.index, TcDirection::Egress).await?;
+        let ingress = self
+            .filter_priorities(link.index, TcDirection::Ingress)
+            .await?;
+        let egress = self
+            .filter_priorities(link.index, TcDirection::Egress)
+            .await?;
         Ok(!ingress.is_empty() || !egress.is_empty())
     }
 

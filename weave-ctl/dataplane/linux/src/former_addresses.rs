@@ -102,8 +102,11 @@ fn former_address(route: &RouteMessage) -> Option<IpAddr> {
         return None;
     }
 
-    route.attributes.iter().find_map(|attribute| match attribute {
-        RouteAttribute::Destination(RouteAddress::Inet(address)) => Some((*address).into()),
-        _ => None,
-    })
+    route
+        .attributes
+        .iter()
+        .find_map(|attribute| match attribute {
+            RouteAttribute::Destination(RouteAddress::Inet(address)) => Some((*address).into()),
+            _ => None,
+        })
 }

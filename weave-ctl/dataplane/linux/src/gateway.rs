@@ -13,7 +13,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 
 use serde::{Deserialize, Serialize};
-use weave_common::policy::mark::{self, ANSWER, CHECKED, DEFERRED, SERVICE, TRACKED, TRUSTED, Text};
+use weave_common::policy::mark::{
+    self, ANSWER, CHECKED, DEFERRED, SERVICE, TRACKED, TRUSTED, Text,
+};
 use weave_types::address::IpNetwork;
 
 use super::expose::{Exposed, NamedSubnet};
@@ -183,8 +185,10 @@ pub async fn script(
                 let _ = writeln!(script, "return {}", comment(one.cidr, *purpose));
             }
         }
-        let chains =
-            unmarking_chains() + &table.filters() + &table.marks() + &table.masquerading(multicast, &local);
+        let chains = unmarking_chains()
+            + &table.filters()
+            + &table.marks()
+            + &table.masquerading(multicast, &local);
         let _ = writeln!(script, "}}\n{chains}}}");
     }
     Ok(script)
@@ -247,19 +251,27 @@ impl Table<'_> {
     /// Returns a rule for each subnet, which matches the field `saddr` or `daddr` and continues with `rest`.
     fn each<'v>(&self, field: &str, rest: impl Fn(Use) -> &'v str) -> String {
         let ip = self.family;
-        let rule = |subnet: &Subnet| format!("{ip} {field} {} {}\n", subnet.network, rest(subnet.access));
+        let rule =
+            |subnet: &Subnet| format!("{ip} {field} {} {}\n", subnet.network, rest(subnet.access));
         self.subnets.iter().map(rule).collect()
     }
 
     /// As [`Self::each`], with the verdict `closed` for the subnets that only services use, and `open` for the others.
     fn gate(&self, field: &str, open: &str, closed: &str) -> String {
-        self.each(field, |access| if access == Use::Service { closed } else { open })
+        self.each(
+            field,
+            |access| if access == Use::Service { closed } else { open },
+        )
     }
 
     /// Returns the rules for packets from the bridge whose source is in none of its subnets. Only `expose` admits any: those of
     /// networks behind containers that are routers.
     fn other_sources(&self) -> String {
-        if self.subnets.iter().all(|subnet| subnet.access != Use::Expose) {
+        if self
+            .subnets
+            .iter()
+            .all(|subnet| subnet.access != Use::Expose)
+        {
             return "drop".to_owned();
         }
         let ip = self.family;
@@ -324,7 +336,11 @@ impl Table<'_> {
             .map(|subnet| subnet.network.to_string())
             .collect();
         let subnets = subnets.join(", ");
-        let bridge: Vec<String> = self.exposed.iter().map(|own| own.cidr.ip().to_string()).collect();
+        let bridge: Vec<String> = self
+            .exposed
+            .iter()
+            .map(|own| own.cidr.ip().to_string())
+            .collect();
         let bridge = bridge.join(", ");
 
         let server_is_pod =
@@ -403,7 +419,10 @@ impl Table<'_> {
                 "to_containers",
                 format!("jump not_container\njump inbound\n{forwarded}"),
             ),
-            ("to_bridge", self.gate("daddr", "accept", "goto service_address")),
+            (
+                "to_bridge",
+                self.gate("daddr", "accept", "goto service_address"),
+            ),
             ("service_address", "jump admitted\ndrop".to_owned()),
             (
                 "opened_by_host",
@@ -486,8 +505,9 @@ impl Table<'_> {
         let [answer, checked, deferred, tracked] = [ANSWER, CHECKED, DEFERRED, TRACKED].map(Text);
         let [first, last] = [0, mark::MAX_SENDER].map(mark::sent_by).map(Text);
         let weave = &self.bridges.weave;
-        let of_ipvs =
-            self.for_virtual_servers(&format!("ct direction reply meta priority set {answer} return"));
+        let of_ipvs = self.for_virtual_servers(&format!(
+            "ct direction reply meta priority set {answer} return"
+        ));
         // What passed as a reply may be translated like a request. And without br_netfilter, a packet is translated only
         // after it has been judged.
         format!(
@@ -507,7 +527,8 @@ impl Table<'_> {
     /// Returns whether the host is in a subnet only for its own containers. Their replies return through it, so their published
     /// ports can see the client. After `expose`, a rule of the user may lead to any container of any host.
     fn is_only_gateway(&self, subnet: IpNetwork) -> bool {
-        let overlaps = |one: &&Exposed| one.cidr.contains(subnet.ip()) || subnet.contains(one.cidr.ip());
+        let overlaps =
+            |one: &&Exposed| one.cidr.contains(subnet.ip()) || subnet.contains(one.cidr.ip());
         self.exposed
             .iter()
             .filter(overlaps)
@@ -517,7 +538,8 @@ impl Table<'_> {
     fn masquerading(&self, multicast: &str, local: &[IpNetwork]) -> String {
         let ip = self.family;
         let mut text =
-            "chain source_nat {\ntype nat hook postrouting priority 100; policy accept;\n".to_owned();
+            "chain source_nat {\ntype nat hook postrouting priority 100; policy accept;\n"
+                .to_owned();
         // Docker's own rules decide on its containers of named networks.
         let _ = writeln!(text, "oifgroup {:#x} return", named_bridge::GROUP);
         // With br_netfilter this hook also sees frames that only cross the bridge, which have no incoming interface.
@@ -588,9 +610,12 @@ mod tests {
         ];
         let secondary = BTreeSet::new();
         for _ in 0..2 {
-            nft::run_script(ns, script(ns, &bridges(), &all, &[], &secondary).await.unwrap())
-                .await
-                .unwrap();
+            nft::run_script(
+                ns,
+                script(ns, &bridges(), &all, &[], &secondary).await.unwrap(),
+            )
+            .await
+            .unwrap();
             let rules = list(ns).await;
             assert_eq!(listed_uses(&rules, all[0].cidr), all[0].uses);
             assert_eq!(rules.matches("masquerade").count(), 4, "{rules}");
@@ -605,12 +630,18 @@ mod tests {
             }
             assert!(!rules.contains("!= 10.99.0.0/24"), "{rules}");
             let separate = "iifname \"docker0\" oifname \"weave\" drop";
-            assert_eq!(rules.matches(separate).count(), 2, "for each family: {rules}");
+            assert_eq!(
+                rules.matches(separate).count(),
+                2,
+                "for each family: {rules}"
+            );
         }
         let local = ["10.32.0.0/13", "10.44.0.0/14"].map(|c| c.parse().unwrap());
         nft::run_script(
             ns,
-            script(ns, &bridges(), &all, &local, &secondary).await.unwrap(),
+            script(ns, &bridges(), &all, &local, &secondary)
+                .await
+                .unwrap(),
         )
         .await
         .unwrap();
@@ -622,14 +653,19 @@ mod tests {
         // Masquerading of a subnet remains while one of its addresses requires it.
         nft::run_script(
             ns,
-            script(ns, &bridges(), &all[..1], &[], &secondary).await.unwrap(),
+            script(ns, &bridges(), &all[..1], &[], &secondary)
+                .await
+                .unwrap(),
         )
         .await
         .unwrap();
         assert_eq!(list(ns).await.matches("masquerade").count(), 2);
-        nft::run_script(ns, script(ns, &bridges(), &[], &[], &secondary).await.unwrap())
-            .await
-            .unwrap();
+        nft::run_script(
+            ns,
+            script(ns, &bridges(), &[], &[], &secondary).await.unwrap(),
+        )
+        .await
+        .unwrap();
         assert!(
             !list(ns).await.contains("ct "),
             "a closed bridge needs no connection tracking"

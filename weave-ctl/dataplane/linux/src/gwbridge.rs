@@ -16,7 +16,8 @@ use netlink_packet_route::RouteNetlinkMessage as Message;
 use weave_types::address::IpNetwork;
 
 use super::classic_bpf::{
-    self, IPV6_SOURCE, Program, TC_ACT_SHOT, TC_ACT_UNSPEC, if_bytes, if_equal, if_source, statement,
+    self, IPV6_SOURCE, Program, TC_ACT_SHOT, TC_ACT_UNSPEC, if_bytes, if_equal, if_source,
+    statement,
 };
 use super::link::Link;
 use super::{Mac, NetError, Netlink, Netns, TcDirection};
@@ -93,7 +94,8 @@ impl Port {
     /// # Errors
     /// If the port is gone, or the kernel lacks `cls_bpf`. The port is then down until a later call succeeds.
     pub async fn confine(&self, mac: Mac, addresses: &[IpNetwork]) -> Result<(), NetError> {
-        self.filter_or_close(mac, addresses, Existing::Replace).await?;
+        self.filter_or_close(mac, addresses, Existing::Replace)
+            .await?;
         self.host.set_up(&self.link).await
     }
 
@@ -122,7 +124,9 @@ impl Port {
     /// # Errors
     /// If it is gone.
     async fn exit(&self, guest: &Netlink) -> Result<Link, NetError> {
-        let exit = guest.link_by_index(self.link.peer.unwrap_or_default()).await?;
+        let exit = guest
+            .link_by_index(self.link.peer.unwrap_or_default())
+            .await?;
         exit.ok_or(NetError::NotAttached)
     }
 
@@ -139,7 +143,12 @@ impl Port {
         installed
     }
 
-    async fn install(&self, mac: Mac, addresses: &[IpNetwork], existing: Existing) -> Result<(), NetError> {
+    async fn install(
+        &self,
+        mac: Mac,
+        addresses: &[IpNetwork],
+        existing: Existing,
+    ) -> Result<(), NetError> {
         self.host.add_clsact(ACTION, &self.link).await?;
         for filter in self.filters(mac, addresses) {
             match existing {
@@ -183,7 +192,11 @@ fn from_sources(allowed: &[IpNetwork]) -> Program {
     let mut ipv6 = Program::new();
 
     for network in allowed.iter().take(MAX_SOURCES) {
-        let program = if network.is_ipv4() { &mut ipv4 } else { &mut ipv6 };
+        let program = if network.is_ipv4() {
+            &mut ipv4
+        } else {
+            &mut ipv6
+        };
         program.extend(if_source(*network, pass()));
     }
 
@@ -221,7 +234,10 @@ fn from_container(bridge: Mac, mac: Mac, addresses: &[IpNetwork]) -> Program {
             IpNetwork::V4(own) => {
                 let sender = [&mac[..], &own.ip().octets()[..]].concat();
                 allowed.extend(if_type(libc::ETH_P_IP, to_host));
-                allowed.extend(if_type(libc::ETH_P_ARP, if_bytes(ARP_SENDER, &sender, pass())));
+                allowed.extend(if_type(
+                    libc::ETH_P_ARP,
+                    if_bytes(ARP_SENDER, &sender, pass()),
+                ));
             }
             IpNetwork::V6(own) => {
                 let program = [ipv6_on_link(bridge, own.ip()), to_host].concat();

@@ -61,7 +61,12 @@ impl std::str::FromStr for StaticHost {
 /// Returns the contents of the hosts file. `fqdn`: fully qualified name without a trailing dot; `hostname`: its first
 /// label.
 #[must_use]
-pub fn text(addresses: &[IpAddr], fqdn: Option<&str>, hostname: &str, hosts: &[StaticHost]) -> String {
+pub fn text(
+    addresses: &[IpAddr],
+    fqdn: Option<&str>,
+    hostname: &str,
+    hosts: &[StaticHost],
+) -> String {
     let mut text = "# created by Weave - BEGIN\n# container hostname\n".to_owned();
     let names = match fqdn {
         Some(fqdn) if fqdn != hostname => format!("{fqdn} {hostname}"),
@@ -132,7 +137,11 @@ impl Lines {
 #[must_use]
 pub fn address_of(text: &str, name: &str) -> Option<IpAddr> {
     text.lines().find_map(|line| {
-        let mut words = line.split('#').next().unwrap_or_default().split_whitespace();
+        let mut words = line
+            .split('#')
+            .next()
+            .unwrap_or_default()
+            .split_whitespace();
         let address = words.next()?.parse().ok()?;
         words.any(|word| word == name).then_some(address)
     })
@@ -184,8 +193,7 @@ fd00::7          six
 
     #[test]
     fn finds_the_first_address_of_a_name() {
-        let text =
-            "# 10.0.0.1 a\n127.0.0.1\tlocalhost\n172.17.0.1 host.docker.internal b # c\nx b\n10.0.0.2 b\n";
+        let text = "# 10.0.0.1 a\n127.0.0.1\tlocalhost\n172.17.0.1 host.docker.internal b # c\nx b\n10.0.0.2 b\n";
         for (name, address) in [
             ("host.docker.internal", Some("172.17.0.1")),
             ("b", Some("172.17.0.1")),
@@ -231,7 +239,10 @@ fd00::7          six
         seen.read_to_string(&mut text).unwrap();
         assert_eq!(text, "new\n");
         assert_eq!(fs::read_to_string(&path).unwrap(), "new\ndocker\n");
-        assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o640);
+        assert_eq!(
+            fs::metadata(&path).unwrap().permissions().mode() & 0o777,
+            0o640
+        );
     }
 
     #[test]
@@ -246,7 +257,10 @@ fd00::7          six
         let mut lines = Lines(given.map(str::to_owned).into());
         lines.unmap(all[0]);
         lines.unmap(all[1]);
-        assert_eq!(lines.0, [given[0], given[1], "10.40.0.1\tme", "10.41.0.1\tme"]);
+        assert_eq!(
+            lines.0,
+            [given[0], given[1], "10.40.0.1\tme", "10.41.0.1\tme"]
+        );
         lines.remove(all[0]);
         assert_eq!(lines.0, [given[0], given[1], "10.41.0.1\tme"]);
     }

@@ -160,7 +160,8 @@ impl Identity {
     fn lay_out(&self, index: u32, old: &[String]) -> Result<(String, Vec<String>), NetError> {
         let addrs = &self.addrs;
         // Such an address would be read as the second half of another one.
-        let is_half = |addr: &&IpAddr| matches!(addr, IpAddr::V6(ip) if ip.to_bits() <= INTERFACE_ID_MASK);
+        let is_half =
+            |addr: &&IpAddr| matches!(addr, IpAddr::V6(ip) if ip.to_bits() <= INTERFACE_ID_MASK);
         if let Some(addr) = addrs.iter().find(is_half) {
             return Err(NetError::ReservedAddress(*addr));
         }
@@ -176,15 +177,18 @@ impl Identity {
         let is_full = |name: &&String| name.len() > MAX_NAME_LEN - "255.255.255.255,".len();
         for name in old.iter().filter(is_full) {
             let listed = parse_all(name.strip_prefix(&prefix).unwrap_or_default().split(','));
-            if let Some(listed) = listed.filter(|listed| listed.iter().all(|addr| rest.contains(addr))) {
+            if let Some(listed) =
+                listed.filter(|listed| listed.iter().all(|addr| rest.contains(addr)))
+            {
                 rest.retain(|addr| !listed.contains(addr));
                 names.push(name.clone());
             }
         }
         let mut rest = rest.as_slice();
         while !rest.is_empty() {
-            let (name, remaining) =
-                take_fitting(rest, MAX_NAME_LEN, |some| prefix.clone() + &words(some).join(","));
+            let (name, remaining) = take_fitting(rest, MAX_NAME_LEN, |some| {
+                prefix.clone() + &words(some).join(",")
+            });
             names.push(name);
             rest = remaining;
         }
@@ -209,7 +213,11 @@ pub(crate) fn complete(link: &mut Link, names: &[Prop]) {
             && let Some(listed) = name.strip_prefix(&prefix)
         {
             link.address_names.push(name.clone());
-            if let Some(alias) = link.alias.as_mut().filter(|alias| alias.starts_with(PREFIX)) {
+            if let Some(alias) = link
+                .alias
+                .as_mut()
+                .filter(|alias| alias.starts_with(PREFIX))
+            {
                 *alias += &format!(" {}", listed.replace(',', " "));
             }
         }
@@ -217,7 +225,11 @@ pub(crate) fn complete(link: &mut Link, names: &[Prop]) {
 }
 
 /// Returns the text for as many of the first addresses as fit into `room` bytes, at least one, and the other addresses.
-fn take_fitting(addrs: &[IpAddr], room: usize, text: impl Fn(&[IpAddr]) -> String) -> (String, &[IpAddr]) {
+fn take_fitting(
+    addrs: &[IpAddr],
+    room: usize,
+    text: impl Fn(&[IpAddr]) -> String,
+) -> (String, &[IpAddr]) {
     let too_long = (2..=addrs.len()).find(|count| text(addrs.split_at(*count).0).len() > room);
     let (some, rest) = addrs.split_at(too_long.map_or(addrs.len(), |count| count - 1));
     (text(some), rest)
@@ -239,7 +251,10 @@ fn words(addrs: &[IpAddr]) -> Vec<String> {
 
 fn parse_all<'a>(words: impl IntoIterator<Item = &'a str>) -> Option<Vec<IpAddr>> {
     let mut network = 0;
-    words.into_iter().map(|word| parse(word, &mut network)).collect()
+    words
+        .into_iter()
+        .map(|word| parse(word, &mut network))
+        .collect()
 }
 
 /// Parses one address of an alias. `network`: first half of the IPv6 address before it, or 0.
@@ -273,7 +288,10 @@ mod tests {
         for (addrs, text) in [
             ("", ""),
             ("10.32.0.1 10.2.1.7", " 10.32.0.1 10.2.1.7"),
-            ("10.32.0.1 fd12:3456:789a::1", " 10.32.0.1 fd12:3456:789a::1"),
+            (
+                "10.32.0.1 fd12:3456:789a::1",
+                " 10.32.0.1 fd12:3456:789a::1",
+            ),
             (
                 "fd12:3456:789a::1 10.32.0.2 fd12:3456:789a::2 fd12:3456:789a:1::2 fd12:3456:789a:1:5::",
                 " fd12:3456:789a::1 10.32.0.2 ::2 fd12:3456:789a:1::2 ::5:0:0:0",
@@ -308,7 +326,10 @@ mod tests {
                 alias: Some(alias),
                 ..Link::default()
             };
-            complete(&mut link, &Vec::from_iter(names.into_iter().map(Prop::AltIfName)));
+            complete(
+                &mut link,
+                &Vec::from_iter(names.into_iter().map(Prop::AltIfName)),
+            );
             let read = Identity::from_alias(&link.alias.unwrap()).unwrap().addrs;
             assert_eq!(BTreeSet::from_iter(&read), BTreeSet::from_iter(addrs));
             old = link.address_names;
@@ -323,7 +344,10 @@ mod tests {
         let numbered = |count, form: fn(usize) -> String| (1..=count).map(form).collect::<String>();
         for (text, fits) in [
             (numbered(100, |i| format!("192.168.{i}.1 ")), true),
-            (numbered(MAX_SOURCE_IPS + 1, |i| format!("1.0.0.{i} ")), false),
+            (
+                numbered(MAX_SOURCE_IPS + 1, |i| format!("1.0.0.{i} ")),
+                false,
+            ),
             (
                 numbered(100, |i| format!("fd00:1111:2222:{i}:4444:5555:6666:7777 ")),
                 false,

@@ -92,7 +92,11 @@ async fn connected_pairs(nl: &Netlink, ours: &Link) -> Result<Vec<(Link, Link)>,
 /// Installs NAT rules that keep the source address of packets within the subnet of a connected bridge. Docker
 /// masquerades packets that leave its bridge, and with `bridge-nf-call-iptables` this includes packets to the same
 /// subnet on another host. The first NAT rule that matches a connection is final, so these rules run before Docker's.
-async fn prevent_masquerading(nl: &Netlink, ours: &Link, joined: &[(Link, Link)]) -> Result<(), NetError> {
+async fn prevent_masquerading(
+    nl: &Netlink,
+    ours: &Link,
+    joined: &[(Link, Link)],
+) -> Result<(), NetError> {
     let mut rules = String::new();
     for other in joined.iter().filter_map(|(_, far)| far.master) {
         for cidr in nl.addresses(other).await? {
@@ -155,7 +159,16 @@ mod tests {
         }
         bridge::delete_all(&nl, "weave").await.unwrap();
         clear(nl.ns()).await.unwrap();
-        let left: Vec<String> = nl.links().await.unwrap().into_iter().map(|l| l.name).collect();
-        assert!(left.iter().all(|name| !name.starts_with("vethwe")), "{left:?}");
+        let left: Vec<String> = nl
+            .links()
+            .await
+            .unwrap()
+            .into_iter()
+            .map(|l| l.name)
+            .collect();
+        assert!(
+            left.iter().all(|name| !name.starts_with("vethwe")),
+            "{left:?}"
+        );
     }
 }

@@ -32,7 +32,12 @@ pub fn is_mtu_sufficient(mtu: u32) -> bool {
 /// Returns the range that is stored in the alias of the bridge.
 #[must_use]
 pub fn stored_range(bridge: &Link) -> Option<Ipv6Range> {
-    bridge.alias.as_deref()?.strip_prefix(ALIAS_PREFIX)?.parse().ok()
+    bridge
+        .alias
+        .as_deref()?
+        .strip_prefix(ALIAS_PREFIX)?
+        .parse()
+        .ok()
 }
 
 /// Returns the range from which containers get IPv6 addresses. They get none while the MTU of the bridge, which they
@@ -100,7 +105,11 @@ pub(crate) fn settings(ifname: &str) -> Vec<(String, &'static str)> {
 }
 
 /// Adds addresses to a container's interface, and first enables IPv6 on it if any of them is an IPv6 address.
-pub(crate) async fn add(guest: &Netlink, link: &Link, addresses: &[IpNetwork]) -> Result<(), NetError> {
+pub(crate) async fn add(
+    guest: &Netlink,
+    link: &Link,
+    addresses: &[IpNetwork],
+) -> Result<(), NetError> {
     if addresses.iter().any(IpNetwork::is_ipv6) {
         enable(guest, link).await?;
     }
@@ -145,6 +154,11 @@ pub(crate) async fn add_implied(
     present.retain(|address| is_given(address.ip()));
     let range = if link.mtu >= MIN_MTU { range } else { None };
     let addresses = complete(range, &present);
-    add(guest, link, addresses.get(present.len()..).unwrap_or_default()).await?;
+    add(
+        guest,
+        link,
+        addresses.get(present.len()..).unwrap_or_default(),
+    )
+    .await?;
     Ok(addresses)
 }

@@ -78,7 +78,9 @@ pub type Mac = [u8; 6];
 /// Parses an Ethernet address of the form `aa:bb:cc:dd:ee:ff`.
 #[must_use]
 pub fn parse_mac(text: &str) -> Option<Mac> {
-    let parts = text.split(':').map(|part| u8::from_str_radix(part, 16).ok());
+    let parts = text
+        .split(':')
+        .map(|part| u8::from_str_radix(part, 16).ok());
     let bytes: Option<Vec<u8>> = parts.collect();
     bytes?.try_into().ok()
 }

@@ -4,8 +4,8 @@ use std::net::{Ipv4Addr, Ipv6Addr};
 
 use netlink_packet_route::address::{AddressAttribute, AddressHeaderFlags, AddressMessage};
 use netlink_packet_route::link::{
-    BridgePortState, BridgeStpState, InfoBridge, InfoBridgePort, InfoData, InfoKind, InfoPortData, InfoVxlan,
-    LinkAttribute, LinkFlags, LinkInfo, LinkMessage, LinkXdp, Prop, XdpAttached,
+    BridgePortState, BridgeStpState, InfoBridge, InfoBridgePort, InfoData, InfoKind, InfoPortData,
+    InfoVxlan, LinkAttribute, LinkFlags, LinkInfo, LinkMessage, LinkXdp, Prop, XdpAttached,
 };
 use netlink_packet_route::{AddressFamily, RouteNetlinkMessage as Message};
 use rtnetlink::{AddressMessageBuilder, LinkUnspec};
@@ -84,9 +84,15 @@ pub(crate) const UNFINISHED_GROUP: u32 = 0x7765;
 /// is given in `docker`.
 pub fn container_bridges<'a>(links: &'a [Link], docker: &'a str) -> impl Iterator<Item = &'a Link> {
     const INTERNAL: [&str; 5] = ["veth", "netkit", "tun", "dummy", "ifb"];
-    let is_internal = |port: &Link| port.kind.as_deref().is_some_and(|kind| INTERNAL.contains(&kind));
+    let is_internal = |port: &Link| {
+        port.kind
+            .as_deref()
+            .is_some_and(|kind| INTERNAL.contains(&kind))
+    };
     let has_external_port = move |bridge: &Link| {
-        let mut ports = links.iter().filter(|link| link.master == Some(bridge.index));
+        let mut ports = links
+            .iter()
+            .filter(|link| link.master == Some(bridge.index));
         ports.any(|port| !is_internal(port))
     };
     let bridges = links.iter().filter(|link| link.is(&InfoKind::Bridge));
@@ -148,8 +154,7 @@ impl Link {
                     alternative_names = names;
                 }
                 LinkAttribute::Xdp(xdp) => {
-                    let attached =
-                        |one: &LinkXdp| matches!(one, LinkXdp::Attached(how) if *how != XdpAttached::None);
+                    let attached = |one: &LinkXdp| matches!(one, LinkXdp::Attached(how) if *how != XdpAttached::None);
                     link.xdp = xdp.iter().any(attached);
                 }
                 LinkAttribute::LinkInfo(infos) => {
@@ -241,7 +246,11 @@ impl Link {
 /// neither `.` nor `..`.
 pub fn check_name(name: &str) -> Result<(), NetError> {
     let is_allowed = |b: u8| b.is_ascii_graphic() && b != b'/' && b != b':';
-    if !(1..=15).contains(&name.len()) || !name.bytes().all(is_allowed) || name == "." || name == ".." {
+    if !(1..=15).contains(&name.len())
+        || !name.bytes().all(is_allowed)
+        || name == "."
+        || name == ".."
+    {
         return Err(NetError::BadName(name.to_owned()));
     }
     Ok(())
@@ -265,7 +274,9 @@ impl Netlink {
     pub async fn find_link(&self, name: &str) -> Result<Option<Link>, NetError> {
         check_name(name)?;
         let mut message = LinkMessage::default();
-        message.attributes.push(LinkAttribute::IfName(name.to_owned()));
+        message
+            .attributes
+            .push(LinkAttribute::IfName(name.to_owned()));
         self.get_link(&format!("look up {name}"), message).await
     }
 
@@ -276,7 +287,8 @@ impl Netlink {
     pub async fn link_by_index(&self, index: u32) -> Result<Option<Link>, NetError> {
         let mut message = LinkMessage::default();
         message.header.index = index;
-        self.get_link(&format!("look up device {index}"), message).await
+        self.get_link(&format!("look up device {index}"), message)
+            .await
     }
 
     /// Returns the device with this index in the namespace `nsid`, if it exists.
@@ -312,10 +324,18 @@ impl Netlink {
     ///
     /// # Errors
     /// If the kernel does not list the devices.
-    pub async fn links_where(&self, is_selected: impl Fn(&Link) -> bool) -> Result<Vec<Link>, NetError> {
+    pub async fn links_where(
+        &self,
+        is_selected: impl Fn(&Link) -> bool,
+    ) -> Result<Vec<Link>, NetError> {
         match &self.link_table {
             Some(table) => table.lock().await.list(self, is_selected).await,
-            None => Ok(self.dump_links().await?.into_iter().filter(is_selected).collect()),
+            None => Ok(self
+                .dump_links()
+                .await?
+                .into_iter()
+                .filter(is_selected)
+                .collect()),
         }
     }
 
@@ -387,7 +407,10 @@ impl Netlink {
     }
 
     /// Returns the link-local IPv6 addresses of a device.
-    pub(crate) async fn link_local_addresses(&self, index: u32) -> Result<Vec<Ipv6Network>, NetError> {
+    pub(crate) async fn link_local_addresses(
+        &self,
+        index: u32,
+    ) -> Result<Vec<Ipv6Network>, NetError> {
         let found = self.addresses_of(AddressFamily::Inet6, None, index).await?;
         let is_local = |address: &Ipv6Network| address.ip().is_unicast_link_local();
         Ok(ipv6(&found).filter(is_local).collect())
@@ -417,7 +440,10 @@ impl Netlink {
         message
             .attributes
             .extend(nsid.map(AddressAttribute::TargetNetNsId));
-        let answers = match self.dump("list addresses", Message::GetAddress(message)).await {
+        let answers = match self
+            .dump("list addresses", Message::GetAddress(message))
+            .await
+        {
             // The device was deleted in the meantime.
             Err(e) if e.errno() == Some(libc::ENODEV) => return Ok(Vec::new()),
             answers => answers?,
@@ -430,14 +456,22 @@ impl Netlink {
     }
 
     /// Adds an address to a device. Idempotent.
-    pub(crate) async fn add_address(&self, link: &Link, address: IpNetwork) -> Result<(), NetError> {
+    pub(crate) async fn add_address(
+        &self,
+        link: &Link,
+        address: IpNetwork,
+    ) -> Result<(), NetError> {
         let action = format!("add {address} to {}", link.name);
         let message = Message::NewAddress(address_message(link, address));
         self.create(&action, message).await
     }
 
     /// Removes an address from a device. Idempotent.
-    pub(crate) async fn remove_address(&self, link: &Link, address: IpNetwork) -> Result<(), NetError> {
+    pub(crate) async fn remove_address(
+        &self,
+        link: &Link,
+        address: IpNetwork,
+    ) -> Result<(), NetError> {
         let action = format!("remove {address} from {}", link.name);
         let message = Message::DelAddress(address_message(link, address));
         ignore_errno(self.change(&action, message).await, libc::EADDRNOTAVAIL)
@@ -446,7 +480,8 @@ impl Netlink {
     /// Sets a device up.
     pub(crate) async fn set_up(&self, link: &Link) -> Result<(), NetError> {
         let message = LinkUnspec::new_with_index(link.index).up().build();
-        self.change_link(&format!("set {} up", link.name), message).await
+        self.change_link(&format!("set {} up", link.name), message)
+            .await
     }
 
     /// Sets a device down. A missing device is not an error.
@@ -469,7 +504,8 @@ impl Netlink {
         let action = format!("rename {} to {name}", link.name);
         let change = || LinkUnspec::new_with_index(link.index);
         self.change_link(&action, change().down().build()).await?;
-        self.change_link(&action, change().name(name).up().build()).await
+        self.change_link(&action, change().name(name).up().build())
+            .await
     }
 
     /// Sets the MTU of a device, in bytes.
@@ -483,7 +519,11 @@ impl Netlink {
 
     /// Sets the Ethernet address of a device.
     pub(crate) async fn set_mac(&self, link: &Link, mac: Mac) -> Result<(), NetError> {
-        let action = format!("set the address of {} to {}", link.name, super::mac_text(mac));
+        let action = format!(
+            "set the address of {} to {}",
+            link.name,
+            super::mac_text(mac)
+        );
         let address = LinkAttribute::Address(mac.to_vec());
         self.set(&action, link.index, address).await
     }
@@ -499,12 +539,21 @@ impl Netlink {
         ignore_errno(deleted, libc::ENODEV)
     }
 
-    pub(crate) async fn change_link(&self, action: &str, message: LinkMessage) -> Result<(), NetError> {
+    pub(crate) async fn change_link(
+        &self,
+        action: &str,
+        message: LinkMessage,
+    ) -> Result<(), NetError> {
         self.change(action, Message::NewLink(message)).await
     }
 
     /// Sets one attribute of a device.
-    pub(crate) async fn set(&self, action: &str, index: u32, value: LinkAttribute) -> Result<(), NetError> {
+    pub(crate) async fn set(
+        &self,
+        action: &str,
+        index: u32,
+        value: LinkAttribute,
+    ) -> Result<(), NetError> {
         let link = LinkUnspec::new_with_index(index).append_extra_attribute(value);
         self.change_link(action, link.build()).await
     }
@@ -517,21 +566,33 @@ impl Netlink {
         let limit = LinkAttribute::GsoMaxSegs(if refuses { 1 } else { u16::MAX.into() });
         let action = format!("set the size of GSO packets on {}", link.name);
         self.set(&action, link.index, limit).await?;
-        self.invalidate_links(|other| other.index == link.index).await;
+        self.invalidate_links(|other| other.index == link.index)
+            .await;
         Ok(())
     }
 
     /// Sets the alias of a device, a free text.
-    pub(crate) async fn set_alias(&self, action: &str, index: u32, alias: String) -> Result<(), NetError> {
+    pub(crate) async fn set_alias(
+        &self,
+        action: &str,
+        index: u32,
+        alias: String,
+    ) -> Result<(), NetError> {
         self.set(action, index, LinkAttribute::IfAlias(alias)).await
     }
 
     /// Adds alternative names to a device.
-    pub(crate) async fn add_names(&self, action: &str, index: u32, names: Vec<Prop>) -> Result<(), NetError> {
+    pub(crate) async fn add_names(
+        &self,
+        action: &str,
+        index: u32,
+        names: Vec<Prop>,
+    ) -> Result<(), NetError> {
         if names.is_empty() {
             return Ok(());
         }
-        let link = LinkUnspec::new_with_index(index).append_extra_attribute(LinkAttribute::PropList(names));
+        let link = LinkUnspec::new_with_index(index)
+            .append_extra_attribute(LinkAttribute::PropList(names));
         self.add(action, Message::NewLinkProp(link.build())).await
     }
 
@@ -545,11 +606,17 @@ impl Netlink {
         if names.is_empty() {
             return Ok(());
         }
-        let link = LinkUnspec::new_with_index(index).append_extra_attribute(LinkAttribute::PropList(names));
-        self.change(action, Message::DelLinkProp(link.build())).await
+        let link = LinkUnspec::new_with_index(index)
+            .append_extra_attribute(LinkAttribute::PropList(names));
+        self.change(action, Message::DelLinkProp(link.build()))
+            .await
     }
 
-    pub(crate) async fn create_link(&self, action: &str, message: LinkMessage) -> Result<(), NetError> {
+    pub(crate) async fn create_link(
+        &self,
+        action: &str,
+        message: LinkMessage,
+    ) -> Result<(), NetError> {
         self.add(action, Message::NewLink(message)).await
     }
 }

@@ -63,7 +63,8 @@ impl LinkTable {
     ) -> Result<Vec<Link>, NetError> {
         self.read_notifications();
         self.invalidate(|link| !is_reported(link));
-        if self.stale.len() > MAX_REQUESTS || self.dumped_at.is_none_or(|at| at.elapsed() > MAX_AGE) {
+        if self.stale.len() > MAX_REQUESTS || self.dumped_at.is_none_or(|at| at.elapsed() > MAX_AGE)
+        {
             let all = nl.dump_links().await?;
             self.by_index = all.into_iter().map(|link| (link.index, link)).collect();
             self.stale.clear();
@@ -124,7 +125,11 @@ mod tests {
                 }))
             };
             let listed = nl.links().await.unwrap();
-            assert_eq!(settled(listed), settled(nl.dump_links().await.unwrap()), "{step}");
+            assert_eq!(
+                settled(listed),
+                settled(nl.dump_links().await.unwrap()),
+                "{step}"
+            );
         };
         for step in [
             "link add br0 type bridge",

@@ -89,7 +89,12 @@ fn list(name: &str) -> Option<String> {
     match File::open(format!("/proc/thread-self/net/{name}")) {
         // Without the first list, `/proc` itself may be missing.
         Err(e) if e.kind() == io::ErrorKind::NotFound && name != "igmp" => {}
-        file => drop(file.ok()?.take(MAX_LIST as u64).read_to_string(&mut text).ok()?),
+        file => drop(
+            file.ok()?
+                .take(MAX_LIST as u64)
+                .read_to_string(&mut text)
+                .ok()?,
+        ),
     }
     (text.len() < MAX_LIST).then_some(text)
 }

@@ -34,8 +34,15 @@ impl Mark {
 
     /// Returns the marks among the alternative names of a device.
     pub(crate) fn all_in(names: &[Prop], ifindex: u32) -> Vec<Self> {
-        let all = [Self::Encrypted, Self::Labelled, Self::Secondary, Self::Restricted].into_iter();
-        all.filter(|mark| names.contains(&mark.name(ifindex))).collect()
+        let all = [
+            Self::Encrypted,
+            Self::Labelled,
+            Self::Secondary,
+            Self::Restricted,
+        ]
+        .into_iter();
+        all.filter(|mark| names.contains(&mark.name(ifindex)))
+            .collect()
     }
 
     /// Adds the mark to a device, or removes it.

@@ -41,8 +41,9 @@ pub async fn from_weave_net(nl: &Netlink, bridge: &Link) -> Result<Vec<&'static 
         }
     }
     let capture = nl.find_link(CAPTURE).await?;
-    let is_weave_net =
-        |link: &Link| link.is(&InfoKind::Veth) && link.master.is_none_or(|master| master == bridge.index);
+    let is_weave_net = |link: &Link| {
+        link.is(&InfoKind::Veth) && link.master.is_none_or(|master| master == bridge.index)
+    };
     if let Some(capture) = capture.filter(is_weave_net) {
         nl.delete(&capture).await?;
         removed.push(CAPTURE);
@@ -53,7 +54,8 @@ pub async fn from_weave_net(nl: &Netlink, bridge: &Link) -> Result<Vec<&'static 
         set_max_mtu(nl, &port).await?;
     }
     // A bridge whose MTU nobody has changed follows that of its ports.
-    nl.set_mtu(&nl.link(&bridge.name).await?, bridge.mtu).await?;
+    nl.set_mtu(&nl.link(&bridge.name).await?, bridge.mtu)
+        .await?;
 
     let flush = LinkMessageBuilder::<LinkBridge>::new_with_info_kind(InfoKind::Bridge)
         .index(bridge.index)
@@ -111,8 +113,12 @@ async fn remove_datapath(nl: &Netlink) -> Result<bool, NetError> {
 /// # Errors
 /// If the device is gone, or the kernel refuses the change.
 pub async fn disown(nl: &Netlink, port: &Link) -> Result<(), NetError> {
-    nl.set_alias("forget the addresses of a container", port.index, String::new())
-        .await
+    nl.set_alias(
+        "forget the addresses of a container",
+        port.index,
+        String::new(),
+    )
+    .await
 }
 
 /// Returns the addresses that Weave Net 2 has left on the bridge; none without a bridge.
@@ -144,7 +150,11 @@ pub enum WeaveNetMode {
 ///
 /// # Errors
 /// If the bridge is missing, or the kernel refuses to delete, create or configure a device.
-pub async fn to_weave_net(nl: &Netlink, bridge: &str, no_fastdp: bool) -> Result<WeaveNetMode, NetError> {
+pub async fn to_weave_net(
+    nl: &Netlink,
+    bridge: &str,
+    no_fastdp: bool,
+) -> Result<WeaveNetMode, NetError> {
     let link = nl.link(bridge).await?;
     bridge::delete_vxlans(nl, &link).await?;
     if !no_fastdp && devices::change(nl, WEAVE_NET_DATAPATH, Client::create).await? {
@@ -244,7 +254,10 @@ mod tests {
         }
         // Weave Net does this at its launch.
         ip(nl.ns(), "link set vethwe-bridge master weave up").await;
-        assert_eq!(from_weave_net(&nl, &bridge).await.unwrap(), ["vethwe-bridge"]);
+        assert_eq!(
+            from_weave_net(&nl, &bridge).await.unwrap(),
+            ["vethwe-bridge"]
+        );
         assert!(!exists(&nl, "vethwe-pcap").await);
     }
 }

@@ -14,7 +14,8 @@ use super::firewall::nft;
 
 /// IPv6 multicast that is accepted from any source. Routers and switches send it from link-local addresses, and
 /// duplicate address detection from `::`.
-const ESSENTIAL: &str = "icmpv6 type { nd-neighbor-solicit, nd-neighbor-advert, mld-listener-query }";
+const ESSENTIAL: &str =
+    "icmpv6 type { nd-neighbor-solicit, nd-neighbor-advert, mld-listener-query }";
 
 /// Accepts multicast on `ifname` only from the subnets of the given addresses.
 pub(super) async fn accept_only_from(ns: &Netns, ifname: &str, addresses: &[IpNetwork]) {
@@ -32,7 +33,10 @@ pub(super) async fn accept_only_from(ns: &Netns, ifname: &str, addresses: &[IpNe
 pub(super) async fn update(ns: &Netns, ifname: &str, addresses: &[IpNetwork]) {
     if let Some(table) = table(ifname) {
         // Without the table, the first command fails, and with it the transaction.
-        let script = format!("delete table inet {table}\n{}", rules(&table, ifname, addresses));
+        let script = format!(
+            "delete table inet {table}\n{}",
+            rules(&table, ifname, addresses)
+        );
         apply(ns, ifname, script).await;
     }
 }
@@ -51,8 +55,9 @@ fn table(ifname: &str) -> Option<String> {
 
 /// Returns the script that creates the table.
 fn rules(table: &str, ifname: &str, addresses: &[IpNetwork]) -> String {
-    let mut text =
-        format!("table inet {table} {{\nchain input {{\ntype filter hook input priority 0; policy accept;\n");
+    let mut text = format!(
+        "table inet {table} {{\nchain input {{\ntype filter hook input priority 0; policy accept;\n"
+    );
     for (family, multicast) in nft::FAMILIES {
         let from = format!("iifname \"{ifname}\" {family} daddr {multicast}");
         let own = addresses
@@ -99,10 +104,15 @@ mod tests {
     async fn rules_match_the_subnets_and_are_removed() {
         let ns = new_netns();
         let list = || async {
-            ns.run(|| Command::new("nft").args(["list", "ruleset"]).output().unwrap())
-                .await
-                .map(|out| String::from_utf8(out.stdout).unwrap())
-                .unwrap()
+            ns.run(|| {
+                Command::new("nft")
+                    .args(["list", "ruleset"])
+                    .output()
+                    .unwrap()
+            })
+            .await
+            .map(|out| String::from_utf8(out.stdout).unwrap())
+            .unwrap()
         };
         // The second subnet is within the first: an nftables interval set would refuse such overlaps.
         let one = "10.32.0.5/12".parse().unwrap();

@@ -84,13 +84,15 @@ fn named() -> impl Iterator<Item = (String, PathBuf)> {
 
 /// Returns the name of a namespace from `ip netns add`.
 pub(super) fn name_of(id: NetnsId) -> Option<String> {
-    let found = named().find(|(_, path)| fs::metadata(path).is_ok_and(|file| NetnsId::of(&file) == id));
+    let found =
+        named().find(|(_, path)| fs::metadata(path).is_ok_and(|file| NetnsId::of(&file) == id));
     found.map(|(name, _)| name)
 }
 
 fn pids() -> Vec<u32> {
     let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
-    let mut pids = Vec::from_iter(entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok()));
+    let mut pids =
+        Vec::from_iter(entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok()));
     pids.sort_unstable();
     pids
 }
@@ -141,7 +143,10 @@ pub async fn all() -> Vec<Found> {
 pub async fn of_container(id: &str) -> Vec<Netns> {
     let mut found = all().await;
     found.retain(|one| one.runtime_id.as_deref() == Some(id));
-    found.iter().filter_map(|one| Some(one.open()?.ns)).collect()
+    found
+        .iter()
+        .filter_map(|one| Some(one.open()?.ns))
+        .collect()
 }
 
 /// Containers by the ID that a host's namespace has assigned to their namespaces (`Link::peer_nsid`).

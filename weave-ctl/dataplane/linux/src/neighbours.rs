@@ -29,7 +29,9 @@ pub async fn silent(nl: &Netlink) -> Result<Vec<SilentNeighbour>, NetError> {
     let mut request = NeighbourMessage::default();
     request.header.family = AddressFamily::Inet;
 
-    let answers = nl.dump("list neighbours", Message::GetNeighbour(request)).await?;
+    let answers = nl
+        .dump("list neighbours", Message::GetNeighbour(request))
+        .await?;
 
     Ok(answers.into_iter().filter_map(parse_silent).collect())
 }

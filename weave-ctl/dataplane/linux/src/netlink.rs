@@ -46,13 +46,21 @@ pub struct Netlink {
 
 impl Netlink {
     /// Reads one object.
-    pub(crate) async fn get(&self, action: &str, message: Message) -> Result<Vec<Message>, NetError> {
+    pub(crate) async fn get(
+        &self,
+        action: &str,
+        message: Message,
+    ) -> Result<Vec<Message>, NetError> {
         Ok(self.request(action, 0, message).await?.answers)
     }
 
     /// Reads all objects that match. A dump whose objects changed meanwhile is repeated; after [`DUMP_ATTEMPTS`] the
     /// last one is returned as it is.
-    pub(crate) async fn dump(&self, action: &str, message: Message) -> Result<Vec<Message>, NetError> {
+    pub(crate) async fn dump(
+        &self,
+        action: &str,
+        message: Message,
+    ) -> Result<Vec<Message>, NetError> {
         let _only_dump = self.dumping.lock().await;
         for _ in 1..DUMP_ATTEMPTS {
             let response = self.request(action, NLM_F_DUMP, message.clone()).await?;
@@ -86,7 +94,11 @@ impl Netlink {
     }
 
     /// Returns the routes of one table, or with `RT_TABLE_UNSPEC` of all, for the family of `like`.
-    pub(crate) async fn routes(&self, like: IpAddr, table: u8) -> Result<Vec<RouteMessage>, NetError> {
+    pub(crate) async fn routes(
+        &self,
+        like: IpAddr,
+        table: u8,
+    ) -> Result<Vec<RouteMessage>, NetError> {
         let mut message = RouteMessage::default();
         message.header.address_family = crate::underlay::family(like);
         message.header.table = table;
@@ -123,7 +135,8 @@ impl Netlink {
         } else {
             ns.run(socket).await?
         };
-        let (connection, handle, _) = opened.map_err(|e| NetError::kernel("open a netlink socket", e))?;
+        let (connection, handle, _) =
+            opened.map_err(|e| NetError::kernel("open a netlink socket", e))?;
         tokio::spawn(connection);
         Ok(Self {
             handle,
@@ -138,7 +151,10 @@ impl Netlink {
     /// # Errors
     /// If the namespace cannot be entered, or the netlink socket cannot be opened.
     pub async fn with_link_table(mut self) -> Result<Self, NetError> {
-        let table = self.ns.try_run("watch network devices", LinkTable::new).await?;
+        let table = self
+            .ns
+            .try_run("watch network devices", LinkTable::new)
+            .await?;
         self.link_table = Some(Arc::new(Mutex::new(table)));
         Ok(self)
     }
@@ -151,10 +167,16 @@ impl Netlink {
 
     /// Sends one request. Returns all messages of the reply, and whether it is a dump whose objects changed meanwhile.
     /// `action` is used in the error message "cannot ACTION: …".
-    async fn request(&self, action: &str, flags: u16, message: Message) -> Result<Response, NetError> {
+    async fn request(
+        &self,
+        action: &str,
+        flags: u16,
+        message: Message,
+    ) -> Result<Response, NetError> {
         let mut request = NetlinkMessage::from(message);
         request.header.flags = NLM_F_REQUEST | flags;
-        let closed = || NetError::kernel(action, io::Error::other("the netlink connection is closed"));
+        let closed =
+            || NetError::kernel(action, io::Error::other("the netlink connection is closed"));
         let mut handle = self.handle.clone();
         let mut stream = handle.request(request).map_err(|_| closed())?;
         let mut answers = Vec::new();
@@ -170,7 +192,10 @@ impl Netlink {
                 _ => {}
             }
         }
-        Ok(Response { answers, interrupted })
+        Ok(Response {
+            answers,
+            interrupted,
+        })
     }
 
     /// Returns the ID that this namespace has assigned to `other`; `None` if no device connects the two.
@@ -212,7 +237,11 @@ mod tests {
             let nl = nl.clone();
             tokio::spawn(async move {
                 for _ in 0..20 {
-                    assert_eq!(nl.links().await.unwrap().len(), 61, "60 bridges and loopback");
+                    assert_eq!(
+                        nl.links().await.unwrap().len(),
+                        61,
+                        "60 bridges and loopback"
+                    );
                 }
             })
         });

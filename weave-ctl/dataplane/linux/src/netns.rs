@@ -73,7 +73,9 @@ impl Netns {
         // SAFETY: the request takes no argument, and the descriptor is open for the whole call.
         let kind = unsafe { libc::ioctl(file.as_raw_fd(), libc::NS_GET_NSTYPE) };
         if kind != libc::CLONE_NEWNET {
-            return Err(missing(io::Error::other("the file is not a network namespace")));
+            return Err(missing(io::Error::other(
+                "the file is not a network namespace",
+            )));
         }
         Self::from_file(file).map_err(missing)
     }
@@ -182,9 +184,9 @@ impl Netns {
             })
             .map_err(|e| NetError::kernel("start a thread for a network namespace", e))?;
         match result.await {
-            Ok(value) => {
-                value.map_err(|e| NetError::kernel(format!("enter network namespace {}", self.id.ino), e))
-            }
+            Ok(value) => value.map_err(|e| {
+                NetError::kernel(format!("enter network namespace {}", self.id.ino), e)
+            }),
             Err(_) => Err(NetError::kernel(
                 "work in a network namespace",
                 io::Error::other("the thread panicked"),
@@ -217,7 +219,9 @@ impl Netns {
         action: &str,
         work: impl FnOnce() -> io::Result<T> + Send + 'static,
     ) -> Result<T, NetError> {
-        self.run(work).await?.map_err(|e| NetError::kernel(action, e))
+        self.run(work)
+            .await?
+            .map_err(|e| NetError::kernel(action, e))
     }
 
     /// Returns a number that no other namespace has had since the boot, unlike the inode number; 0 before Linux 5.14.
@@ -226,20 +230,34 @@ impl Netns {
     /// If the namespace cannot be entered.
     pub async fn cookie(&self) -> Result<u64, NetError> {
         let socket = self
-            .try_run("open a socket in a network namespace", UnixDatagram::unbound)
+            .try_run(
+                "open a socket in a network namespace",
+                UnixDatagram::unbound,
+            )
             .await?;
         let mut cookie = 0_u64;
         let mut length = 8;
         let fd = socket.as_raw_fd();
         let value = (&raw mut cookie).cast();
         // SAFETY: the descriptor is open, and `length` is the size of `cookie`. A failure leaves both unchanged.
-        unsafe { libc::getsockopt(fd, libc::SOL_SOCKET, SO_NETNS_COOKIE, value, &raw mut length) };
+        unsafe {
+            libc::getsockopt(
+                fd,
+                libc::SOL_SOCKET,
+                SO_NETNS_COOKIE,
+                value,
+                &raw mut length,
+            )
+        };
         Ok(cookie)
     }
 
     /// Writes kernel settings, given as paths below `/proc/sys/`. Missing files are ignored: IPv6 may be disabled, and
     /// the settings depend on the kernel version.
-    pub(crate) async fn sysctl(&self, settings: Vec<(String, &'static str)>) -> Result<(), NetError> {
+    pub(crate) async fn sysctl(
+        &self,
+        settings: Vec<(String, &'static str)>,
+    ) -> Result<(), NetError> {
         self.run(move || {
             for (path, value) in settings {
                 match std::fs::write(format!("/proc/sys/{path}"), value) {
@@ -278,7 +296,10 @@ mod tests {
             .await
             .unwrap();
         let socket = ns.run(|| std::net::UdpSocket::bind("0.0.0.0:0").unwrap());
-        assert_eq!(Netns::of_socket(&socket.await.unwrap()).unwrap().id(), ns.id());
+        assert_eq!(
+            Netns::of_socket(&socket.await.unwrap()).unwrap().id(),
+            ns.id()
+        );
         assert_eq!(inside, ns.id());
         assert_eq!(future, ns.id());
         assert_ne!(inside, before);

@@ -9,7 +9,11 @@ use netlink_sys::protocols::NETLINK_NETFILTER;
 use crate::{NetError, Netns, raw_netlink};
 
 /// Runs a [`transaction`] in a namespace. Its last message must ask for an acknowledgement.
-pub(crate) async fn send(ns: &Netns, action: &'static str, messages: Vec<Vec<u8>>) -> Result<(), NetError> {
+pub(crate) async fn send(
+    ns: &Netns,
+    action: &'static str,
+    messages: Vec<Vec<u8>>,
+) -> Result<(), NetError> {
     let exchange = move || {
         let socket = raw_netlink::subscribe(NETLINK_NETFILTER, &[])?;
         raw_netlink::exchange(&socket, &transaction(&messages), |_| {})?;
@@ -37,8 +41,19 @@ pub(crate) fn has_table(socket: &Socket, family: u8, name: &str) -> io::Result<b
 }
 
 /// Returns a netlink request for nftables. `resource`: the `res_id` of `struct nfgenmsg`, in host byte order.
-pub(crate) fn message(kind: u16, flags: u16, family: u8, resource: u16, attributes: &[Vec<u8>]) -> Vec<u8> {
-    let body = [&[family, 0][..], &resource.to_be_bytes(), &attributes.concat()].concat();
+pub(crate) fn message(
+    kind: u16,
+    flags: u16,
+    family: u8,
+    resource: u16,
+    attributes: &[Vec<u8>],
+) -> Vec<u8> {
+    let body = [
+        &[family, 0][..],
+        &resource.to_be_bytes(),
+        &attributes.concat(),
+    ]
+    .concat();
     raw_netlink::request(kind, flags, 0, &body)
 }
 
@@ -78,7 +93,10 @@ pub(crate) fn accept() -> Vec<u8> {
 fn verdict(code: u32) -> Vec<u8> {
     let verdict = nested(
         nfta::IMMEDIATE_DATA,
-        &[nested(nfta::DATA_VERDICT, &[number(nfta::VERDICT_CODE, code)])],
+        &[nested(
+            nfta::DATA_VERDICT,
+            &[number(nfta::VERDICT_CODE, code)],
+        )],
     );
     expression("immediate", &[number(nfta::IMMEDIATE_DREG, 0), verdict])
 }
@@ -155,8 +173,8 @@ pub(crate) mod nfta {
 
 /// Returns a batch whose messages take effect together, or not at all.
 pub(crate) fn transaction(messages: &[Vec<u8>]) -> Vec<u8> {
-    let [begin, end] =
-        [kernel::BATCH_BEGIN, kernel::BATCH_END].map(|kind| message(kind, 0, 0, kernel::SUBSYSTEM, &[]));
+    let [begin, end] = [kernel::BATCH_BEGIN, kernel::BATCH_END]
+        .map(|kind| message(kind, 0, 0, kernel::SUBSYSTEM, &[]));
     [begin, messages.concat(), end].concat()
 }
 
@@ -164,7 +182,10 @@ pub(crate) fn transaction(messages: &[Vec<u8>]) -> Vec<u8> {
 pub(crate) fn expression(name: &str, attributes: &[Vec<u8>]) -> Vec<u8> {
     nested(
         nfta::LIST_ELEMENT,
-        &[text(nfta::EXPR_NAME, name), nested(nfta::EXPR_DATA, attributes)],
+        &[
+            text(nfta::EXPR_NAME, name),
+            nested(nfta::EXPR_DATA, attributes),
+        ],
     )
 }
 
@@ -181,7 +202,9 @@ pub(crate) fn load(header: u32, offset: u32, length: u32) -> Vec<u8> {
 
 /// Encodes attributes whose values are numbers.
 pub(crate) fn numbers(all: &[(u16, u32)]) -> Vec<Vec<u8>> {
-    all.iter().map(|(kind, value)| number(*kind, *value)).collect()
+    all.iter()
+        .map(|(kind, value)| number(*kind, *value))
+        .collect()
 }
 
 /// Encodes an expression that ends the rule unless the comparison with register 1 is true.
@@ -189,13 +212,20 @@ pub(crate) fn compare(operator: u32, value: &[u8]) -> Vec<u8> {
     let data = nested(nfta::CMP_DATA, &[attribute(nfta::DATA_VALUE, value)]);
     expression(
         "cmp",
-        &[number(nfta::CMP_SREG, 1), number(nfta::CMP_OP, operator), data],
+        &[
+            number(nfta::CMP_SREG, 1),
+            number(nfta::CMP_OP, operator),
+            data,
+        ],
     )
 }
 
 /// Encodes an expression that loads a property of the packet into register 1.
 pub(crate) fn meta(key: u32) -> Vec<u8> {
-    expression("meta", &numbers(&[(nfta::META_DREG, 1), (nfta::META_KEY, key)]))
+    expression(
+        "meta",
+        &numbers(&[(nfta::META_DREG, 1), (nfta::META_KEY, key)]),
+    )
 }
 
 /// Encodes an expression that loads a constant into a register.

@@ -36,8 +36,8 @@ async fn foreign_routes(
 fn is_ignored(route: &RouteMessage, interfaces: &[u32]) -> bool {
     // Many hosts have an `unreachable` route for all unique local addresses (RFC 4193 section 4.3), which cannot
     // conflict.
-    let leads_nowhere =
-        route.header.address_family == AddressFamily::Inet6 && route.header.kind != RouteType::Unicast;
+    let leads_nowhere = route.header.address_family == AddressFamily::Inet6
+        && route.header.kind != RouteType::Unicast;
 
     leads_nowhere
         || interfaces
@@ -46,7 +46,11 @@ fn is_ignored(route: &RouteMessage, interfaces: &[u32]) -> bool {
 }
 
 /// Returns the destinations of the [`foreign_routes`], without default routes.
-async fn host_routes(nl: &Netlink, like: IpNetwork, ignore: &[&str]) -> Result<Vec<IpNetwork>, NetError> {
+async fn host_routes(
+    nl: &Netlink,
+    like: IpNetwork,
+    ignore: &[&str],
+) -> Result<Vec<IpNetwork>, NetError> {
     let routes = foreign_routes(nl, like, ignore).await?;
 
     Ok(routes.iter().filter_map(destination).collect())
@@ -55,19 +59,25 @@ async fn host_routes(nl: &Netlink, like: IpNetwork, ignore: &[&str]) -> Result<V
 fn destination(route: &RouteMessage) -> Option<IpNetwork> {
     let prefix = route.header.destination_prefix_length;
 
-    route.attributes.iter().find_map(|attribute| match attribute {
-        RouteAttribute::Destination(address) if prefix >= MIN_SPECIFIC_PREFIX => {
-            IpNetwork::new(underlay::ip(address)?, prefix).ok()
-        }
-        _ => None,
-    })
+    route
+        .attributes
+        .iter()
+        .find_map(|attribute| match attribute {
+            RouteAttribute::Destination(address) if prefix >= MIN_SPECIFIC_PREFIX => {
+                IpNetwork::new(underlay::ip(address)?, prefix).ok()
+            }
+            _ => None,
+        })
 }
 
 fn router(route: &RouteMessage) -> Option<IpNetwork> {
-    route.attributes.iter().find_map(|attribute| match attribute {
-        RouteAttribute::Gateway(address) => underlay::ip(address).map(IpNetwork::from),
-        _ => None,
-    })
+    route
+        .attributes
+        .iter()
+        .find_map(|attribute| match attribute {
+            RouteAttribute::Gateway(address) => underlay::ip(address).map(IpNetwork::from),
+            _ => None,
+        })
 }
 
 /// Returns an error if an allocation range would hide a destination of the host: a network that it has a route to, or a router.
@@ -77,14 +87,20 @@ fn router(route: &RouteMessage) -> Option<IpNetwork> {
 ///
 /// # Errors
 /// [`NetError::NetworkOverlap`] with the first such destination. Also fails if the routes cannot be listed.
-pub async fn check_network(nl: &Netlink, network: IpNetwork, ignore: &[&str]) -> Result<(), NetError> {
+pub async fn check_network(
+    nl: &Netlink,
+    network: IpNetwork,
+    ignore: &[&str],
+) -> Result<(), NetError> {
     let routes = foreign_routes(nl, network, ignore).await?;
     let mut destinations = routes
         .iter()
         .filter_map(destination)
         .chain(routes.iter().filter_map(router));
 
-    match destinations.find(|route| route.prefix() >= network.prefix() && network.contains(route.ip())) {
+    match destinations
+        .find(|route| route.prefix() >= network.prefix() && network.contains(route.ip()))
+    {
         Some(route) => Err(NetError::NetworkOverlap { network, route }),
         None => Ok(()),
     }
@@ -96,7 +112,11 @@ pub async fn check_network(nl: &Netlink, network: IpNetwork, ignore: &[&str]) ->
 /// # Errors
 /// [`NetError::AddressOverlap`] or [`NetError::NetworkOverlap`] with the first such route. Also fails if the routes cannot be
 /// listed.
-pub async fn check_address(nl: &Netlink, given: IpNetwork, ignore: &[&str]) -> Result<(), NetError> {
+pub async fn check_address(
+    nl: &Netlink,
+    given: IpNetwork,
+    ignore: &[&str],
+) -> Result<(), NetError> {
     let address = given.ip();
     let is_network = given.network() == address;
 
@@ -133,8 +153,10 @@ pub async fn cut_off_peer(
             continue;
         }
         // The router counts too: with reverse-path filtering, its ARP requests are dropped once its route is diverted.
-        let is_diverted =
-            |ip| ip == given.ip() || (given.contains(ip) && !narrower.iter().any(|route| route.contains(ip)));
+        let is_diverted = |ip| {
+            ip == given.ip()
+                || (given.contains(ip) && !narrower.iter().any(|route| route.contains(ip)))
+        };
         if is_diverted(peer) || path.and_then(|path| path.gateway).is_some_and(is_diverted) {
             return Ok(Some(peer));
         }
@@ -181,7 +203,11 @@ mod tests {
         };
         assert_eq!(network("10.32.0.0/12").await, Ok(()), "the bridge's own");
         assert_eq!(network("10.51.0.0/16").await, Ok(()), "the default route");
-        let text = |n: &str, r: &str| Err(format!("Network {n} overlaps with existing route {r} on host"));
+        let text = |n: &str, r: &str| {
+            Err(format!(
+                "Network {n} overlaps with existing route {r} on host"
+            ))
+        };
         assert_eq!(
             network("10.48.0.0/12").await,
             text("10.48.0.0/12", "10.50.0.0/16")
@@ -205,7 +231,11 @@ mod tests {
             Err("Address 10.50.3.4 overlaps with existing route 10.50.0.0/16 on host".to_owned())
         );
         assert!(address("fd07::9/120").await.is_err());
-        assert_eq!(address("10.48.0.1/12").await, Ok(()), "not inside the route");
+        assert_eq!(
+            address("10.48.0.1/12").await,
+            Ok(()),
+            "not inside the route"
+        );
         assert_eq!(
             address("10.50.3.0/24").await,
             text("10.50.3.0/24", "10.50.0.0/16")

@@ -46,7 +46,10 @@ pub async fn choose(nl: &Netlink, bridge: &Link, netkit: bool) -> Result<(), Net
         return Ok(());
     }
     let name = Prop::AltIfName(format!("{ALT_NAME_PREFIX}{}", bridge.index));
-    let action = format!("store the kind of containers' interfaces at {}", bridge.name);
+    let action = format!(
+        "store the kind of containers' interfaces at {}",
+        bridge.name
+    );
     if netkit {
         nl.add_names(&action, bridge.index, vec![name]).await
     } else {
@@ -113,6 +116,10 @@ fn with_one_queue(end: LinkMessageBuilder<LinkUnspec>) -> LinkMessage {
 /// Limits the size of the packets that the container end of a new pair sends.
 pub(crate) async fn limit_packet_size(nl: &Netlink, guest: &Link) -> Result<(), NetError> {
     let action = format!("limit the packet size of {}", guest.name);
-    nl.set(&action, guest.index, LinkAttribute::GsoMaxSize(GUEST_GSO_MAX))
-        .await
+    nl.set(
+        &action,
+        guest.index,
+        LinkAttribute::GsoMaxSize(GUEST_GSO_MAX),
+    )
+    .await
 }

@@ -98,7 +98,8 @@ async fn rename(nl: &Netlink, from: &str, to: &str) -> Result<(), NetError> {
         return Ok(());
     };
     let change = LinkUnspec::new_with_index(link.index).name(to).build();
-    nl.change_link(&format!("rename {from} to {to}"), change).await
+    nl.change_link(&format!("rename {from} to {to}"), change)
+        .await
 }
 
 /// Creates a pair and adds the host end `port` to the bridge. `addrs`: addresses that Docker will set; the container may
@@ -159,7 +160,11 @@ pub async fn set_up(ns: &Netns, port: &Link, range: Option<Ipv6Range>) -> Result
     ns.sysctl(bridge::sysctls(&link.name)).await?;
     pair::limit_packet_size(&guest, &link).await?;
     let identity = port.identity();
-    let is_given = |address| identity.as_ref().is_none_or(|identity| identity.has(address));
+    let is_given = |address| {
+        identity
+            .as_ref()
+            .is_none_or(|identity| identity.has(address))
+    };
     let addresses = ipv6::add_implied(&guest, &link, range, is_given).await?;
     arp::announce(ns, &link, addresses.iter().map(IpNetwork::ip).collect()).await
 }
@@ -177,7 +182,9 @@ mod tests {
     async fn a_pair_is_created_once() {
         let nl = new_host().await;
         let port = port("0123456789abcdef");
-        let error = create(&nl, "weave", &port, MAC, None, &[]).await.unwrap_err();
+        let error = create(&nl, "weave", &port, MAC, None, &[])
+            .await
+            .unwrap_err();
         assert_eq!(
             error.to_string(),
             "bridge \"weave\" not present; did you launch weave?"

@@ -240,7 +240,11 @@ mod tests {
         );
         assert!(has("sloth"));
 
-        assert!(within(Duration::from_secs(60), "sloth", async {}).await.is_ok());
+        assert!(
+            within(Duration::from_secs(60), "sloth", async {})
+                .await
+                .is_ok()
+        );
         assert!(!has("sloth"));
     }
 }

@@ -35,7 +35,9 @@ impl AttachedInterface {
 
 fn all_addresses(cidrs: &[Cidr], ipv6: &[Ipv6Network]) -> Vec<IpNetwork> {
     let cidrs = cidrs.iter().copied().map(IpNetwork::from);
-    cidrs.chain(ipv6.iter().copied().map(IpNetwork::V6)).collect()
+    cidrs
+        .chain(ipv6.iter().copied().map(IpNetwork::V6))
+        .collect()
 }
 
 /// Container interface together with its container.
@@ -69,7 +71,11 @@ impl AttachedContainer {
 ///
 /// # Errors
 /// [`NetError::NotAttached`] if the bridge is missing. Also fails if devices or addresses cannot be read.
-pub async fn attached(nl: &Netlink, bridge: &str, ns: &Netns) -> Result<Vec<AttachedInterface>, NetError> {
+pub async fn attached(
+    nl: &Netlink,
+    bridge: &str,
+    ns: &Netns,
+) -> Result<Vec<AttachedInterface>, NetError> {
     let ports = guest_ports(nl, bridge).await?;
     let Some(wanted) = nl.nsid_of(ns).await? else {
         return Ok(Vec::new());
@@ -129,7 +135,9 @@ pub async fn list_attached(nl: &Netlink, bridge: &str) -> Result<Vec<AttachedCon
 /// # Errors
 /// If the bridge is missing, or its ports or their addresses cannot be listed.
 pub async fn ipv6_addresses(nl: &Netlink, bridge: &str) -> Result<BTreeSet<Ipv6Addr>, NetError> {
-    let mut found = nl.ipv6_addresses_in(None, nl.link(bridge).await?.index).await?;
+    let mut found = nl
+        .ipv6_addresses_in(None, nl.link(bridge).await?.index)
+        .await?;
     for (nsid, peer, _) in guest_ports(nl, bridge).await? {
         match nl.ipv6_addresses_in(Some(nsid), peer).await {
             // The container has ended meanwhile.
@@ -173,7 +181,11 @@ pub async fn set_guest_mtu(nl: &Netlink, bridge: &str, mtu: u32) -> Result<usize
 /// Sets the MTU of an interface. Returns the previous MTU if it was different.
 async fn set_mtu_in(ns: &Netns, index: u32, mtu: u32) -> Result<Option<u32>, NetError> {
     let guest = Netlink::open(ns).await?;
-    let Some(link) = guest.link_by_index(index).await?.filter(|link| link.mtu != mtu) else {
+    let Some(link) = guest
+        .link_by_index(index)
+        .await?
+        .filter(|link| link.mtu != mtu)
+    else {
         return Ok(None);
     };
     guest.set_mtu(&link, mtu).await?;
@@ -182,7 +194,10 @@ async fn set_mtu_in(ns: &Netns, index: u32, mtu: u32) -> Result<Option<u32>, Net
 
 /// Returns the namespace ID and interface index of the container end of each container port, and the identity stored at
 /// the port.
-async fn guest_ports(nl: &Netlink, bridge: &str) -> Result<Vec<(i32, u32, Option<Identity>)>, NetError> {
+async fn guest_ports(
+    nl: &Netlink,
+    bridge: &str,
+) -> Result<Vec<(i32, u32, Option<Identity>)>, NetError> {
     let bridge = nl.find_link(bridge).await?.ok_or(NetError::NotAttached)?;
     let other_end = |port: Link| {
         if !port.is_pair() {

@@ -60,7 +60,11 @@ impl RangeChange {
         let (old, kept): (Vec<IpNetwork>, Vec<IpNetwork>) = present
             .filter(ours)
             .partition(|address| self.is_old(address.ip()));
-        let range = if link.mtu >= ipv6::MIN_MTU { self.new } else { None };
+        let range = if link.mtu >= ipv6::MIN_MTU {
+            self.new
+        } else {
+            None
+        };
         let all = ipv6::complete(range, &kept);
         if let Some(mut identity) = identity {
             identity.addrs.retain(|address| !self.is_old(*address));

@@ -53,7 +53,11 @@ impl Message<'_> {
 }
 
 /// Sends a request that ends with an acknowledgement or is a dump, and passes each other reply to `read`.
-pub(crate) fn exchange(socket: &Socket, request: &[u8], mut read: impl FnMut(Message<'_>)) -> io::Result<()> {
+pub(crate) fn exchange(
+    socket: &Socket,
+    request: &[u8],
+    mut read: impl FnMut(Message<'_>),
+) -> io::Result<()> {
     socket.send(request, 0)?;
     loop {
         let (datagram, _) = socket.recv_from_full()?;
@@ -91,7 +95,9 @@ pub(crate) fn messages(mut datagram: &[u8]) -> impl Iterator<Item = Message<'_>>
         let length = u32::from_ne_bytes(*datagram.first_chunk()?) as usize;
         let whole = datagram.get(..length)?;
         let (header, body) = whole.split_first_chunk::<HEADER_LEN>()?;
-        datagram = datagram.get(length.next_multiple_of(4)..).unwrap_or_default();
+        datagram = datagram
+            .get(length.next_multiple_of(4)..)
+            .unwrap_or_default();
         Some(Message {
             kind: u16::from_ne_bytes([header[4], header[5]]),
             sequence: u32::from_ne_bytes([header[8], header[9], header[10], header[11]]),
@@ -146,13 +152,20 @@ mod tests {
         let [data, error] = &found[..] else {
             panic!("{found:?}")
         };
-        assert_eq!((data.kind, data.sequence, data.body), (20, 7, &b"abcde"[..]));
+        assert_eq!(
+            (data.kind, data.sequence, data.body),
+            (20, 7, &b"abcde"[..])
+        );
         assert!(data.result().is_none());
         assert_eq!(
             error.result().unwrap().unwrap_err().raw_os_error(),
             Some(libc::EPERM)
         );
-        assert_eq!(messages(&datagram[..datagram.len() - 1]).count(), 1, "truncated");
+        assert_eq!(
+            messages(&datagram[..datagram.len() - 1]).count(),
+            1,
+            "truncated"
+        );
         assert_eq!(messages(&[0; 32]).count(), 0, "a message without a length");
     }
 }

@@ -11,8 +11,8 @@ use netlink_sys::Socket;
 use netlink_sys::protocols::NETLINK_NETFILTER;
 
 use crate::nfnetlink::{
-    attribute, compare, discard, expression, has_table, kernel, load, message, nested, nfta, number, numbers,
-    set, text, transaction,
+    attribute, compare, discard, expression, has_table, kernel, load, message, nested, nfta,
+    number, numbers, set, text, transaction,
 };
 use crate::service::{Protocol, conntrack};
 use crate::{Netns, raw_netlink};
@@ -138,7 +138,12 @@ impl Redirect {
                 ]);
             }
             expressions.push(discard());
-            let flags = create | if position == 0 { libc::NLM_F_ACK as u16 } else { 0 };
+            let flags = create
+                | if position == 0 {
+                    libc::NLM_F_ACK as u16
+                } else {
+                    0
+                };
             all.push(command(kernel::NEW_RULE, flags, &rule(GUARD, &expressions)));
         }
         match names {
@@ -161,7 +166,10 @@ fn batch(from: SocketAddrV4, to: SocketAddrV4, except: Ipv4Addr, nxdomain: Nxdom
     use kernel::{DESTINATION_NAT, IPV4, NETWORK_HEADER, NOT_EQUAL, TABLE_OWNER};
     let create = (libc::NLM_F_CREATE | libc::NLM_F_EXCL) as u16;
     // The first argument of each attribute is its type in `nf_tables.h`: `NFTA_TABLE_*`, `NFTA_HOOK_*` and so on.
-    let table = [text(nfta::TABLE, TABLE), number(nfta::TABLE_FLAGS, TABLE_OWNER)];
+    let table = [
+        text(nfta::TABLE, TABLE),
+        number(nfta::TABLE_FLAGS, TABLE_OWNER),
+    ];
     // Matches source address, destination address and destination port, given by offset and length in bytes. NAT then
     // takes the new address from register 1 and the new port from register 2.
     let expressions = [
@@ -255,7 +263,9 @@ fn replace_nxdomain(start: u32, nxdomain: Nxdomain) -> Vec<Vec<u8>> {
         (nfta::PAYLOAD_LEN, 1),
     ]);
     match nxdomain {
-        Nxdomain::Rewrite => expressions.extend([set(1, &[SERVER_FAILURE]), expression("payload", &store)]),
+        Nxdomain::Rewrite => {
+            expressions.extend([set(1, &[SERVER_FAILURE]), expression("payload", &store)])
+        }
         Nxdomain::Drop => expressions.push(discard()),
     }
     expressions
@@ -272,7 +282,10 @@ fn mask(bits: u8) -> Vec<u8> {
         nfta::BITWISE_MASK,
         &[attribute(nfta::DATA_VALUE, &[bits])],
     ));
-    attributes.push(nested(nfta::BITWISE_XOR, &[attribute(nfta::DATA_VALUE, &[0])]));
+    attributes.push(nested(
+        nfta::BITWISE_XOR,
+        &[attribute(nfta::DATA_VALUE, &[0])],
+    ));
     expression("bitwise", &attributes)
 }
 
@@ -328,7 +341,9 @@ mod tests {
     /// Sends a request from `source` to `to` and returns the reply, which is the name of the server.
     fn query(source: &str, to: SocketAddrV4) -> String {
         let socket = UdpSocket::bind((source, 0)).unwrap();
-        socket.set_read_timeout(Some(Duration::from_secs(10))).unwrap();
+        socket
+            .set_read_timeout(Some(Duration::from_secs(10)))
+            .unwrap();
         socket.connect(to).unwrap();
         socket.send(b"who?").unwrap();
         let mut answer = [0; 16];
@@ -352,7 +367,9 @@ mod tests {
     fn code_over_tcp(server: SocketAddrV4, code: u8) -> u8 {
         let listener = TcpListener::bind(server).unwrap();
         let mut client = TcpStream::connect(server).unwrap();
-        client.set_read_timeout(Some(Duration::from_secs(10))).unwrap();
+        client
+            .set_read_timeout(Some(Duration::from_secs(10)))
+            .unwrap();
         let mut frame = [0, 12, 0, 7, 0x81, 0x80 | code, 0, 1, 0, 0, 0, 0, 0, 0];
         listener.accept().unwrap().0.write_all(&frame).unwrap();
         client.read_exact(&mut frame).unwrap();
@@ -370,7 +387,10 @@ mod tests {
             let ours = spawn_server("127.0.0.12:0".parse().unwrap(), "ourc");
             let begin = || Redirect::begin(theirs, ours, *ours.ip()).unwrap();
             drop(begin());
-            assert_eq!(query("127.0.0.1", theirs), String::from_utf8_lossy(b"...\x82"));
+            assert_eq!(
+                query("127.0.0.1", theirs),
+                String::from_utf8_lossy(b"...\x82")
+            );
             for timestamps in ["1", "0"] {
                 std::fs::write("/proc/sys/net/ipv4/tcp_timestamps", timestamps).unwrap();
                 assert_eq!(code_over_tcp(theirs, 3), 2);

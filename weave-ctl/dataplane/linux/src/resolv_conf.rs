@@ -94,7 +94,10 @@ fn with_weave_dns(text: &str, server: Ipv4Addr, domain: &str) -> String {
             .eq_ignore_ascii_case(b.trim_end_matches('.'))
     };
     let searches = ["search", "domain"];
-    let existing = text.lines().filter_map(|line| value(line, &searches)).next_back();
+    let existing = text
+        .lines()
+        .filter_map(|line| value(line, &searches))
+        .next_back();
     let mut search = format!("search {}", domain.trim_end_matches('.'));
     for other in existing.unwrap_or_default().split_whitespace() {
         if !same(other, domain) {
@@ -181,7 +184,10 @@ mod tests {
         let [path, link] = ["resolv.conf", "link"].map(|name| dir.path().join(name));
         let embedded = "nameserver 127.0.0.11\noptions ndots:0\n";
         std::fs::write(&path, embedded).unwrap();
-        assert_eq!(add(&path, SERVER, "weave.local.").unwrap(), Addition::Embedded);
+        assert_eq!(
+            add(&path, SERVER, "weave.local.").unwrap(),
+            Addition::Embedded
+        );
         std::os::unix::fs::symlink(&path, &link).unwrap();
         assert!(add(&link, SERVER, "weave.local.").is_err());
         assert_eq!(std::fs::read_to_string(&path).unwrap(), embedded);
@@ -193,7 +199,8 @@ mod tests {
     #[test]
     fn forwarders_count_only_if_all_are_asked_from_the_host() {
         let count = |list: &str| {
-            forwarders(&format!("nameserver 127.0.0.11\n# ExtServers: [{list}]\n")).map(|all| all.len())
+            forwarders(&format!("nameserver 127.0.0.11\n# ExtServers: [{list}]\n"))
+                .map(|all| all.len())
         };
         assert_eq!(count("host(192.0.2.1) host(2001:db8::1)"), Some(2));
         assert_eq!(count("host(127.0.0.53) 192.0.2.1"), None);

@@ -64,11 +64,16 @@ pub async fn revert(interface: &str) -> io::Result<()> {
 
 async fn resolvectl(arguments: &[&str]) -> io::Result<()> {
     let mut command = Command::new("resolvectl");
-    command.args(arguments).stdin(Stdio::null()).kill_on_drop(true);
+    command
+        .args(arguments)
+        .stdin(Stdio::null())
+        .kill_on_drop(true);
 
     let output = tokio::time::timeout(TIMEOUT, command.output()).await??;
     if !output.status.success() {
-        return Err(io::Error::other(String::from_utf8_lossy(&output.stderr).trim()));
+        return Err(io::Error::other(
+            String::from_utf8_lossy(&output.stderr).trim(),
+        ));
     }
 
     Ok(())

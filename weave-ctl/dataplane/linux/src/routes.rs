@@ -145,7 +145,10 @@ pub(crate) async fn add_by_source(
 pub async fn list(ns: &Netns, interface: Option<u32>) -> Result<Vec<Route>, NetError> {
     let nl = Netlink::open(ns).await?;
     let mut routes = Vec::new();
-    for default in [IpAddr::V4(Ipv4Addr::UNSPECIFIED), Ipv6Addr::UNSPECIFIED.into()] {
+    for default in [
+        IpAddr::V4(Ipv4Addr::UNSPECIFIED),
+        Ipv6Addr::UNSPECIFIED.into(),
+    ] {
         for found in nl.routes(default, RouteHeader::RT_TABLE_UNSPEC).await? {
             let mut route = Route {
                 destination: (default, found.header.destination_prefix_length),
@@ -153,12 +156,18 @@ pub async fn list(ns: &Netns, interface: Option<u32>) -> Result<Vec<Route>, NetE
             };
             for attribute in &found.attributes {
                 match attribute {
-                    RouteAttribute::Destination(RouteAddress::Inet(ip)) => route.destination.0 = (*ip).into(),
+                    RouteAttribute::Destination(RouteAddress::Inet(ip)) => {
+                        route.destination.0 = (*ip).into()
+                    }
                     RouteAttribute::Destination(RouteAddress::Inet6(ip)) => {
                         route.destination.0 = (*ip).into()
                     }
-                    RouteAttribute::Gateway(RouteAddress::Inet(ip)) => route.gateway = Some((*ip).into()),
-                    RouteAttribute::Gateway(RouteAddress::Inet6(ip)) => route.gateway = Some((*ip).into()),
+                    RouteAttribute::Gateway(RouteAddress::Inet(ip)) => {
+                        route.gateway = Some((*ip).into())
+                    }
+                    RouteAttribute::Gateway(RouteAddress::Inet6(ip)) => {
+                        route.gateway = Some((*ip).into())
+                    }
                     _ => {}
                 }
             }

@@ -47,7 +47,9 @@ pub async fn interfaces(nl: &Netlink, nsid: i32) -> Result<Option<Vec<Interface>
         let end = end_of(nl, nsid, &link).await?;
         all.push(Interface { link, end });
     }
-    let is_attached = all.iter().any(|interface| matches!(interface.end, End::Weave));
+    let is_attached = all
+        .iter()
+        .any(|interface| matches!(interface.end, End::Weave));
     Ok(is_attached.then_some(all))
 }
 
@@ -61,7 +63,9 @@ async fn end_of(nl: &Netlink, nsid: i32, link: &Link) -> Result<End, NetError> {
         _ => None,
     };
     Ok(match candidate {
-        Some(port) if (port.peer_nsid, port.peer) != (Some(nsid), Some(link.index)) => End::Elsewhere,
+        Some(port) if (port.peer_nsid, port.peer) != (Some(nsid), Some(link.index)) => {
+            End::Elsewhere
+        }
         Some(port) if bridge::is_port(&port.name) => End::Weave,
         Some(port) if named_bridge::veth::is_waiting(nl, &port).await? => End::Gated,
         Some(port) => End::Host(Box::new(port)),
@@ -73,7 +77,11 @@ async fn end_of(nl: &Netlink, nsid: i32, link: &Link) -> Result<End, NetError> {
 ///
 /// # Errors
 /// If the kernel does not list the addresses.
-pub async fn identity(nl: &Netlink, nsid: i32, interface: &Link) -> Result<Option<Identity>, NetError> {
+pub async fn identity(
+    nl: &Netlink,
+    nsid: i32,
+    interface: &Link,
+) -> Result<Option<Identity>, NetError> {
     let addresses = nl.all_addresses_in(Some(nsid), interface.index).await?;
     if !interface.up || addresses.is_empty() {
         return Ok(None);
@@ -87,7 +95,11 @@ pub async fn identity(nl: &Netlink, nsid: i32, interface: &Link) -> Result<Optio
 ///
 /// # Errors
 /// If the device is gone, or the kernel refuses.
-pub async fn adopt(nl: &Netlink, port: &Link, identity: Option<Identity>) -> Result<Link, NetError> {
+pub async fn adopt(
+    nl: &Netlink,
+    port: &Link,
+    identity: Option<Identity>,
+) -> Result<Link, NetError> {
     Mark::Secondary.set(nl, port, true).await?;
     if let (Some(identity), None) = (identity, &port.alias) {
         identity.write(nl, port.index).await?;
@@ -101,7 +113,8 @@ pub async fn adopt(nl: &Netlink, port: &Link, identity: Option<Identity>) -> Res
 /// If the device is gone, or the kernel refuses.
 pub async fn release(nl: &Netlink, port: &Link) -> Result<(), NetError> {
     if is_secondary(port) && port.identity().is_some() {
-        nl.set_alias("remove an alias", port.index, String::new()).await?;
+        nl.set_alias("remove an alias", port.index, String::new())
+            .await?;
     }
     Mark::Restricted.set(nl, port, false).await?;
     Mark::Secondary.set(nl, port, false).await
@@ -122,7 +135,10 @@ pub fn devices(links: &[Link], docker: &str) -> BTreeSet<String> {
     let mut names = BTreeSet::new();
     for port in links.iter().filter(|link| is_secondary(link)) {
         let device = match port.master {
-            Some(master) => bridges.iter().copied().find(|bridge| bridge.index == master),
+            Some(master) => bridges
+                .iter()
+                .copied()
+                .find(|bridge| bridge.index == master),
             None => Some(port),
         };
         names.extend(device.map(|device| device.name.clone()));
@@ -135,8 +151,9 @@ pub fn devices(links: &[Link], docker: &str) -> BTreeSet<String> {
 pub fn orphans(links: &[Link]) -> Vec<&Link> {
     let ports = links.iter().filter(|link| bridge::is_port(&link.name));
     let attached = BTreeSet::from_iter(ports.filter_map(|port| port.peer_nsid));
-    let is_orphan =
-        |link: &&Link| is_secondary(link) && link.peer_nsid.is_some_and(|nsid| !attached.contains(&nsid));
+    let is_orphan = |link: &&Link| {
+        is_secondary(link) && link.peer_nsid.is_some_and(|nsid| !attached.contains(&nsid))
+    };
     links.iter().filter(is_orphan).collect()
 }
 
@@ -178,7 +195,9 @@ mod tests {
 
             let nsid = nl.link("veth0123456").await.unwrap().peer_nsid.unwrap();
             let all = interfaces(&nl, nsid).await.unwrap().unwrap();
-            let has_port = all.iter().any(|interface| matches!(interface.end, End::Host(_)));
+            let has_port = all
+                .iter()
+                .any(|interface| matches!(interface.end, End::Host(_)));
 
             assert_eq!(has_port, is_secondary, "{step}");
         }

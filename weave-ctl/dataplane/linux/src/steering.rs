@@ -31,7 +31,10 @@ impl Steering {
                 xfrm => xfrm?.foreign_policies()?,
             };
             let rules = match nl
-                .dump("list routing rules", Message::GetRule(RuleMessage::default()))
+                .dump(
+                    "list routing rules",
+                    Message::GetRule(RuleMessage::default()),
+                )
                 .await
             {
                 Err(error) if error.errno() == Some(libc::EOPNOTSUPP) => Vec::new(),
@@ -45,16 +48,22 @@ impl Steering {
                     attributes.extend(rule.attributes);
                 }
             }
-            let selectors = attributes.into_iter().filter_map(|attribute| match attribute {
-                RuleAttribute::FwMark(mark) => Some(Selector::Mark(mark)),
-                // A rule for packets without certain bits steers those that have them.
-                RuleAttribute::FwMask(mask) if mask != u32::MAX => Some(Selector::Mark(mask)),
-                RuleAttribute::SourcePortRange(ports) => Some(Selector::SourcePort(match ports.start {
-                    0..=FIRST_SOURCE_PORT => ports.end.saturating_add(1).max(FIRST_SOURCE_PORT),
-                    start => start,
-                })),
-                _ => None,
-            });
+            let selectors = attributes
+                .into_iter()
+                .filter_map(|attribute| match attribute {
+                    RuleAttribute::FwMark(mark) => Some(Selector::Mark(mark)),
+                    // A rule for packets without certain bits steers those that have them.
+                    RuleAttribute::FwMask(mask) if mask != u32::MAX => Some(Selector::Mark(mask)),
+                    RuleAttribute::SourcePortRange(ports) => {
+                        Some(Selector::SourcePort(match ports.start {
+                            0..=FIRST_SOURCE_PORT => {
+                                ports.end.saturating_add(1).max(FIRST_SOURCE_PORT)
+                            }
+                            start => start,
+                        }))
+                    }
+                    _ => None,
+                });
             all.extend(selectors);
             // A mark may have to pass one rule to reach the next.
             let bits = all.iter().fold(0, |bits, selector| match selector {

@@ -32,7 +32,9 @@ pub(crate) async fn tc(ns: &Netns, args: &str) -> String {
 
 async fn run(ns: &Netns, program: &'static str, args: &str) -> String {
     let args = args.to_owned();
-    ns.run(move || weave_testkit::run(program, &args)).await.unwrap()
+    ns.run(move || weave_testkit::run(program, &args))
+        .await
+        .unwrap()
 }
 
 /// Returns the output of `ip -j -d link show DEV`.
@@ -62,7 +64,14 @@ pub(crate) fn with_own_run<F: Future<Output = ()>>(make: impl FnOnce() -> F + Se
             nothing,
         )
         .unwrap();
-        mount(Some("tmpfs"), "/run", Some("tmpfs"), MsFlags::empty(), nothing).unwrap();
+        mount(
+            Some("tmpfs"),
+            "/run",
+            Some("tmpfs"),
+            MsFlags::empty(),
+            nothing,
+        )
+        .unwrap();
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
             .build()

@@ -17,11 +17,17 @@ pub struct TimedOut {
 ///
 /// # Errors
 /// Fails after `limit`. That is one of the [`problems`] until a call of the program ends in time.
-pub async fn within<T>(limit: Duration, program: &str, call: impl Future<Output = T>) -> Result<T, TimedOut> {
-    let result = tokio::time::timeout(limit, call).await.map_err(|_| TimedOut {
-        program: program.to_owned(),
-        limit,
-    });
+pub async fn within<T>(
+    limit: Duration,
+    program: &str,
+    call: impl Future<Output = T>,
+) -> Result<T, TimedOut> {
+    let result = tokio::time::timeout(limit, call)
+        .await
+        .map_err(|_| TimedOut {
+            program: program.to_owned(),
+            limit,
+        });
 
     problems::set_timeout(program, result.as_ref().err().cloned());
     result

@@ -6,7 +6,9 @@ use std::net::IpAddr;
 
 use netlink_packet_core::DefaultNla;
 use netlink_packet_route::address::{AddressAttribute, AddressMessage};
-use netlink_packet_route::neighbour::{NeighbourAttribute, NeighbourFlags, NeighbourMessage, NeighbourState};
+use netlink_packet_route::neighbour::{
+    NeighbourAttribute, NeighbourFlags, NeighbourMessage, NeighbourState,
+};
 use netlink_packet_route::route::{
     RouteAddress, RouteAttribute, RouteMessage, RouteMetric, RouteType, RouteVia,
 };
@@ -102,7 +104,12 @@ pub async fn path_to(nl: &Netlink, remote: impl Into<IpAddr>) -> Result<Path, Ne
 pub async fn path_of(nl: &Netlink, flow: Flow) -> Result<Path, NetError> {
     let action = format!("find a route to {}", flow.remote);
     let route = look_up(nl, &action, flow).await?;
-    let none = || NetError::kernel(action.clone(), io::Error::from_raw_os_error(libc::ENETUNREACH));
+    let none = || {
+        NetError::kernel(
+            action.clone(),
+            io::Error::from_raw_os_error(libc::ENETUNREACH),
+        )
+    };
     let route = route.ok_or_else(none)?;
     let mut oif = None;
     let mut source = None;
@@ -132,10 +139,13 @@ pub async fn path_of(nl: &Netlink, flow: Flow) -> Result<Path, NetError> {
 
 /// Returns the MTU of a route, in bytes, if it has one.
 pub(super) fn mtu(route: &RouteMessage) -> Option<u32> {
-    let metrics = route.attributes.iter().flat_map(|attribute| match attribute {
-        RouteAttribute::Metrics(metrics) => metrics.as_slice(),
-        _ => &[],
-    });
+    let metrics = route
+        .attributes
+        .iter()
+        .flat_map(|attribute| match attribute {
+            RouteAttribute::Metrics(metrics) => metrics.as_slice(),
+            _ => &[],
+        });
     metrics.into_iter().find_map(|metric| match metric {
         RouteMetric::Mtu(mtu) if *mtu != 0 => Some(*mtu),
         _ => None,
@@ -144,8 +154,7 @@ pub(super) fn mtu(route: &RouteMessage) -> Option<u32> {
 
 /// Returns whether the MTU of a route comes from an ICMP error. Such an MTU expires, and a configured one does not.
 fn is_learnt(route: &RouteMessage) -> bool {
-    let expires =
-        |found: &RouteAttribute| matches!(found, RouteAttribute::CacheInfo(info) if info.expires != 0);
+    let expires = |found: &RouteAttribute| matches!(found, RouteAttribute::CacheInfo(info) if info.expires != 0);
     route.attributes.iter().any(expires)
 }
 
@@ -153,7 +162,11 @@ fn is_learnt(route: &RouteMessage) -> bool {
 ///
 /// # Errors
 /// If the kernel refuses.
-pub async fn forget_mtu_below(nl: &Netlink, flow: Flow, bytes: u32) -> Result<Option<u32>, NetError> {
+pub async fn forget_mtu_below(
+    nl: &Netlink,
+    flow: Flow,
+    bytes: u32,
+) -> Result<Option<u32>, NetError> {
     let action = format!("forget the MTU of the path to {}", flow.remote);
     let learnt = look_up(nl, &action, flow).await?.filter(is_learnt);
     let too_small = learnt.as_ref().and_then(mtu).filter(|mtu| *mtu < bytes);
@@ -219,10 +232,14 @@ async fn look_up(nl: &Netlink, action: &str, flow: Flow) -> Result<Option<RouteM
     message.header.destination_prefix_length = if remote.is_ipv4() { 32 } else { 128 };
     message.attributes = vec![RouteAttribute::Destination(remote.into())];
     message.attributes.extend(zone.map(RouteAttribute::Oif));
-    message.attributes.extend(flow.mark.map(RouteAttribute::Mark));
+    message
+        .attributes
+        .extend(flow.mark.map(RouteAttribute::Mark));
     if let Some(local) = flow.local {
         message.header.source_prefix_length = message.header.destination_prefix_length;
-        message.attributes.push(RouteAttribute::Source(local.into()));
+        message
+            .attributes
+            .push(RouteAttribute::Source(local.into()));
     }
     if let Some((from, to)) = flow.ports {
         let values = [
@@ -247,7 +264,11 @@ async fn look_up(nl: &Netlink, action: &str, flow: Flow) -> Result<Option<RouteM
 ///
 /// # Errors
 /// If the netlink request fails.
-pub async fn neighbour(nl: &Netlink, oif: u32, address: IpAddr) -> Result<Option<Neighbour>, NetError> {
+pub async fn neighbour(
+    nl: &Netlink,
+    oif: u32,
+    address: IpAddr,
+) -> Result<Option<Neighbour>, NetError> {
     let action = format!("look up neighbour {address}");
     let request = Message::GetNeighbour(request(oif, address));
     let answers = match nl.get(&action, request).await {
@@ -289,19 +310,27 @@ pub async fn addresses(nl: &Netlink) -> Result<BTreeSet<(u32, IpAddr)>, NetError
         Message::NewAddress(message) => Some((message.header.index, address(message)?)),
         _ => None,
     });
-    Ok(found.filter(|(_, address)| !is_link_local(*address)).collect())
+    Ok(found
+        .filter(|(_, address)| !is_link_local(*address))
+        .collect())
 }
 
 /// Returns the address in a kernel message.
 pub(super) fn address(message: &AddressMessage) -> Option<IpAddr> {
-    let local = message.attributes.iter().find_map(|attribute| match attribute {
-        AddressAttribute::Local(address) => Some(*address),
-        _ => None,
-    });
-    let other = message.attributes.iter().find_map(|attribute| match attribute {
-        AddressAttribute::Address(address) => Some(*address),
-        _ => None,
-    });
+    let local = message
+        .attributes
+        .iter()
+        .find_map(|attribute| match attribute {
+            AddressAttribute::Local(address) => Some(*address),
+            _ => None,
+        });
+    let other = message
+        .attributes
+        .iter()
+        .find_map(|attribute| match attribute {
+            AddressAttribute::Address(address) => Some(*address),
+            _ => None,
+        });
     // On point-to-point devices, `Address` is that of the other end.
     local.or(other)
 }
@@ -331,10 +360,13 @@ fn request(oif: u32, address: IpAddr) -> NeighbourMessage {
 
 /// Converts a kernel message to a neighbour entry.
 pub(super) fn read(message: &NeighbourMessage) -> Neighbour {
-    let mac = message.attributes.iter().find_map(|attribute| match attribute {
-        NeighbourAttribute::LinkLayerAddress(mac) => Mac::try_from(mac.as_slice()).ok(),
-        _ => None,
-    });
+    let mac = message
+        .attributes
+        .iter()
+        .find_map(|attribute| match attribute {
+            NeighbourAttribute::LinkLayerAddress(mac) => Mac::try_from(mac.as_slice()).ok(),
+            _ => None,
+        });
     use NeighbourState::{Delay, Noarp, Permanent, Probe, Reachable, Stale};
     let usable = [Reachable, Stale, Delay, Probe, Permanent, Noarp].contains(&message.header.state);
     Neighbour {
@@ -372,12 +404,18 @@ mod tests {
         let direct = path_to(&nl, Ipv4Addr::new(192, 168, 7, 9)).await.unwrap();
         assert_eq!(direct.device, "eth0");
         assert_eq!(direct.mac, Some([2, 0, 0, 0, 0, 1]));
-        assert_eq!((direct.gateway, direct.mtu, direct.local), (None, 1460, false));
+        assert_eq!(
+            (direct.gateway, direct.mtu, direct.local),
+            (None, 1460, false)
+        );
         assert_eq!(direct.source, IpAddr::from([192, 168, 7, 2]));
 
         let remote = IpAddr::from([10, 1, 2, 3]);
         let routed = path_to(&nl, remote).await.unwrap();
-        assert_eq!((routed.next_hop(remote), routed.mtu), (GATEWAY.into(), 1300));
+        assert_eq!(
+            (routed.next_hop(remote), routed.mtu),
+            (GATEWAY.into(), 1300)
+        );
         let own = path_to(&nl, Ipv4Addr::new(192, 168, 7, 2)).await.unwrap();
         assert!(own.local);
 
@@ -413,15 +451,18 @@ mod tests {
         ] {
             ip(nl.ns(), command).await;
         }
-        let [own, remote, gateway] =
-            ["2001:db8::2", "2001:db8:1::9", "2001:db8::1"].map(|text| text.parse::<IpAddr>().unwrap());
+        let [own, remote, gateway] = ["2001:db8::2", "2001:db8:1::9", "2001:db8::1"]
+            .map(|text| text.parse::<IpAddr>().unwrap());
         let routed = path_to(&nl, remote).await.unwrap();
         assert_eq!(
             (routed.next_hop(remote), routed.source, routed.mtu),
             (gateway, own, 1300)
         );
         let known = neighbour(&nl, routed.oif, gateway).await.unwrap().unwrap();
-        assert_eq!((known.mac, known.usable), (Some([2, 0, 0, 0, 0, 0x99]), true));
+        assert_eq!(
+            (known.mac, known.usable),
+            (Some([2, 0, 0, 0, 0, 0x99]), true)
+        );
         assert!(path_to(&nl, own).await.unwrap().local);
         let found = addresses(&nl).await.unwrap();
         let wanted = [IpAddr::from([192, 168, 7, 2]), own].map(|address| (routed.oif, address));

@@ -178,9 +178,10 @@ fn change(message: &Message) -> Option<Change> {
         Message::NewLink(link) => Some(Change::Link(Box::new(Link::from_message(link)))),
         Message::DelLink(link) => Some(Change::LinkDeleted(Box::new(Link::from_message(link)))),
         // Link-local addresses and their routes are ignored, because each new interface gets them.
-        Message::NewAddress(address) | Message::DelAddress(address) => (!underlay::address(address)
-            .is_some_and(weave_types::socket_address::is_link_local))
-        .then_some(Change::Address),
+        Message::NewAddress(address) | Message::DelAddress(address) => {
+            (!underlay::address(address).is_some_and(weave_types::socket_address::is_link_local))
+                .then_some(Change::Address)
+        }
         Message::NewRoute(route) | Message::DelRoute(route) => {
             (!is_automatic(route)).then_some(Change::Route)
         }
@@ -206,11 +207,14 @@ fn is_automatic(route: &RouteMessage) -> bool {
 }
 
 fn neighbour_change(message: &NeighbourMessage, mac: Option<Mac>) -> Option<Change> {
-    let ip = message.attributes.iter().find_map(|attribute| match attribute {
-        NeighbourAttribute::Destination(NeighbourAddress::Inet(ip)) => Some(IpAddr::V4(*ip)),
-        NeighbourAttribute::Destination(NeighbourAddress::Inet6(ip)) => Some(IpAddr::V6(*ip)),
-        _ => None,
-    })?;
+    let ip = message
+        .attributes
+        .iter()
+        .find_map(|attribute| match attribute {
+            NeighbourAttribute::Destination(NeighbourAddress::Inet(ip)) => Some(IpAddr::V4(*ip)),
+            NeighbourAttribute::Destination(NeighbourAddress::Inet6(ip)) => Some(IpAddr::V6(*ip)),
+            _ => None,
+        })?;
     Some(Change::Neighbour {
         ip,
         oif: message.header.ifindex,
@@ -299,7 +303,13 @@ mod tests {
     #[test]
     fn invalid_datagrams_are_ignored() {
         let mut changes = VecDeque::new();
-        for datagram in [&[][..], &[0; 3], &[0; 64], &[255; 64], &[16, 0, 0, 0, 16, 0]] {
+        for datagram in [
+            &[][..],
+            &[0; 3],
+            &[0; 64],
+            &[255; 64],
+            &[16, 0, 0, 0, 16, 0],
+        ] {
             read(datagram, &mut changes);
         }
         assert!(changes.is_empty());

@@ -10,10 +10,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use netlink_packet_core::{NLM_F_ACK, NLM_F_DUMP, NLM_F_REQUEST, NetlinkMessage, NetlinkPayload};
 use netlink_packet_xfrm::{
-    Address, AlgAead, EncapTmpl, Id, ReplayEsn, Selector, UDP_ENCAP_ESPINUDP, UserOffloadDev, UserPolicyId,
-    UserPolicyInfo, UserSaId, UserSaInfo, UserTemplate, XFRM_MSG_GETPOLICY, XFRM_MSG_GETSA,
-    XFRM_POLICY_ALLOW, XFRM_POLICY_IN, XFRM_POLICY_OUT, XFRM_STATE_ESN, XfrmAttrs, XfrmMessage, policy,
-    state,
+    Address, AlgAead, EncapTmpl, Id, ReplayEsn, Selector, UDP_ENCAP_ESPINUDP, UserOffloadDev,
+    UserPolicyId, UserPolicyInfo, UserSaId, UserSaInfo, UserTemplate, XFRM_MSG_GETPOLICY,
+    XFRM_MSG_GETSA, XFRM_POLICY_ALLOW, XFRM_POLICY_IN, XFRM_POLICY_OUT, XFRM_STATE_ESN, XfrmAttrs,
+    XfrmMessage, policy, state,
 };
 use netlink_sys::{Socket, protocols::NETLINK_XFRM};
 
@@ -44,7 +44,8 @@ impl ForeignPolicy {
     pub(crate) fn covers(&self, local: IpAddr, remote: SocketAddr) -> bool {
         let selector = &self.0.selector;
         let contains = |address, prefix, wanted| {
-            IpNetwork::new(ip(selector.family, address), prefix).is_ok_and(|network| network.contains(wanted))
+            IpNetwork::new(ip(selector.family, address), prefix)
+                .is_ok_and(|network| network.contains(wanted))
         };
         let (from, to) = match self.0.direction {
             XFRM_POLICY_IN => (remote.ip(), local),
@@ -61,9 +62,9 @@ impl ForeignPolicy {
 /// cannot be parsed or has another subject.
 fn template_in(message: &[u8]) -> Option<Option<UserTemplate>> {
     match NetlinkMessage::deserialize(message).ok()?.payload {
-        NetlinkPayload::InnerMessage(XfrmMessage::AddPolicy(policy) | XfrmMessage::UpdatePolicy(policy)) => {
-            Some(template(&policy).copied())
-        }
+        NetlinkPayload::InnerMessage(
+            XfrmMessage::AddPolicy(policy) | XfrmMessage::UpdatePolicy(policy),
+        ) => Some(template(&policy).copied()),
         _ => None,
     }
 }
@@ -158,9 +159,14 @@ impl Xfrm {
         static HAS_ASKED: [AtomicBool; 2] = [const { AtomicBool::new(false) }; 2];
         if state.ports.is_none()
             && !HAS_ASKED[usize::from(state.local.is_ipv6())].swap(true, Ordering::Relaxed)
-            && self.foreign_policies().is_ok_and(|policies| policies.is_empty())
+            && self
+                .foreign_policies()
+                .is_ok_and(|policies| policies.is_empty())
         {
-            let loopback = XfrmAttrs::OffloadDevice(UserOffloadDev { ifindex: 1, flags: 0 });
+            let loopback = XfrmAttrs::OffloadDevice(UserOffloadDev {
+                ifindex: 1,
+                flags: 0,
+            });
             match add([nlas.clone(), vec![loopback]].concat()) {
                 Ok(()) => return Ok(()),
                 Err(error) => tracing::debug!(%error, "ESP has no offloads"),
@@ -223,13 +229,20 @@ impl Xfrm {
         self.delete_listed_policy(&policy.info(), Vec::new())
     }
 
-    fn delete_listed_policy(&self, info: &UserPolicyInfo, nlas: Vec<XfrmAttrs>) -> Result<(), NetError> {
+    fn delete_listed_policy(
+        &self,
+        info: &UserPolicyInfo,
+        nlas: Vec<XfrmAttrs>,
+    ) -> Result<(), NetError> {
         let user_policy_id = UserPolicyId {
             selector: info.selector,
             index: 0,
             direction: info.direction,
         };
-        let message = policy::DelGetMessage { user_policy_id, nlas };
+        let message = policy::DelGetMessage {
+            user_policy_id,
+            nlas,
+        };
         self.change("delete an IPsec policy", XfrmMessage::DeletePolicy(message))
     }
 
@@ -262,7 +275,10 @@ impl Xfrm {
     pub fn policies(&self) -> Result<Vec<(Policy, u32)>, NetError> {
         let policy = |message: policy::ModifyMessage| {
             let template = template(&message).filter(|template| template.reqid == REQUEST_ID)?;
-            Some((Policy::from_info(&message.user_policy_info), template.id.spi))
+            Some((
+                Policy::from_info(&message.user_policy_info),
+                template.id.spi,
+            ))
         };
         Ok(self.all_policies()?.filter_map(policy).collect())
     }
@@ -308,8 +324,8 @@ impl Xfrm {
         let mut pairs = Vec::new();
         for message in self.all_policies()? {
             let info = &message.user_policy_info;
-            let by_spi =
-                template(&message).is_some_and(|template| template.reqid == 0 && template.id.spi != 0);
+            let by_spi = template(&message)
+                .is_some_and(|template| template.reqid == 0 && template.id.spi != 0);
             let mark: Vec<XfrmAttrs> = message.nlas.into_iter().filter(is_mark).collect();
             if by_spi && info.selector.proto == UDP && !mark.is_empty() {
                 let Selector { saddr, daddr, .. } = info.selector;

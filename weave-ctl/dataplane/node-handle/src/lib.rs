@@ -122,7 +122,8 @@ impl Inbox {
 
     /// Passes on the message of another peer, unless too many wait.
     pub fn deliver(&self, from: PeerName, message: Vec<u8>) {
-        if message.len() <= 16 << 10 || MAX_UNICASTS - self.unicasts.capacity() < MAX_LARGE_UNICASTS {
+        if message.len() <= 16 << 10 || MAX_UNICASTS - self.unicasts.capacity() < MAX_LARGE_UNICASTS
+        {
             let _ = self.unicasts.try_send((from, message));
         }
     }
@@ -201,7 +202,10 @@ impl NodeHandle {
     async fn ask<T: Replied>(&self, request: Request) -> Result<T, RequestError> {
         let id = self.next_request.fetch_add(1, Ordering::Relaxed);
         let (answer, reply) = oneshot::channel();
-        let _ = self.queue.send((Input::Request(id, request), Some(answer))).await;
+        let _ = self
+            .queue
+            .send((Input::Request(id, request), Some(answer)))
+            .await;
         let mut guard = CancelOnDrop {
             node: self,
             pending: Some(id),
@@ -216,7 +220,10 @@ impl NodeHandle {
     ///
     /// # Errors
     /// Same as [`Self::ask`].
-    async fn ask_with_retry<T: Replied>(&self, request: impl Fn() -> Request) -> Result<T, RequestError> {
+    async fn ask_with_retry<T: Replied>(
+        &self,
+        request: impl Fn() -> Request,
+    ) -> Result<T, RequestError> {
         for tries in 0..MAX_RETRIES {
             match self.ask(request()).await {
                 Err(RequestError::NotSaved(_)) => {}

@@ -27,13 +27,17 @@ const MAX_ADDRESSES: usize = 16;
 pub enum PeerError {
     #[error("invalid peer name \"{0}\", should be host[:port]")]
     Invalid(String),
-    #[error("a token is not a peer: run 'weave join' with it, or put it into a file and set token-file")]
+    #[error(
+        "a token is not a peer: run 'weave join' with it, or put it into a file and set token-file"
+    )]
     Token,
     #[error("a recovery key is not a peer: give a host name or an address")]
     RecoveryKey,
     #[error("address {0}:0: too many colons in address")]
     TooManyColons(String),
-    #[error("cannot connect to peer \"{0}\": a link-local address needs its interface, as in {1}%eth0")]
+    #[error(
+        "cannot connect to peer \"{0}\": a link-local address needs its interface, as in {1}%eth0"
+    )]
     NoInterface(String, IpAddr),
     #[error("the peer address {0}")]
     Unusable(#[from] Unusable),
@@ -81,7 +85,9 @@ fn classify(text: &str, part: &str, our_port: u16) -> Result<Option<ResolvedPeer
         return Err(PeerError::RecoveryKey);
     }
     let (host, port) = split(part)?;
-    let Some(ip) = parse_ip(host) else { return Ok(None) };
+    let Some(ip) = parse_ip(host) else {
+        return Ok(None);
+    };
     if is_link_local(ip) {
         return Err(PeerError::NoInterface(text.to_owned(), ip));
     }
@@ -113,7 +119,11 @@ fn resolved(text: &str, ip: IpAddr, port: Option<u16>, our_port: u16) -> Resolve
 ///
 /// # Errors
 /// Fails if the text is invalid, or the name has no address.
-pub async fn resolve(text: &str, our_port: u16, from: Option<IpAddr>) -> Result<ResolvedPeer, PeerError> {
+pub async fn resolve(
+    text: &str,
+    our_port: u16,
+    from: Option<IpAddr>,
+) -> Result<ResolvedPeer, PeerError> {
     let found = candidates(text, our_port, from, FIRST_LOOKUP_TIMEOUT).await?;
     let fastest = first_to_answer(&found, None, from).await;
     fastest
@@ -132,7 +142,9 @@ pub async fn resolve_again(
     our_port: u16,
     from: Option<IpAddr>,
 ) -> Option<ResolvedPeer> {
-    let found = candidates(text, our_port, from, LOOKUP_TIMEOUT).await.ok()?;
+    let found = candidates(text, our_port, from, LOOKUP_TIMEOUT)
+        .await
+        .ok()?;
     let peer = match first_to_answer(&found, Some(known), from).await {
         Some(peer) => peer,
         None if found.iter().any(|peer| peer.addr == known) => return None,
@@ -186,7 +198,10 @@ async fn addresses_of_host(
     let found = tokio::time::timeout(limit, lookup(host, from)).await;
     let found = found.map_err(|_| failed("the name servers do not answer".to_owned()))?;
     let found = found.map_err(|error| failed(error.to_string()))?;
-    Ok(found.into_iter().map(|ip| SocketAddr::new(ip, port)).collect())
+    Ok(found
+        .into_iter()
+        .map(|ip| SocketAddr::new(ip, port))
+        .collect())
 }
 
 /// Returns the addresses of a name that can be dialled from the address `from`, in the order in which the C library
@@ -223,11 +238,14 @@ async fn first_to_answer(
         attempts.spawn(async move {
             let stream = transport::dial(peer.addr, from).await.ok()?;
             // Another site may use the same private subnet, and this host may have the peer's address in it.
-            let is_own = stream.local_addr().ok()?.ip() == peer.addr.ip() && !peer.addr.ip().is_loopback();
+            let is_own =
+                stream.local_addr().ok()?.ip() == peer.addr.ip() && !peer.addr.ip().is_loopback();
             (!is_own).then_some(peer)
         });
         // A failure starts the next attempt at once.
-        if let Ok(Some(Ok(Some(peer)))) = tokio::time::timeout(ATTEMPT_DELAY, attempts.join_next()).await {
+        if let Ok(Some(Ok(Some(peer)))) =
+            tokio::time::timeout(ATTEMPT_DELAY, attempts.join_next()).await
+        {
             return Some(peer);
         }
     }
@@ -248,7 +266,9 @@ fn split(text: &str) -> Result<(&str, Option<u16>), PeerError> {
             (host, rest.strip_prefix(':'))
         }
         None if parse_ip(text).is_some() || split_zone(text).is_some() => (text, None),
-        None if text.matches(':').count() > 1 => return Err(PeerError::TooManyColons(text.to_owned())),
+        None if text.matches(':').count() > 1 => {
+            return Err(PeerError::TooManyColons(text.to_owned()));
+        }
         None => match text.split_once(':') {
             Some((host, port)) => (host, Some(port)),
             None => (text, None),
@@ -257,6 +277,9 @@ fn split(text: &str) -> Result<(&str, Option<u16>), PeerError> {
     if host.is_empty() || host.contains(char::is_whitespace) {
         return Err(invalid());
     }
-    let port = port.map(str::parse::<u16>).transpose().map_err(|_| invalid())?;
+    let port = port
+        .map(str::parse::<u16>)
+        .transpose()
+        .map_err(|_| invalid())?;
     Ok((host, port.filter(|port| *port != 0)))
 }

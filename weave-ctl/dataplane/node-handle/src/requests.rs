@@ -5,8 +5,8 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use weave_api_types::v1::cluster::{
-    AppliedRevocation, ChangeGrants, FinishPassword, HostGrants, Invitation, InvitationList, LockCluster,
-    Locked, PasswordFinished, PasswordProgress, Recovered, Revoked,
+    AppliedRevocation, ChangeGrants, FinishPassword, HostGrants, Invitation, InvitationList,
+    LockCluster, Locked, PasswordFinished, PasswordProgress, Recovered, Revoked,
 };
 use weave_ipam::adopt::Adopted;
 use weave_ipam::operations::{ClaimOptions, Preference};
@@ -70,9 +70,18 @@ impl NodeHandle {
     ///
     /// # Errors
     /// Names the peers that are invalid; the others are added all the same.
-    pub async fn connect(&self, peers: &[String], existing: Existing, port: u16) -> Result<(), RequestError> {
+    pub async fn connect(
+        &self,
+        peers: &[String],
+        existing: Existing,
+        port: u16,
+    ) -> Result<(), RequestError> {
         // Host names are looked up later: the name server may be slow or not available yet.
-        let ParsedPeers { known, names, errors } = ParsedPeers::new(peers, port);
+        let ParsedPeers {
+            known,
+            names,
+            errors,
+        } = ParsedPeers::new(peers, port);
         let targets = Targets {
             known,
             names,
@@ -99,12 +108,21 @@ impl NodeHandle {
     ///
     /// # Errors
     /// If the network exists with other properties, no subnet can be had, or the disk fails.
-    pub async fn hold_network(&self, spec: NetworkSpec, holder: Holder) -> Result<Network, RequestError> {
+    pub async fn hold_network(
+        &self,
+        spec: NetworkSpec,
+        holder: Holder,
+    ) -> Result<Network, RequestError> {
         let mut routes = weave_types::routes::read().map_err(RequestError::internal)?;
 
         // Docker's bridge for this network is there before the hold. Docker creates no second one with its subnet.
-        if matches!((&holder, spec.gateway), (Holder::Docker(_), GatewayChoice::At(_))) {
-            routes.retain(|route| Some(route.destination) != spec.subnet || !route.device.starts_with("br-"));
+        if matches!(
+            (&holder, spec.gateway),
+            (Holder::Docker(_), GatewayChoice::At(_))
+        ) {
+            routes.retain(|route| {
+                Some(route.destination) != spec.subnet || !route.device.starts_with("br-")
+            });
         }
 
         self.change_networks(weave_networks::Request::Hold(spec, holder, routes))
@@ -134,11 +152,17 @@ impl NodeHandle {
     /// # Errors
     /// If the network does not exist or is in use, one of its hosts does not respond, or the disk fails.
     pub async fn remove_network(&self, name: NetworkName) -> Result<(), RequestError> {
-        self.change_networks(weave_networks::Request::Remove(name)).await
+        self.change_networks(weave_networks::Request::Remove(name))
+            .await
     }
 
-    async fn change_networks<T: Replied>(&self, request: weave_networks::Request) -> Result<T, RequestError> {
-        let reply = self.ask_with_retry(|| Request::Network(request.clone())).await?;
+    async fn change_networks<T: Replied>(
+        &self,
+        request: weave_networks::Request,
+    ) -> Result<T, RequestError> {
+        let reply = self
+            .ask_with_retry(|| Request::Network(request.clone()))
+            .await?;
         self.ask::<()>(Request::Flush).await?;
         Ok(reply)
     }
@@ -147,7 +171,11 @@ impl NodeHandle {
     ///
     /// # Errors
     /// If the subnet is outside the range, the container ends, or the disk fails.
-    pub async fn allocate(&self, owner: &str, allocation: Allocation) -> Result<Cidr, RequestError> {
+    pub async fn allocate(
+        &self,
+        owner: &str,
+        allocation: Allocation,
+    ) -> Result<Cidr, RequestError> {
         self.ask_with_retry(|| Request::Allocate {
             owner: owner.to_owned(),
             subnet: allocation.subnet,
@@ -174,7 +202,12 @@ impl NodeHandle {
     ///
     /// # Errors
     /// If another owner has the address, or the disk fails.
-    pub async fn claim(&self, owner: &str, cidr: Cidr, options: ClaimOptions) -> Result<(), RequestError> {
+    pub async fn claim(
+        &self,
+        owner: &str,
+        cidr: Cidr,
+        options: ClaimOptions,
+    ) -> Result<(), RequestError> {
         self.ask_with_retry(|| Request::Claim {
             owner: owner.to_owned(),
             cidr,
@@ -187,7 +220,11 @@ impl NodeHandle {
     ///
     /// # Errors
     /// If allocation is disabled, or the disk fails.
-    pub async fn lookup(&self, owner: &str, subnet: Option<Cidr>) -> Result<Vec<Cidr>, RequestError> {
+    pub async fn lookup(
+        &self,
+        owner: &str,
+        subnet: Option<Cidr>,
+    ) -> Result<Vec<Cidr>, RequestError> {
         self.ask_with_retry(|| Request::Lookup {
             owner: owner.to_owned(),
             subnet,
@@ -227,7 +264,11 @@ impl NodeHandle {
     ///
     /// # Errors
     /// If the change cannot be saved.
-    pub async fn release_owned(&self, owner: &str, addr: Option<Address>) -> Result<(), RequestError> {
+    pub async fn release_owned(
+        &self,
+        owner: &str,
+        addr: Option<Address>,
+    ) -> Result<(), RequestError> {
         self.ask_with_retry(|| Request::ReleaseOwned {
             owner: owner.to_owned(),
             addr,
@@ -296,7 +337,11 @@ impl NodeHandle {
     ///
     /// # Errors
     /// If the takeover is refused, or the disk fails.
-    pub async fn remove_peer(&self, peer: &str, removal: Removal) -> Result<Option<u32>, RequestError> {
+    pub async fn remove_peer(
+        &self,
+        peer: &str,
+        removal: Removal,
+    ) -> Result<Option<u32>, RequestError> {
         self.ask_with_retry(|| Request::RemovePeer {
             peer: peer.to_owned(),
             force: removal == Removal::Forced,
@@ -309,7 +354,8 @@ impl NodeHandle {
     /// # Errors
     /// If the change cannot be saved.
     pub async fn forget(&self, peers: &[String]) -> Result<(), RequestError> {
-        self.ask_with_retry(|| Request::Forget(peers.to_vec())).await
+        self.ask_with_retry(|| Request::Forget(peers.to_vec()))
+            .await
     }
 
     /// Registers a DNS name. Without a scope, it gets that of the container at the address.
@@ -338,7 +384,8 @@ impl NodeHandle {
     /// # Errors
     /// If the change cannot be saved.
     pub async fn remove_names(&self, filter: Filter) -> Result<(), RequestError> {
-        self.ask_with_retry(|| Request::RemoveNames(filter.clone())).await
+        self.ask_with_retry(|| Request::RemoveNames(filter.clone()))
+            .await
     }
 
     /// Returns the DNS names of all hosts.
@@ -353,7 +400,11 @@ impl NodeHandle {
     ///
     /// # Errors
     /// If the change cannot be saved.
-    pub async fn save(&self, key: String, value: Option<serde_json::Value>) -> Result<(), RequestError> {
+    pub async fn save(
+        &self,
+        key: String,
+        value: Option<serde_json::Value>,
+    ) -> Result<(), RequestError> {
         self.ask(Request::Save { key, value }).await
     }
 
@@ -389,14 +440,18 @@ impl NodeHandle {
     /// # Errors
     /// If the cluster has no password, or has keys already.
     pub async fn init_cluster(&self, recovery: SecretKey) -> Result<(), RequestError> {
-        self.ask(Request::Trust(TrustRequest::Create(recovery))).await
+        self.ask(Request::Trust(TrustRequest::Create(recovery)))
+            .await
     }
 
     /// Disables the password.
     ///
     /// # Errors
     /// If this host is not an admin, or hosts are not enrolled.
-    pub async fn lock_cluster(&self, LockCluster { force }: LockCluster) -> Result<Locked, RequestError> {
+    pub async fn lock_cluster(
+        &self,
+        LockCluster { force }: LockCluster,
+    ) -> Result<Locked, RequestError> {
         self.ask(Request::Trust(TrustRequest::Lock { force })).await
     }
 
@@ -445,7 +500,11 @@ impl NodeHandle {
     ///
     /// # Errors
     /// If the signer may not revoke, or the name does not identify another host.
-    pub async fn revoke(&self, host: String, recovery: Option<SecretKey>) -> Result<Revoked, RequestError> {
+    pub async fn revoke(
+        &self,
+        host: String,
+        recovery: Option<SecretKey>,
+    ) -> Result<Revoked, RequestError> {
         self.ask(Request::Trust(TrustRequest::Revoke { host, recovery }))
             .await
     }
@@ -456,14 +515,18 @@ impl NodeHandle {
     /// If the key is not revoked.
     pub async fn unconfirmed(&self, key: PublicKey) -> Result<Vec<String>, RequestError> {
         let unconfirmed: Option<Vec<String>> = self.ask(Request::Confirmations(key)).await?;
-        unconfirmed.ok_or_else(|| RequestError::bad("the revocation has become void: see 'weave hosts'"))
+        unconfirmed
+            .ok_or_else(|| RequestError::bad("the revocation has become void: see 'weave hosts'"))
     }
 
     /// Takes a revocation that `weave revoke` has printed on another host.
     ///
     /// # Errors
     /// If the text is damaged, or the revocation does not count in this cluster.
-    pub async fn apply_revocation(&self, record: String) -> Result<AppliedRevocation, RequestError> {
+    pub async fn apply_revocation(
+        &self,
+        record: String,
+    ) -> Result<AppliedRevocation, RequestError> {
         self.ask(Request::Trust(TrustRequest::Apply(record))).await
     }
 
@@ -472,15 +535,20 @@ impl NodeHandle {
     /// # Errors
     /// If the key is not the cluster's recovery key.
     pub async fn recover(&self, recovery: SecretKey) -> Result<Recovered, RequestError> {
-        self.ask(Request::Trust(TrustRequest::Recover(recovery))).await
+        self.ask(Request::Trust(TrustRequest::Recover(recovery)))
+            .await
     }
 
     /// Publishes documents, and waits until they are enforced. Returns warnings.
     ///
     /// # Errors
     /// If this host may not change policies, or they exceed a limit.
-    pub async fn apply_policies(&self, documents: Vec<Document>) -> Result<Vec<String>, RequestError> {
-        self.ask(Request::Policy(PolicyRequest::Apply(documents))).await
+    pub async fn apply_policies(
+        &self,
+        documents: Vec<Document>,
+    ) -> Result<Vec<String>, RequestError> {
+        self.ask(Request::Policy(PolicyRequest::Apply(documents)))
+            .await
     }
 
     /// Deletes documents, and waits until that is enforced. Returns warnings.
@@ -495,7 +563,11 @@ impl NodeHandle {
     ///
     /// # Errors
     /// If the rules cannot be enforced, so that the container must not be attached.
-    pub async fn admit_port(&self, ifindex: u32, labels: Labelling) -> Result<Vec<String>, RequestError> {
+    pub async fn admit_port(
+        &self,
+        ifindex: u32,
+        labels: Labelling,
+    ) -> Result<Vec<String>, RequestError> {
         self.ask(Request::Policy(PolicyRequest::Admit(ifindex, labels)))
             .await
     }
@@ -574,7 +646,8 @@ impl NodeHandle {
     /// # Errors
     /// If the daemon is stopping.
     pub async fn port_labels(&self, ifindex: u32) -> Result<Option<Endpoint>, RequestError> {
-        self.ask(Request::Policy(PolicyRequest::Labels(ifindex))).await
+        self.ask(Request::Policy(PolicyRequest::Labels(ifindex)))
+            .await
     }
 
     /// Returns whether a container of another host has this address.

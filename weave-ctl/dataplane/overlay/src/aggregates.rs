@@ -84,7 +84,9 @@ impl Aggregates {
             let Ok(counts) = self.aggregates.get(&key, 0) else {
                 continue;
             };
-            let (old, mut changed) = earlier.remove(&key).unwrap_or((AggregateCounts::default(), now));
+            let (old, mut changed) = earlier
+                .remove(&key)
+                .unwrap_or((AggregateCounts::default(), now));
             if counts != old {
                 let added = AggregateCounts {
                     connections: counts.connections.saturating_sub(old.connections),
@@ -109,8 +111,11 @@ impl Aggregates {
             let used = used.get(&index).copied().unwrap_or(0);
             if (earlier.used, earlier.lost) != (used, 0) {
                 let lost = self.quotas.get(&index, 0)?.lost;
-                self.quotas.insert(index, AggregateQuota { used, lost: 0 }, 0)?;
-                reading.lost.extend((lost > 0).then_some((index >> 8, lost)));
+                self.quotas
+                    .insert(index, AggregateQuota { used, lost: 0 }, 0)?;
+                reading
+                    .lost
+                    .extend((lost > 0).then_some((index >> 8, lost)));
             } else if used == 0 {
                 self.quotas.remove(&index)?;
             }

@@ -203,7 +203,10 @@ fn check_bpf(with_shortcut: bool) {
             Some(datapath::source(
                 mac,
                 &[],
-                &"0.0.0.0/0,::/0".parse::<Sources>().unwrap().ranges(&[].into()),
+                &"0.0.0.0/0,::/0"
+                    .parse::<Sources>()
+                    .unwrap()
+                    .ranges(&[].into()),
             )),
         )
         .unwrap();
@@ -239,7 +242,12 @@ fn check_bpf(with_shortcut: bool) {
                 let vni = (u32::from(dst) << 20 | u32::from(src) << 8).to_be_bytes();
                 let [ip, udp] = [36, 16].map(|headers| (inner.len() + headers) as u8);
                 let ip = [8, 0, 0x45, 0, 0, ip, 0, 0, 0x40, 0, 64, 17, 0, 0];
-                let udp = [&[0xc0, 1][..], &PORT.to_be_bytes(), &[0, udp, 0, 0, 8, 0, 0, 0]].concat();
+                let udp = [
+                    &[0xc0, 1][..],
+                    &PORT.to_be_bytes(),
+                    &[0, udp, 0, 0, 8, 0, 0, 0],
+                ]
+                .concat();
                 // The loopback device has the address zero.
                 pass(
                     Hook::Underlay,
@@ -265,7 +273,11 @@ fn check_bpf(with_shortcut: bool) {
                 let unroutable = || maps.counters().unwrap().drop_no_route;
                 let before = unroutable();
                 pass(Hook::VxlanOut, &inner);
-                if unroutable() == before { Flooded } else { Dropped }
+                if unroutable() == before {
+                    Flooded
+                } else {
+                    Dropped
+                }
             }
             // The bridge floods what the programs leave to it.
             _ => Flooded,
@@ -333,7 +345,8 @@ fn start_sleeve() -> engine::Engine {
             },
         );
     }
-    let hop = |via: u8| sleeve::NextHop::Sleeve(SessionId::Connection(weave_mesh::ConnId(via.into())));
+    let hop =
+        |via: u8| sleeve::NextHop::Sleeve(SessionId::Connection(weave_mesh::ConnId(via.into())));
     let tree = |from: Option<u8>, to: &[u8]| sleeve::FloodTree {
         from: from.map(name),
         hops: to.iter().map(|via| (name(*via), hop(*via))).collect(),
@@ -342,7 +355,11 @@ fn start_sleeve() -> engine::Engine {
         mtu: 1400,
         known: (1..=5).map(name).collect(),
         unicast: ROUTES.map(|(peer, via)| (name(peer), hop(via))).into(),
-        floods: [(name(1), tree(None, &[2, 3])), (name(2), tree(Some(2), &[3]))].into(),
+        floods: [
+            (name(1), tree(None, &[2, 3])),
+            (name(2), tree(Some(2), &[3])),
+        ]
+        .into(),
         ..sleeve::Tables::default()
     });
     engine.set_container_macs(CONTAINERS.into());
@@ -379,8 +396,9 @@ fn sleeve_decides_by_the_table() {
             }
             let before = engine.counters();
             let start = Instant::now();
-            let markers =
-                |counters: &sleeve::counters::Counters| counters.drop_spanning_tree + counters.drop_malformed;
+            let markers = |counters: &sleeve::counters::Counters| {
+                counters.drop_spanning_tree + counters.drop_malformed
+            };
             send(&bytes);
             for count in 1..=3 {
                 send(&marker);

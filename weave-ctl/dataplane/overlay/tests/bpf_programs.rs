@@ -114,8 +114,8 @@ impl Fixture {
             "/sys/fs/bpf/weave-test-{}-{test}",
             std::process::id()
         )));
-        let loaded =
-            loader::load(&dir.0, loader::HostNat::Off, 1024).unwrap_or_else(|error| panic!("{error}"));
+        let loaded = loader::load(&dir.0, loader::HostNat::Off, 1024)
+            .unwrap_or_else(|error| panic!("{error}"));
         let mut maps = Maps::open(&dir.0).unwrap();
         let mut config = Config {
             flags: Config::ENABLED | Config::XDP_RELAY,
@@ -188,13 +188,25 @@ impl Fixture {
     }
 
     fn tc(&mut self, name: &str, packet: &[u8]) -> (u32, Vec<u8>) {
-        let program: &mut SchedClassifier = self.loaded.ebpf.program_mut(name).unwrap().try_into().unwrap();
+        let program: &mut SchedClassifier = self
+            .loaded
+            .ebpf
+            .program_mut(name)
+            .unwrap()
+            .try_into()
+            .unwrap();
         run!(program, packet)
     }
 
     /// Runs a program as [`Fixture::tc`] does. Returns the verdict and the resulting `skb->priority`.
     fn priority(&mut self, name: &str, packet: &[u8]) -> (u32, u32) {
-        let program: &mut SchedClassifier = self.loaded.ebpf.program_mut(name).unwrap().try_into().unwrap();
+        let program: &mut SchedClassifier = self
+            .loaded
+            .ebpf
+            .program_mut(name)
+            .unwrap()
+            .try_into()
+            .unwrap();
         // In `struct __sk_buff`, the priority is the ninth word.
         let mut after = [0; 192];
         let run = TestRunOptions {
@@ -203,12 +215,21 @@ impl Fixture {
             ..TestRunOptions::default()
         };
         let verdict = program.test_run(run).unwrap().return_value;
-        (verdict, u32::from_ne_bytes(after[32..36].try_into().unwrap()))
+        (
+            verdict,
+            u32::from_ne_bytes(after[32..36].try_into().unwrap()),
+        )
     }
 
     /// Runs a program as [`Fixture::tc`] does, on a GSO packet with this number of segments.
     fn run_gso_packet(&mut self, name: &str, packet: &[u8], segments: u32) -> u32 {
-        let program: &mut SchedClassifier = self.loaded.ebpf.program_mut(name).unwrap().try_into().unwrap();
+        let program: &mut SchedClassifier = self
+            .loaded
+            .ebpf
+            .program_mut(name)
+            .unwrap()
+            .try_into()
+            .unwrap();
         // In `struct __sk_buff`, `gso_segs` is at byte 164.
         let mut context = [0; 192];
         context[164..168].copy_from_slice(&segments.to_ne_bytes());

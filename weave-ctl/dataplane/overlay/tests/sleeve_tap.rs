@@ -15,8 +15,12 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use nix::sched::{CloneFlags, unshare};
-use weave_common::{FLOOD_SLEEVE, FloodHops, LEAF_TAG, MacEntry, NextHop, Sender, SleevePrefix, ipv4_mapped};
-use weave_linux::bridge::{BridgeConfig, PortFlags, VxlanRole, add_overlay_port, ensure, ensure_vxlan};
+use weave_common::{
+    FLOOD_SLEEVE, FloodHops, LEAF_TAG, MacEntry, NextHop, Sender, SleevePrefix, ipv4_mapped,
+};
+use weave_linux::bridge::{
+    BridgeConfig, PortFlags, VxlanRole, add_overlay_port, ensure, ensure_vxlan,
+};
 use weave_linux::{Mac, Netlink, Netns};
 use weave_overlay::backend::Backend;
 use weave_overlay::fastdp::loader::HostNat;
@@ -66,7 +70,10 @@ fn new_netns() -> Netns {
 }
 
 fn ip(args: &str) {
-    let status = Command::new("ip").args(args.split_whitespace()).status().unwrap();
+    let status = Command::new("ip")
+        .args(args.split_whitespace())
+        .status()
+        .unwrap();
     assert!(status.success(), "ip {args}");
 }
 
@@ -278,7 +285,9 @@ impl Host {
 
     fn mac(&self, mac: Mac) -> Option<MacEntry> {
         let macs: BTreeMap<_, _> = self.datapath.maps().macs().unwrap().into_iter().collect();
-        macs.into_iter().find(|(key, _)| key.mac == mac).map(|(_, e)| e)
+        macs.into_iter()
+            .find(|(key, _)| key.mac == mac)
+            .map(|(_, e)| e)
     }
 
     /// Opens a packet socket on the container's interface.
@@ -291,7 +300,8 @@ impl Host {
                 let fd = libc::socket(libc::AF_PACKET, libc::SOCK_RAW, 0);
                 assert!(fd >= 0);
                 for option in [libc::PACKET_IGNORE_OUTGOING, libc::PACKET_AUXDATA] {
-                    let set = libc::setsockopt(fd, libc::SOL_PACKET, option, (&raw const on).cast(), 4);
+                    let set =
+                        libc::setsockopt(fd, libc::SOL_PACKET, option, (&raw const on).cast(), 4);
                     assert_eq!(set, 0);
                 }
                 let mut address: libc::sockaddr_ll = std::mem::zeroed();
@@ -415,9 +425,16 @@ async fn frames_pass_the_tap_unchanged() {
         );
     }
     host.write(&with_tag(&unicast, B));
-    assert_eq!(receive(&socket), unicast, "the rejected frames must not arrive");
+    assert_eq!(
+        receive(&socket),
+        unicast,
+        "the rejected frames must not arrive"
+    );
     let counters = host.datapath.maps().counters().unwrap();
-    assert_eq!((counters.drop_own_source, counters.drop_unknown_source), (1, 1));
+    assert_eq!(
+        (counters.drop_own_source, counters.drop_unknown_source),
+        (1, 1)
+    );
     assert_eq!((counters.to_sleeve, counters.from_sleeve), (2, 3));
     assert_eq!((counters.flood_sleeve, counters.relay_sleeve), (2, 1));
 }
@@ -551,7 +568,8 @@ fn connect(to: &str) -> TcpStream {
     loop {
         match TcpStream::connect_timeout(&to.parse().unwrap(), TIMEOUT) {
             Ok(stream) => return stream,
-            Err(error) if error.kind() == ErrorKind::HostUnreachable && start.elapsed() < TIMEOUT => {}
+            Err(error)
+                if error.kind() == ErrorKind::HostUnreachable && start.elapsed() < TIMEOUT => {}
             Err(error) => panic!("{error}"),
         }
     }

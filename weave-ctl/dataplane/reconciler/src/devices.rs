@@ -62,7 +62,13 @@ impl Devices {
     }
 
     /// Returns whether an interface is the bridge or an overlay's port.
-    pub(crate) fn is_ours(&self, host: &Shared, overlays: &Overlays, index: u32, name: &str) -> bool {
+    pub(crate) fn is_ours(
+        &self,
+        host: &Shared,
+        overlays: &Overlays,
+        index: u32,
+        name: &str,
+    ) -> bool {
         self.bridge == Some(index)
             || name == host.config.options.weave_bridge
             || name == DATAPATH
@@ -116,7 +122,11 @@ impl Devices {
     }
 
     /// Returns the reason why new containers get veth pairs; `None` if they get netkit pairs.
-    pub(crate) fn reason_for_veth(&self, config: &Config, overlays: &Overlays) -> Option<&'static str> {
+    pub(crate) fn reason_for_veth(
+        &self,
+        config: &Config,
+        overlays: &Overlays,
+    ) -> Option<&'static str> {
         if config.options.no_netkit {
             Some("--no-netkit")
         } else if !overlays.is_bpf() {

@@ -200,7 +200,9 @@ impl PathDriver {
                 let result = match sent {
                     Ok(()) => Ok(()),
                     Err(error) if error.kind() == io::ErrorKind::WouldBlock => return None,
-                    Err(error) if error.raw_os_error() == Some(libc::EMSGSIZE) => Err(SendError::TooBig),
+                    Err(error) if error.raw_os_error() == Some(libc::EMSGSIZE) => {
+                        Err(SendError::TooBig)
+                    }
                     Err(error) => Err(SendError::Other(error.to_string())),
                 };
                 return Some(Input::Path(PathInput::HeartbeatSent(session, result)));
@@ -230,7 +232,8 @@ impl PathDriver {
     pub fn accept_stream(&mut self, ticket: u64, stream: Stream) {
         if let Some((peer, sleeve)) = self.streams.redeem(ticket).zip(self.sleeve.clone()) {
             let stream = std::future::ready(Ok(stream));
-            self.streams.start(peer, sleeve, self.host.node.clone(), stream);
+            self.streams
+                .start(peer, sleeve, self.host.node.clone(), stream);
         }
     }
 
@@ -273,7 +276,10 @@ impl PathDriver {
     #[must_use]
     pub fn open_udp_endpoint(
         &self,
-    ) -> Option<(Arc<udp::Endpoint>, tokio::sync::mpsc::Receiver<udp::Incoming>)> {
+    ) -> Option<(
+        Arc<udp::Endpoint>,
+        tokio::sync::mpsc::Receiver<udp::Incoming>,
+    )> {
         let engine = self.sleeve.as_ref()?.engine();
         let send = Box::new(engine.datagram_sender());
         let (endpoint, incoming) = udp::Endpoint::new(weave_mesh::secrets::fresh(), send);
@@ -322,9 +328,11 @@ impl PathDriver {
     /// Sets the multicast groups that the neighbours need.
     pub fn set_filters(&self, filters: &Filters) {
         if let Some(sleeve) = &self.sleeve {
-            sleeve
-                .engine()
-                .set_groups(filters.iter().map(|(name, (_, groups))| (*name, groups.clone())));
+            sleeve.engine().set_groups(
+                filters
+                    .iter()
+                    .map(|(name, (_, groups))| (*name, groups.clone())),
+            );
         }
         let by_id = filters
             .values()

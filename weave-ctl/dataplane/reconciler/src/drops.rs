@@ -26,7 +26,12 @@ pub(crate) struct DropHistory {
 
 impl DropHistory {
     /// Records the counters of an overlay. The first sample is no rise, as BPF's counters outlive a daemon.
-    pub(crate) fn sample(&mut self, now: Now, overlay: &'static str, counters: BTreeMap<String, u64>) {
+    pub(crate) fn sample(
+        &mut self,
+        now: Now,
+        overlay: &'static str,
+        counters: BTreeMap<String, u64>,
+    ) {
         let before = BTreeMap::from_iter(drops(self.latest.get(overlay).unwrap_or(&counters)));
         for (reason, total) in drops(&counters) {
             let rises = self.rises.entry((overlay, reason.to_owned())).or_default();
@@ -85,7 +90,11 @@ mod tests {
         let mut counts = Vec::new();
         for total in [0, 10, 10, 20, 20, 30, 40, 50, 50] {
             now += Duration::from_secs(5);
-            history.sample(now, "sleeve", [("drop_send_error".to_owned(), total)].into());
+            history.sample(
+                now,
+                "sleeve",
+                [("drop_send_error".to_owned(), total)].into(),
+            );
             counts.push(history.rising(now).len());
         }
         assert_eq!(counts, [0, 0, 0, 0, 0, 0, 0, 1, 0]);
@@ -98,7 +107,10 @@ mod tests {
         // Those of an earlier daemon, a burst, rare ones, and ones that have ended.
         assert_eq!(reported(&[900, 901, 902]), None);
         assert_eq!(reported(&[0, 5000, 9000, 9000]), None);
-        assert_eq!(reported(&[[0; 7], [1; 7], [2; 7], [3; 7]].concat()[..22]), None);
+        assert_eq!(
+            reported(&[[0; 7], [1; 7], [2; 7], [3; 7]].concat()[..22]),
+            None
+        );
         assert_eq!(reported(&[0, 1, 2, 3, 3, 3, 3, 3, 3]), None);
     }
 }

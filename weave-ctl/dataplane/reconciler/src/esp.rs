@@ -29,13 +29,19 @@ const MIN_KERNEL_FOR_SOURCE_IP: [u32; 2] = [5, 19];
 fn device_sends_from(local: IpAddr, remote: SocketAddr) -> bool {
     let release = std::fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
     let by_route = || {
-        let socket = UdpSocket::bind(if local.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" })?;
+        let socket = UdpSocket::bind(if local.is_ipv4() {
+            "0.0.0.0:0"
+        } else {
+            "[::]:0"
+        })?;
         // `connect` only looks up the route. It uses sleeve's port, one below that of VXLAN, because no IPsec policy
         // matches that port.
         socket.connect((remote.ip(), remote.port().wrapping_sub(1)))?;
         socket.local_addr()
     };
-    let version = release.split('.').map_while(|part| part.parse::<u32>().ok());
+    let version = release
+        .split('.')
+        .map_while(|part| part.parse::<u32>().ok());
     version.ge(MIN_KERNEL_FOR_SOURCE_IP) || by_route().is_ok_and(|source| source.ip() == local)
 }
 
@@ -50,7 +56,9 @@ fn lost(owner: Owner) -> PathInput {
 fn failed(owner: Owner, failure: Failure) -> PathInput {
     match (owner, failure) {
         (_, Failure::SpiTaken) => lost(owner),
-        (Owner::Weave(id), Failure::Unusable(why)) => PathInput::Tunnel(id, TunnelEvent::Unusable(why)),
+        (Owner::Weave(id), Failure::Unusable(why)) => {
+            PathInput::Tunnel(id, TunnelEvent::Unusable(why))
+        }
         (Owner::WeaveNet(conn), Failure::Unusable(why)) => {
             PathInput::WeaveNetTunnel(conn, weave_net::TunnelEvent::Unusable(why))
         }
@@ -93,17 +101,26 @@ impl Esp {
 
     /// Returns the addresses and VXLAN ports of all tunnels.
     pub(crate) fn remotes(&self) -> BTreeSet<SocketAddr> {
-        self.tunnels.as_ref().map(Tunnels::remotes).unwrap_or_default()
+        self.tunnels
+            .as_ref()
+            .map(Tunnels::remotes)
+            .unwrap_or_default()
     }
 
     pub(crate) fn has_tunnels(&self) -> bool {
-        self.tunnels.as_ref().is_ok_and(|tunnels| !tunnels.is_empty())
+        self.tunnels
+            .as_ref()
+            .is_ok_and(|tunnels| !tunnels.is_empty())
     }
 
     /// Returns whether a next hop of an earlier daemon matches this daemon's encryption options, and still has its tunnel.
     pub(crate) fn may_keep(&self, config: &Config, hop: &NextHop) -> bool {
         if hop.flags & NextHop::ENCRYPTED == 0 {
-            return !config.is_encrypted || config.options.trusted_subnets.contains(ip_addr(hop.remote_ip));
+            return !config.is_encrypted
+                || config
+                    .options
+                    .trusted_subnets
+                    .contains(ip_addr(hop.remote_ip));
         }
         let tunnels = self.tunnels.as_ref();
         config.is_encrypted && tunnels.is_ok_and(|tunnels| tunnels.protects(selector_of(hop)))
@@ -126,15 +143,20 @@ impl Esp {
         }
         self.tunnels()?.check_support()?;
         if overlays.is_bpf() && !device_sends_from(local, remote) {
-            let why =
-                format!("before Linux 5.19, {local} must be the source address of the route to the peer");
+            let why = format!(
+                "before Linux 5.19, {local} must be the source address of the route to the peer"
+            );
             return Err(Failure::Unusable(why));
         }
         Ok(())
     }
 
     /// Provides the xfrm device, or returns the reason why there is none.
-    async fn provide_device(&mut self, nl: &Netlink, overlays: &mut Overlays) -> Result<(), String> {
+    async fn provide_device(
+        &mut self,
+        nl: &Netlink,
+        overlays: &mut Overlays,
+    ) -> Result<(), String> {
         let (true, Some(datapath)) = (overlays.is_bpf(), overlays.programs_mut()) else {
             return Err("the fast path does not use BPF".to_owned());
         };
@@ -255,7 +277,8 @@ impl Esp {
         };
         let demanded = host.firewall.port_rules.demand_encryption(self.remotes());
         let node = host.node.clone();
-        let missing = "the nftables rules against unencrypted packets are missing: see weave doctor";
+        let missing =
+            "the nftables rules against unencrypted packets are missing: see weave doctor";
         tokio::spawn(async move {
             let input = if demanded.await {
                 opened
@@ -274,10 +297,14 @@ impl Esp {
         owner: Owner,
         announced: Option<KeyParameters>,
     ) {
-        let Ok(tunnels) = &mut self.tunnels else { return };
+        let Ok(tunnels) = &mut self.tunnels else {
+            return;
+        };
         let input = match (tunnels.activate(now, owner, announced), owner) {
             (Ok(None), _) => return,
-            (Ok(Some(slot)), Owner::Weave(id)) => PathInput::Tunnel(id, TunnelEvent::Encrypting { slot }),
+            (Ok(Some(slot)), Owner::Weave(id)) => {
+                PathInput::Tunnel(id, TunnelEvent::Encrypting { slot })
+            }
             (Ok(Some(_)), Owner::WeaveNet(conn)) => {
                 PathInput::WeaveNetTunnel(conn, weave_net::TunnelEvent::Encrypting)
             }
@@ -314,11 +341,17 @@ impl Esp {
         let Ok(tunnels) = &mut self.tunnels else {
             return Ok(());
         };
-        let encrypted = hops.values().filter(|hop| hop.flags & NextHop::ENCRYPTED != 0);
+        let encrypted = hops
+            .values()
+            .filter(|hop| hop.flags & NextHop::ENCRYPTED != 0);
         let in_use = encrypted.map(selector_of).collect();
         let checked = tunnels.check(now, &in_use, grace)?;
         host.repairs.record(&checked.repairs);
-        tokio::spawn(host.firewall.port_rules.demand_encryption(tunnels.remotes()));
+        tokio::spawn(
+            host.firewall
+                .port_rules
+                .demand_encryption(tunnels.remotes()),
+        );
         for owner in checked.worn {
             // Weave Net cannot replace keys.
             if let Owner::Weave(id) = owner {

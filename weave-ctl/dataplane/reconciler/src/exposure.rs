@@ -91,7 +91,10 @@ struct Support {
 }
 
 /// Records the result of an attempt. On a kernel that has never accepted that part, the rules of nftables have to do.
-fn tolerate_unsupported(has_worked: &mut Option<bool>, result: Result<(), NetError>) -> Result<(), NetError> {
+fn tolerate_unsupported(
+    has_worked: &mut Option<bool>,
+    result: Result<(), NetError>,
+) -> Result<(), NetError> {
     match (result, *has_worked) {
         (Ok(()), _) => *has_worked = Some(true),
         (Err(error), Some(true)) => return Err(error),
@@ -144,7 +147,9 @@ impl Exposure {
             );
         }
         for cidr in exposure.wanted_addresses(&list).await {
-            if let Err(error) = expose::add_address(&exposure.nl, &exposure.bridges.weave, cidr).await {
+            if let Err(error) =
+                expose::add_address(&exposure.nl, &exposure.bridges.weave, cidr).await
+            {
                 tracing::warn!(%error, %cidr, "cannot restore an exposed address");
             }
         }
@@ -241,7 +246,11 @@ impl Exposure {
     pub(crate) fn status(&self) -> Vec<HostAddress> {
         let describe = |one: &Exposed| HostAddress {
             address: one.cidr.to_string(),
-            uses: one.uses.iter().map(|purpose| purpose.name().to_owned()).collect(),
+            uses: one
+                .uses
+                .iter()
+                .map(|purpose| purpose.name().to_owned())
+                .collect(),
             admits: one.admits().to_owned(),
         };
         self.published.borrow().iter().map(describe).collect()
@@ -312,21 +321,30 @@ impl Exposure {
     }
 
     /// Removes one use from addresses, or all.
-    pub(crate) async fn hide(&self, cidrs: &[IpNetwork], purpose: Option<Use>) -> Result<bool, RequestError> {
+    pub(crate) async fn hide(
+        &self,
+        cidrs: &[IpNetwork],
+        purpose: Option<Use>,
+    ) -> Result<bool, RequestError> {
         let remove = |list: &mut _, cidr| expose::remove_use(list, cidr, purpose);
         self.change(cidrs, remove, purpose.is_none()).await
     }
 
     async fn save(&self, list: &[Exposed]) -> Result<(), RequestError> {
         let list = list.to_vec();
-        let saved = self.store.write(move |store| store.save_exposed(&list)).await;
+        let saved = self
+            .store
+            .write(move |store| store.save_exposed(&list))
+            .await;
         saved.map_err(|error| RequestError::NotSaved(error.to_string()))
     }
 
     /// Restores exposed addresses and their routes that another program has removed.
     pub(crate) async fn repair_addresses(&self, repairs: &mut Repairs) {
         // The lock may be held by a call that waits for the firewall, and updates the bridge itself.
-        let Ok(list) = self.list.try_lock() else { return };
+        let Ok(list) = self.list.try_lock() else {
+            return;
+        };
         self.repair_barrier(&list, repairs).await;
         if list.is_empty() {
             return;
@@ -334,7 +352,9 @@ impl Exposure {
         let nl = &self.nl;
         let name = &self.bridges.weave;
         // A missing bridge must be restored first.
-        let Ok(bridge) = nl.link(name).await else { return };
+        let Ok(bridge) = nl.link(name).await else {
+            return;
+        };
         let Ok(present) = expose::addresses(nl, &bridge).await else {
             return;
         };
@@ -360,7 +380,8 @@ impl Exposure {
         let is_supported = self.support.lock().await.filter == Some(true);
         if is_supported && matches!(barrier::exists(&self.nl, name).await, Ok(false)) {
             // A new bridge also lacks the chain of nftables that was bound to the old one.
-            self.has_failed.fetch_or(!list.is_empty(), Ordering::Relaxed);
+            self.has_failed
+                .fetch_or(!list.is_empty(), Ordering::Relaxed);
 
             let restored = self.apply_barrier(list).await;
             repairs.add("rules", format!("{name} had lost its filter"), restored);
@@ -379,7 +400,14 @@ impl Exposure {
     }
 
     async fn apply_rules(&self, addresses: &[Exposed]) -> Result<(), NetError> {
-        let local: Vec<IpNetwork> = self.local.lock().await.iter().copied().map(Into::into).collect();
+        let local: Vec<IpNetwork> = self
+            .local
+            .lock()
+            .await
+            .iter()
+            .copied()
+            .map(Into::into)
+            .collect();
         let local = ipv6::complete(self.ipv6, &local);
         let secondary = self.secondary.lock().await.clone();
         let ns = self.nl.ns();
@@ -425,7 +453,8 @@ impl Exposure {
 
     async fn was_changed(&self) -> bool {
         let ns = self.nl.ns();
-        self.gateway.lock().await.was_changed(ns).await || self.marking.lock().await.was_changed(ns).await
+        self.gateway.lock().await.was_changed(ns).await
+            || self.marking.lock().await.was_changed(ns).await
     }
 
     /// Reinstalls the rules if their installation has failed, or another program has changed or deleted them.
@@ -436,11 +465,13 @@ impl Exposure {
             // The host may lack nftables, which the start has logged and `doctor` reports.
             let _ = self.apply(&list).await;
         } else if self.has_failed() {
-            let what = "the firewall rules between this host and the weave network were out of date";
+            let what =
+                "the firewall rules between this host and the weave network were out of date";
             repairs.add("rules", what, self.apply(&list).await);
         } else if !is_listed || self.was_changed().await {
             let what =
-                "the firewall rules between this host and the weave network had been changed".to_owned();
+                "the firewall rules between this host and the weave network had been changed"
+                    .to_owned();
             repairs.add("rules", what, self.apply(&list).await);
         }
     }
@@ -482,7 +513,12 @@ impl Exposure {
 
     /// Installs the rules of a list, and adds or removes addresses accordingly. An address never exists without its
     /// rules.
-    async fn install(&self, cidrs: &[IpNetwork], list: &[Exposed], step: Step) -> Result<(), NetError> {
+    async fn install(
+        &self,
+        cidrs: &[IpNetwork],
+        list: &[Exposed],
+        step: Step,
+    ) -> Result<(), NetError> {
         let nl = &self.nl;
         let name = &self.bridges.weave;
         let (mut wanted, gone): (Vec<_>, Vec<_>) = cidrs
@@ -522,7 +558,9 @@ impl Exposure {
             Err(NetError::NoProgram(_)) if list.is_empty() => {}
             applied => applied?,
         }
-        self.traffic_rules.expose(gateway::subnets(&addresses)).await
+        self.traffic_rules
+            .expose(gateway::subnets(&addresses))
+            .await
     }
 }
 

@@ -41,7 +41,11 @@ impl ExternalSubnets {
     pub(crate) async fn reserve(&mut self, nl: &Netlink, bridge: u32) -> Result<(), NetError> {
         let used = self.table.external().map(|entry| entry.network.subnet);
         let wanted = Vec::from_iter(used.filter(|subnet| self.table.is_custom(*subnet)));
-        for &subnet in self.reserved.iter().filter(|subnet| !wanted.contains(subnet)) {
+        for &subnet in self
+            .reserved
+            .iter()
+            .filter(|subnet| !wanted.contains(subnet))
+        {
             routes::release_subnet(nl, bridge, subnet.into()).await?;
         }
         self.reserved = wanted;

@@ -102,7 +102,9 @@ impl Start<'_> {
                 Err("--no-fastdp".to_owned())
             }
             DatapathChoice::Bpf => Ok(self.bpf().await.map_err(|error| refuse("bpf", error))?),
-            DatapathChoice::Ovs => Ok(self.ovs(None).await.map_err(|error| refuse("ovs", error))?),
+            DatapathChoice::Ovs => {
+                Ok(self.ovs(None).await.map_err(|error| refuse("ovs", error))?)
+            }
             DatapathChoice::Auto => self.auto().await,
         };
         if fast_path.is_err() {
@@ -164,7 +166,13 @@ impl Start<'_> {
         let node = self.node.clone();
         let on_heartbeat =
             Box::new(move |heartbeat| node.offer(Input::Path(PathInput::Heartbeat(heartbeat))));
-        let switch = OpenVswitch::new(client, programs, &self.config.paths.run_dir, adopts, on_heartbeat)?;
+        let switch = OpenVswitch::new(
+            client,
+            programs,
+            &self.config.paths.run_dir,
+            adopts,
+            on_heartbeat,
+        )?;
         let mut backend = ActiveBackend::Ovs(Box::new(switch));
         self.connect(&mut backend).await?;
         // The devices for peers with other ports would keep sending flow misses to the earlier daemon.
@@ -177,7 +185,9 @@ impl Start<'_> {
         }
         tracing::info!(datapath = DATAPATH, "The fast path uses Open vSwitch");
         if self.config.options.copy_dscp {
-            tracing::warn!("Open vSwitch does not copy the DSCP: --copy-dscp applies to sleeve only");
+            tracing::warn!(
+                "Open vSwitch does not copy the DSCP: --copy-dscp applies to sleeve only"
+            );
         }
         if let Err(why) = backend.programs() {
             tracing::warn!(error = %why, "{UNCHECKED}");

@@ -69,7 +69,8 @@ impl Firewall {
 
     /// Has the rules adapted to the host's interfaces.
     pub(crate) fn adapt(&self, links: &[Link]) {
-        self.wanted.send_modify(|wanted| wanted.links = links.into());
+        self.wanted
+            .send_modify(|wanted| wanted.links = links.into());
     }
 
     /// Has traffic from outside to these ranges left unmasqueraded (`--no-masq-local`).
@@ -88,7 +89,11 @@ pub(crate) async fn follow(host: Arc<Shared>) {
     let mut wanted = host.firewall.wanted.subscribe();
     let mut gateways = host.firewall.gateway_rules.changes();
     loop {
-        let Wanted { links, ranges, peers } = wanted.borrow_and_update().clone();
+        let Wanted {
+            links,
+            ranges,
+            peers,
+        } = wanted.borrow_and_update().clone();
         if !links.is_empty() {
             if let Err(error) = host.exposure.adapt(&links).await {
                 let fault = "the firewall rules between weave and other bridges are out of date";
@@ -133,13 +138,20 @@ pub(crate) async fn repair(host: Arc<Shared>) {
         }
         let began = Instant::now();
         let mut repairs = Repairs::default();
-        let backends = if is_poll { Backends::Legacy } else { Backends::All };
+        let backends = if is_poll {
+            Backends::Legacy
+        } else {
+            Backends::All
+        };
         traffic_rules.repair(backends, &mut repairs).await;
         if !is_poll {
             host.firewall.changed.send_replace(());
             host.exposure.repair_rules(&mut repairs).await;
             host.firewall.port_rules.repair(&mut repairs).await;
-            host.firewall.gateway_rules.repair(&host, &mut repairs).await;
+            host.firewall
+                .gateway_rules
+                .repair(&host, &mut repairs)
+                .await;
         }
         let mut pause = (began.elapsed() * PAUSE_FACTOR).min(MAX_PAUSE);
         if !repairs.is_empty() {
@@ -170,13 +182,18 @@ async fn has_failed(host: &Shared) -> bool {
 
 /// Waits until the rules may have changed, or a retry is due. Returns `true` if all rules have to be checked, and `false`
 /// if only legacy iptables is due for its periodic check.
-async fn wait_for_change(subscription: Option<&Subscription>, host: &Shared, retry_at: Instant) -> bool {
+async fn wait_for_change(
+    subscription: Option<&Subscription>,
+    host: &Shared,
+    retry_at: Instant,
+) -> bool {
     let Some(subscription) = subscription else {
         tokio::time::sleep(INTERVAL).await;
         return true;
     };
     loop {
-        match tokio::time::timeout_at(weave_linux::ticks::next(INTERVAL), subscription.wait()).await {
+        match tokio::time::timeout_at(weave_linux::ticks::next(INTERVAL), subscription.wait()).await
+        {
             Ok(Ok(())) => return true,
             Ok(Err(error)) => {
                 tracing::debug!(%error, "the subscription to firewall changes has failed");

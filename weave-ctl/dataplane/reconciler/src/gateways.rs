@@ -47,7 +47,11 @@ pub(crate) struct Surroundings<'a> {
 
 impl Gateways {
     /// Makes the bridge with the address of a gateway work as that, and returns it.
-    pub(crate) async fn open(&mut self, around: &mut Surroundings<'_>, gateway: Cidr) -> Result<Link> {
+    pub(crate) async fn open(
+        &mut self,
+        around: &mut Surroundings<'_>,
+        gateway: Cidr,
+    ) -> Result<Link> {
         let Shared { nl, config, .. } = around.host;
         let entry = around
             .networks
@@ -103,7 +107,10 @@ impl Gateways {
             programs.set_gateways(&entries)?;
         }
 
-        for link in devices.iter().filter(|device| named_bridge::is_link(device)) {
+        for link in devices
+            .iter()
+            .filter(|device| named_bridge::is_link(device))
+        {
             if entries.values().all(|gateway| gateway.link != link.index) {
                 nl.delete(link).await?;
             }
@@ -164,7 +171,12 @@ impl Gateways {
     }
 
     /// Attaches programs to a device, unless it has those of this daemon.
-    async fn filter(&mut self, around: &mut Surroundings<'_>, device: &Link, hooks: &[Hook]) -> Result<()> {
+    async fn filter(
+        &mut self,
+        around: &mut Surroundings<'_>,
+        device: &Link,
+        hooks: &[Hook],
+    ) -> Result<()> {
         let nl = &around.host.nl;
         let programs = around.overlays.port_programs().map_err(|why| {
             anyhow!("this host cannot isolate a named network, because that needs BPF: {why}")
@@ -224,9 +236,12 @@ impl Gateways {
 
     /// Returns the bridge whose network has this address, with its interface index.
     fn bridge_with(&self, address: IpNetwork) -> Option<(&u32, &NetworkBridge)> {
-        self.bridges
-            .iter()
-            .find(|(_, bridge)| bridge.subnets.iter().any(|subnet| subnet.contains(address.ip())))
+        self.bridges.iter().find(|(_, bridge)| {
+            bridge
+                .subnets
+                .iter()
+                .any(|subnet| subnet.contains(address.ip()))
+        })
     }
 }
 

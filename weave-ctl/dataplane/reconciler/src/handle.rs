@@ -72,7 +72,9 @@ impl Shared {
 }
 
 /// Token of a port that waits for its rules. While it exists, no repair brings the port up.
-pub struct PortHold(#[expect(dead_code, reason = "the worker has a weak reference")] pub(crate) Arc<()>);
+pub struct PortHold(
+    #[expect(dead_code, reason = "the worker has a weak reference")] pub(crate) Arc<()>,
+);
 
 impl HostHandle {
     /// Returns the settings in effect, which lack the IPv6 range if the host cannot use it.
@@ -134,7 +136,9 @@ impl HostHandle {
         let checked = self.0.ask(Command::CheckIsolation).await?;
 
         checked.map_err(|why| {
-            RequestError::BadRequest(format!("this host can have only the default network: {why}"))
+            RequestError::BadRequest(format!(
+                "this host can have only the default network: {why}"
+            ))
         })
     }
 
@@ -160,10 +164,15 @@ impl HostHandle {
             .ask(|answer| Command::Admit(Box::new(port), answer))
             .await?;
         let hold = hold.map_err(|error| {
-            RequestError::Internal(format!("cannot check the container's source addresses: {error}"))
+            RequestError::Internal(format!(
+                "cannot check the container's source addresses: {error}"
+            ))
         })?;
         self.0.node.started().await?;
-        let isolated = self.0.ask(|answer| Command::Isolate(ifindex, answer)).await?;
+        let isolated = self
+            .0
+            .ask(|answer| Command::Isolate(ifindex, answer))
+            .await?;
         isolated.map_err(|error| RequestError::BadRequest(format!("{error:#}")))?;
         self.adopt_secondary_ports(primary, Vec::new()).await?;
         Ok(hold)
@@ -177,7 +186,10 @@ impl HostHandle {
     pub async fn open_gateway(&self, gateway: Cidr) -> Result<Link, RequestError> {
         self.0.node.started().await?;
 
-        let opened = self.0.ask(|answer| Command::OpenGateway(gateway, answer)).await?;
+        let opened = self
+            .0
+            .ask(|answer| Command::OpenGateway(gateway, answer))
+            .await?;
         let bridge = opened.map_err(|error| RequestError::BadRequest(format!("{error:#}")))?;
 
         let installed = self.0.firewall.gateway_rules.install(&self.0).await;
@@ -257,7 +269,13 @@ impl HostHandle {
     }
 
     async fn check_peers_stay_reachable(&self, cidrs: &[IpNetwork]) -> Result<(), RequestError> {
-        let peers = self.0.node.report(Detail::All).await?.report.peer_addresses();
+        let peers = self
+            .0
+            .node
+            .report(Detail::All)
+            .await?
+            .report
+            .peer_addresses();
         for &address in cidrs {
             let found = overlap::cut_off_peer(
                 self.netlink(),
@@ -280,7 +298,11 @@ impl HostHandle {
     ///
     /// # Errors
     /// Same as [`Self::expose`].
-    pub async fn hide(&self, cidrs: &[IpNetwork], purpose: Option<Use>) -> Result<(), RequestError> {
+    pub async fn hide(
+        &self,
+        cidrs: &[IpNetwork],
+        purpose: Option<Use>,
+    ) -> Result<(), RequestError> {
         if self.0.exposure.hide(cidrs, purpose).await? {
             self.settle().await?;
 
@@ -322,7 +344,9 @@ impl HostHandle {
     pub async fn complete(&self, report: NodeReport) -> Result<Report, RequestError> {
         let config = self.config();
         let report = Arc::new(report);
-        let asked = self.0.ask(|answer| Command::Report(Arc::clone(&report), answer));
+        let asked = self
+            .0
+            .ask(|answer| Command::Report(Arc::clone(&report), answer));
         let mut report = match time_limit::within(REPORT_LIMIT, "the kernel", asked).await {
             Ok(complete) => complete?,
             Err(_) => Report {
@@ -336,9 +360,12 @@ impl HostHandle {
         report.router.trusted_subnets = config.options.trusted_subnets.texts().collect();
         report.router.peers_behind = config.options.peers_behind.texts().collect();
         for (address, device) in refused::senders(self.0.nl.ns()).await {
-            let text =
-                format!("weave's own firewall rules drop what {address} sends to its ports through {device}");
-            report.notices.insert(weave_api_types::Notice::PeerDropped(text));
+            let text = format!(
+                "weave's own firewall rules drop what {address} sends to its ports through {device}"
+            );
+            report
+                .notices
+                .insert(weave_api_types::Notice::PeerDropped(text));
         }
         report.host_addresses = self.0.exposure.status();
         report.repairs = self.0.repairs.report();

@@ -61,7 +61,9 @@ pub(crate) async fn update(host: &Shared) -> Result<()> {
     }
 
     let changed = match wanted {
-        Some(route) => resolved::route_domain(&options.weave_bridge, &options.dns_domain, route.server).await,
+        Some(route) => {
+            resolved::route_domain(&options.weave_bridge, &options.dns_domain, route.server).await
+        }
         None => resolved::revert(&options.weave_bridge).await,
     };
     changed.context("cannot configure systemd-resolved with resolvectl")?;

@@ -70,7 +70,8 @@ impl Isolation {
             let is_known = known
                 .in_force()
                 .any(|other| other.network.subnet.range().overlaps(range));
-            let is_inside = |ip: &IpAddr| matches!(ip, IpAddr::V4(ip) if range.contains(ip.to_bits()));
+            let is_inside =
+                |ip: &IpAddr| matches!(ip, IpAddr::V4(ip) if range.contains(ip.to_bits()));
             !is_known && self.ports.values().flat_map(addresses).any(is_inside)
         });
         if self.forgotten.is_empty() {
@@ -88,7 +89,10 @@ impl Isolation {
     /// Replaces all ports; [`Self::write`] applies them.
     pub(crate) fn set_ports(&mut self, bridge: u32, ports: &[PortInfo]) {
         self.bridge = bridge;
-        self.ports = ports.iter().map(|port| (port.ifindex, port.clone())).collect();
+        self.ports = ports
+            .iter()
+            .map(|port| (port.ifindex, port.clone()))
+            .collect();
     }
 
     /// Applies the addresses of a new or changed port.
@@ -112,7 +116,12 @@ impl Isolation {
     }
 
     /// Makes sure that the maps have the node's current table and this port. The faults of other ports do not count.
-    pub(crate) fn confirm(&mut self, host: &Shared, overlays: &mut Overlays, ifindex: u32) -> Result<()> {
+    pub(crate) fn confirm(
+        &mut self,
+        host: &Shared,
+        overlays: &mut Overlays,
+        ifindex: u32,
+    ) -> Result<()> {
         let refreshed = self.refresh(host, overlays);
         if !self.is_written {
             return refreshed;

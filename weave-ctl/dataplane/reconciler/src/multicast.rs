@@ -74,7 +74,10 @@ impl Port {
     /// Returns the ID of the container's namespace, and the index of its interface there; `None` if it gets all groups.
     fn followed_end(&self, host: &Shared) -> Option<(i32, u32)> {
         // A sandbox cannot send the messages that would tell of a change.
-        if self.mac.is_none() || self.readings >= MAX_READINGS || host.policy.may_be_sandbox(&self.link) {
+        if self.mac.is_none()
+            || self.readings >= MAX_READINGS
+            || host.policy.may_be_sandbox(&self.link)
+        {
             return None;
         }
         self.link.peer_nsid.zip(self.link.peer)
@@ -86,7 +89,8 @@ pub(crate) async fn follow(host: Arc<Shared>) {
     loop {
         let Err(error) = follow_bridge(&host).await;
         tracing::debug!(%error, "this host gets all multicast for now");
-        host.listeners.send_modify(|listeners| listeners.ports.clear());
+        host.listeners
+            .send_modify(|listeners| listeners.ports.clear());
         host.node.tell(Input::Groups(None)).await;
         sleep(SOON).await;
     }
@@ -174,7 +178,8 @@ async fn read(
     if let Some(all) = &mut all {
         all.extend(listed.values().flatten());
     }
-    host.listeners.send_modify(|listeners| listeners.ports = listed);
+    host.listeners
+        .send_modify(|listeners| listeners.ports = listed);
     host.node.tell(Input::Groups(all)).await;
     Ok(())
 }

@@ -26,7 +26,9 @@ use weave_types::allowed::AllowedAddresses;
 use weave_types::name::ShortId;
 
 use crate::devices::bridge_config;
-use crate::fast_path::{ActiveBackend, FastPath, Start, load_without_forwarding, port_fault, receive_vxlan};
+use crate::fast_path::{
+    ActiveBackend, FastPath, Start, load_without_forwarding, port_fault, receive_vxlan,
+};
 use crate::handle::Shared;
 use crate::{Config, Repairs};
 
@@ -186,10 +188,13 @@ impl Overlays {
 
     /// Returns whether the interface with this index is a VXLAN device, the xfrm device or the TAP.
     pub(crate) fn has_device(&self, index: u32) -> bool {
-        let has_vxlan = |backend: &ActiveBackend| backend.vxlans().values().any(|vxlan| *vxlan == index);
+        let has_vxlan =
+            |backend: &ActiveBackend| backend.vxlans().values().any(|vxlan| *vxlan == index);
         self.backend().is_some_and(has_vxlan)
             || self.programs().and_then(Datapath::esp_device) == Some(index)
-            || self.engine().is_some_and(|engine| engine.ifindex() == index)
+            || self
+                .engine()
+                .is_some_and(|engine| engine.ifindex() == index)
     }
 
     pub(crate) fn set_short_id(&mut self, id: ShortId) -> anyhow::Result<()> {
@@ -214,7 +219,10 @@ impl Overlays {
     }
 
     /// Sets the addresses that each host may use, if BPF programs forward the frames. Otherwise sleeve checks them.
-    pub(crate) fn set_allowed(&mut self, allowed: Option<Arc<AllowedAddresses>>) -> anyhow::Result<()> {
+    pub(crate) fn set_allowed(
+        &mut self,
+        allowed: Option<Arc<AllowedAddresses>>,
+    ) -> anyhow::Result<()> {
         if self.is_bpf()
             && let Some(datapath) = self.programs_mut()
         {
@@ -233,7 +241,11 @@ impl Overlays {
 
     /// Sets the MAC addresses of this host's containers, which no other peer may claim. `by_address` also has those
     /// that are not protected.
-    pub(crate) fn set_container_macs(&mut self, macs: BTreeSet<Mac>, by_address: BTreeMap<IpAddr, Mac>) {
+    pub(crate) fn set_container_macs(
+        &mut self,
+        macs: BTreeSet<Mac>,
+        by_address: BTreeMap<IpAddr, Mac>,
+    ) {
         if let Ok(backend) = &mut self.fastdp {
             backend.set_container_macs(&macs);
         }
@@ -310,7 +322,11 @@ impl Overlays {
                 }
                 receive_vxlan(backend, &host.nl, bridge, &host.config, port).await
             };
-            repairs.add("overlay", format!("{} {fault}", vxlan_name(port)), result.await);
+            repairs.add(
+                "overlay",
+                format!("{} {fault}", vxlan_name(port)),
+                result.await,
+            );
             was_broken = true;
         }
         was_broken
@@ -324,7 +340,10 @@ impl Overlays {
         };
         let mut low = tables.peers.range(..u32::from(ShortId::PREFERRED.start));
         let refuses = low.any(|(_, hop)| hop.flags & NextHop::ENCRYPTED != 0);
-        let vxlans = backend.vxlans().values().filter_map(|index| find(links, *index));
+        let vxlans = backend
+            .vxlans()
+            .values()
+            .filter_map(|index| find(links, *index));
         for link in vxlans.filter(|link| link.refuses_gso != refuses) {
             nl.refuse_gso(link, refuses).await?;
         }
@@ -341,7 +360,12 @@ impl Overlays {
     ) {
         let Ok(sleeve) = &self.sleeve else { return };
         let found = find(links, sleeve.engine().ifindex());
-        let fault = port_fault(self.backend(), found, (bridge, tap_flags(&self.fastdp)), links);
+        let fault = port_fault(
+            self.backend(),
+            found,
+            (bridge, tap_flags(&self.fastdp)),
+            links,
+        );
         let error = sleeve.engine().error();
         let (fault, renew) = match (fault, error) {
             (Some(fault), _) if found.is_none() => (fault.to_owned(), true),

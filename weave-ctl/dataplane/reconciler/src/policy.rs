@@ -135,7 +135,8 @@ pub(crate) async fn run(host: Arc<Shared>, dns: Option<Dns>) {
     let mut firewall = host.firewall.changes();
     let mut commands = kernel.commands.1.lock().await;
     let mut is_enabled = false;
-    let mut samples = tokio::time::interval_at(weave_linux::ticks::origin().into(), SAMPLE_INTERVAL);
+    let mut samples =
+        tokio::time::interval_at(weave_linux::ticks::origin().into(), SAMPLE_INTERVAL);
     samples.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Skip);
     loop {
         let fault = tokio::select! {
@@ -178,7 +179,9 @@ pub(crate) async fn run(host: Arc<Shared>, dns: Option<Dns>) {
         };
         if let Some(fault) = fault {
             host.repairs.add("policy", fault, Ok::<_, NetError>(()));
-            host.node.tell(Input::Policy(PolicyInput::KernelChanged)).await;
+            host.node
+                .tell(Input::Policy(PolicyInput::KernelChanged))
+                .await;
         }
     }
 }
@@ -221,7 +224,9 @@ impl Kernel {
     /// Returns whether a port is a sandbox's, or may be.
     pub(crate) fn may_be_sandbox(&self, link: &Link) -> bool {
         let enforced = self.enforced.borrow();
-        let port = enforced.as_ref().and_then(|world| world.ports.get(&link.index));
+        let port = enforced
+            .as_ref()
+            .and_then(|world| world.ports.get(&link.index));
         match port.and_then(|port| port.workload.as_ref()) {
             Some(workload) => workload.egress.is_some(),
             None => link.marks.contains(&Mark::Restricted),
@@ -241,7 +246,12 @@ impl Kernel {
         let world = snapshot.world;
 
         let filtered = |port| crate::ports::filtered(&host.config, port, &snapshot.sources);
-        let ports = BTreeMap::from_iter(snapshot.ports.iter().map(|port| (port.ifindex, filtered(port))));
+        let ports = BTreeMap::from_iter(
+            snapshot
+                .ports
+                .iter()
+                .map(|port| (port.ifindex, filtered(port))),
+        );
         let mut state = self.state.lock().await;
         state.publish(&self.enforced, Arc::clone(&world));
         let mut enforced = state.enforce(&host.nl, &world, &ports).await;
@@ -249,7 +259,12 @@ impl Kernel {
         if let Ok(failed) = &mut enforced
             && !state.after_nat
         {
-            failed.extend(state.guards.update(&host.nl, &world, &snapshot.interfaces).await);
+            failed.extend(
+                state
+                    .guards
+                    .update(&host.nl, &world, &snapshot.interfaces)
+                    .await,
+            );
         }
         match enforced {
             Ok(failed_ports) => Enforcement {
@@ -294,11 +309,15 @@ async fn exits(nl: &Netlink, bridge: &str) -> Result<Vec<Exit>, NetError> {
     let bridge = nl.link(bridge).await?;
     // IPVS translates in the host's stack, from where a packet may take any interface.
     let has_ipvs = Path::new("/proc/self/net/ip_vs").exists();
-    let others = nl.links().await?.into_iter().filter(|link| match link.master {
-        _ if bridge::is_port(&link.name) => false,
-        Some(master) => master == bridge.index,
-        None => has_ipvs && link.index != bridge.index && link.name != "lo",
-    });
+    let others = nl
+        .links()
+        .await?
+        .into_iter()
+        .filter(|link| match link.master {
+            _ if bridge::is_port(&link.name) => false,
+            Some(master) => master == bridge.index,
+            None => has_ipvs && link.index != bridge.index && link.name != "lo",
+        });
     let others = others.map(|link| (Hook::Exit, link.index, link.name));
     Ok(others
         .chain([(Hook::ToHost, bridge.index, bridge.name.clone())])
@@ -307,13 +326,18 @@ async fn exits(nl: &Netlink, bridge: &str) -> Result<Vec<Exit>, NetError> {
 
 impl State {
     fn load(&self) -> anyhow::Result<Enforcer> {
-        let host_nat = if self.after_nat { HostNat::On } else { HostNat::Off };
+        let host_nat = if self.after_nat {
+            HostNat::On
+        } else {
+            HostNat::Off
+        };
         block_in_place(|| Enforcer::load(&self.bpf_dir, host_nat, self.max_flows))
     }
 
     /// Loads the programs, if this host uses BPF. After a failure the first policy tries again, and reports it.
     fn preload(&mut self) {
-        if self.enforcer.is_none() && self.preloaded.is_none() && pins::dir(&self.bpf_dir).exists() {
+        if self.enforcer.is_none() && self.preloaded.is_none() && pins::dir(&self.bpf_dir).exists()
+        {
             self.preloaded = self.load().ok();
         }
     }
@@ -349,8 +373,12 @@ impl State {
         };
         let mut was_changed = block_in_place(|| enforcer.was_changed()).unwrap_or(true);
         for (ifindex, hook) in enforcer.filters() {
-            let has_filter = nl.has_filter(ifindex, hook.direction(), hook.priority()).await;
-            if matches!(has_filter, Ok(false)) && matches!(nl.link_by_index(ifindex).await, Ok(Some(_))) {
+            let has_filter = nl
+                .has_filter(ifindex, hook.direction(), hook.priority())
+                .await;
+            if matches!(has_filter, Ok(false))
+                && matches!(nl.link_by_index(ifindex).await, Ok(Some(_)))
+            {
                 enforcer.forget_filter((ifindex, hook));
                 was_changed = true;
             }
@@ -360,7 +388,8 @@ impl State {
         {
             was_changed |= block_in_place(|| enforcer.set_exits(&exits)).is_err();
         }
-        let pause = (start.elapsed() * CHECK_PAUSE_FACTOR).clamp(MIN_CHECK_INTERVAL, MAX_CHECK_INTERVAL);
+        let pause =
+            (start.elapsed() * CHECK_PAUSE_FACTOR).clamp(MIN_CHECK_INTERVAL, MAX_CHECK_INTERVAL);
         self.next_check = Some(Instant::now() + pause);
         if was_changed {
             self.flags = None;
@@ -378,8 +407,13 @@ impl State {
         // Pending samples of denied packets are read first, because they refer to rules and containers that this update
         // may remove.
         self.read_samples();
-        if self.after_nat && self.ports == *ports && block_in_place(|| self.follow_addresses(world))? {
-            self.routed.apply(nl.ns(), world, &self.bridge, true).await?;
+        if self.after_nat
+            && self.ports == *ports
+            && block_in_place(|| self.follow_addresses(world))?
+        {
+            self.routed
+                .apply(nl.ns(), world, &self.bridge, true)
+                .await?;
             return Ok(BTreeMap::new());
         }
         // Only a complete success lets the next change take the short way above.
@@ -387,7 +421,8 @@ impl State {
         let bridge = nl.link(&self.bridge).await?;
         let flags = self.flags.take();
         let has_gateways = !nl.links_where(|link| link.is_gateway).await?.is_empty();
-        let routes = !self.after_nat && (has_gateways || !expose::addresses(nl, &bridge).await?.is_empty());
+        let routes =
+            !self.after_nat && (has_gateways || !expose::addresses(nl, &bridge).await?.is_empty());
         let exits = if self.after_nat {
             exits(nl, &self.bridge).await?
         } else {
@@ -396,7 +431,10 @@ impl State {
         // These rules come first, as they vouch for packets by the address of a container. Their failure does not keep
         // the others from being updated.
         let is_router = routes || self.after_nat;
-        let routed = self.routed.apply(nl.ns(), world, &bridge.name, is_router).await;
+        let routed = self
+            .routed
+            .apply(nl.ns(), world, &bridge.name, is_router)
+            .await;
         let marked = self.marks.update(nl, world).await;
 
         let mut enforcer = match self.enforcer.take().or(self.preloaded.take()) {
@@ -404,7 +442,9 @@ impl State {
             None => self.load()?,
         };
         let written = async {
-            enforcer.flows.set_host_mac(bridge.mac.unwrap_or_default())?;
+            enforcer
+                .flows
+                .set_host_mac(bridge.mac.unwrap_or_default())?;
             let tables = block_in_place(|| self.compiler.compile(world));
             let untracked = connections::containers(nl, world, enforcer.untracked(&tables)).await;
             let host = self.after_nat.then_some(nl.ns());
@@ -414,15 +454,18 @@ impl State {
             let flags = if is_new { None } else { flags };
             self.restore_lookups(&enforcer, world);
             self.recall_names(nl, &mut enforcer, world, &tables).await?;
-            let failed =
-                block_in_place(|| self.write(&mut enforcer, world, (tables, flags), (ports, &exits)))?;
+            let failed = block_in_place(|| {
+                self.write(&mut enforcer, world, (tables, flags), (ports, &exits))
+            })?;
             // Further connections may have been accepted meanwhile.
             connections::track_existing(&untracked, host, &mut enforcer).await;
             let earlier = std::mem::replace(&mut self.world, Arc::clone(world));
             if (is_new || routes) && world.may_forbid_more_than(&earlier) {
-                let containers = connections::containers(nl, world, self.restricted().collect()).await;
+                let containers =
+                    connections::containers(nl, world, self.restricted().collect()).await;
                 let host = (routes || self.after_nat).then_some(nl.ns());
-                connections::end_forbidden(&containers, host, &mut enforcer, [&earlier, world]).await;
+                connections::end_forbidden(&containers, host, &mut enforcer, [&earlier, world])
+                    .await;
             }
             if failed.is_empty() {
                 self.ports.clone_from(ports);

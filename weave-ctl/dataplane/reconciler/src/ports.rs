@@ -224,7 +224,9 @@ impl Port {
 }
 
 async fn tell(host: &Shared, change: PortChange) {
-    host.node.tell(Input::Policy(PolicyInput::Ports(change))).await;
+    host.node
+        .tell(Input::Policy(PolicyInput::Ports(change)))
+        .await;
 }
 
 /// Looks for attached containers, whose addresses may be missing from the saved state, and tells the node.
@@ -233,13 +235,19 @@ pub(crate) async fn find_attached(host: Arc<Shared>) {
         let (_, exposed) = bridge::exposed(&host.nl, &host.config.options.weave_bridge).await?;
         let containers = ps::list_attached(&host.nl, &host.config.options.weave_bridge).await?;
         let containers = containers.into_iter().map(|c| (c.id, c.cidrs));
-        Ok::<_, NetError>(containers.chain([(expose::OWNER.to_owned(), exposed)]).collect())
+        Ok::<_, NetError>(
+            containers
+                .chain([(expose::OWNER.to_owned(), exposed)])
+                .collect(),
+        )
     };
     let found = found.await;
     if let Err(error) = &found {
         tracing::warn!(%error, "cannot look for attached containers");
     }
-    host.node.tell(Input::Attached(found.unwrap_or_default())).await;
+    host.node
+        .tell(Input::Attached(found.unwrap_or_default()))
+        .await;
 }
 
 const SOURCE_CHECK: Feature = Feature {
@@ -260,7 +268,9 @@ impl Ports {
     }
 
     fn entry(&mut self, ifindex: u32, name: &str) -> &mut Port {
-        self.by_index.entry(ifindex).or_insert_with(|| Port::new(name))
+        self.by_index
+            .entry(ifindex)
+            .or_insert_with(|| Port::new(name))
     }
 
     /// Attaches the BPF program to a port. Without the program, its traffic takes the bridge, and its source addresses are not
@@ -272,12 +282,20 @@ impl Ports {
         port: &PortInfo,
     ) -> Result<(), DatapathError> {
         let PortInfo { ifindex, name, .. } = port;
-        let has_networks = checked(config, port).is_some_and(|sender| sender.sources != Sources::None);
+        let has_networks =
+            checked(config, port).is_some_and(|sender| sender.sources != Sources::None);
         self.entry(*ifindex, name).with_sources = has_networks.then(|| port.clone());
-        let Some(datapath) = datapath else { return Ok(()) };
+        let Some(datapath) = datapath else {
+            return Ok(());
+        };
         // A floating address goes on working while the daemon restarts.
-        let is_adopted = has_networks && self.free.is_none() && datapath.sources().contains_key(ifindex);
-        let wanted = source(config, port, self.free.as_ref().unwrap_or(&FreeSources::new()));
+        let is_adopted =
+            has_networks && self.free.is_none() && datapath.sources().contains_key(ifindex);
+        let wanted = source(
+            config,
+            port,
+            self.free.as_ref().unwrap_or(&FreeSources::new()),
+        );
         let validated = if is_adopted {
             Ok(())
         } else {
@@ -295,7 +313,9 @@ impl Ports {
         SOURCE_CHECK.record_at(*ifindex, attached.as_ref().map(|_| ()));
         match attached {
             // A short-lived container may be gone already.
-            Err(error) if nix::net::if_::if_nametoindex(name.as_str()) == Ok(*ifindex) => Err(error),
+            Err(error) if nix::net::if_::if_nametoindex(name.as_str()) == Ok(*ifindex) => {
+                Err(error)
+            }
             _ => Ok(()),
         }
     }
@@ -313,12 +333,19 @@ impl Ports {
         match bridge::pin_mac(&host.nl, link, earlier, wanted).await {
             Ok(()) => known.pinned = wanted,
             // The container has ended, or the next reconciliation tries again.
-            Err(error) => tracing::debug!(%error, "a container's MAC address is not pinned to its port"),
+            Err(error) => {
+                tracing::debug!(%error, "a container's MAC address is not pinned to its port")
+            }
         }
     }
 
     /// Sets the additional source addresses of containers.
-    pub(crate) fn set_free_sources(&mut self, config: &Config, overlays: &mut Overlays, free: FreeSources) {
+    pub(crate) fn set_free_sources(
+        &mut self,
+        config: &Config,
+        overlays: &mut Overlays,
+        free: FreeSources,
+    ) {
         self.free = Some(free);
         let affected = Vec::from_iter(
             self.by_index
@@ -417,7 +444,13 @@ impl Ports {
     }
 
     /// Attaches the BPF programs to all ports, and forgets deleted ones. `links` are all interfaces of the host.
-    pub(crate) async fn scan(&mut self, host: &Shared, overlays: &mut Overlays, bridge: u32, links: &[Link]) {
+    pub(crate) async fn scan(
+        &mut self,
+        host: &Shared,
+        overlays: &mut Overlays,
+        bridge: u32,
+        links: &[Link],
+    ) {
         let alive: BTreeSet<u32> = links.iter().map(|link| link.index).collect();
         let present = links
             .iter()
@@ -430,7 +463,12 @@ impl Ports {
         let ports: Vec<PortInfo> = present.values().map(|link| info(link)).collect();
         let senders = ports.iter().filter_map(|port| checked(&host.config, port));
         let all = ports.iter().filter_map(|port| port.sender.as_ref());
-        let by_address = all.flat_map(|sender| sender.addresses.iter().map(|address| (*address, sender.mac)));
+        let by_address = all.flat_map(|sender| {
+            sender
+                .addresses
+                .iter()
+                .map(|address| (*address, sender.mac))
+        });
         let mut protected: BTreeSet<Mac> = senders.map(|sender| sender.mac).collect();
         protected.extend(
             links
@@ -447,7 +485,9 @@ impl Ports {
             let known = known
                 .chain(datapath.limited())
                 .chain(datapath.maps().member_ports());
-            for index in BTreeSet::from_iter(known.filter(|index| !present.contains_key(index)).copied()) {
+            for index in
+                BTreeSet::from_iter(known.filter(|index| !present.contains_key(index)).copied())
+            {
                 forget(datapath, index);
             }
         }
@@ -456,7 +496,11 @@ impl Ports {
             let _logged = self.attach_program(&host.config, overlays.programs_mut(), port);
             self.pin_mac(host, link).await;
         }
-        tell(host, PortChange::Scanned(ports, alive.into_iter().collect())).await;
+        tell(
+            host,
+            PortChange::Scanned(ports, alive.into_iter().collect()),
+        )
+        .await;
     }
 
     /// Sets the ports down whose addresses this ephemeral host may not use, and takes such addresses from the bridge.
@@ -497,7 +541,8 @@ impl Ports {
         let can_isolate = overlays.port_programs().is_ok();
         let mut deadlines = Vec::new();
         for link in links.iter().filter(|link| !link.is_unfinished) {
-            let looks_ours = is_port(&link.name) && link.master.is_none_or(|master| master == bridge.index);
+            let looks_ours =
+                is_port(&link.name) && link.master.is_none_or(|master| master == bridge.index);
             if !looks_ours && !self.by_index.contains_key(&link.index) {
                 continue;
             }
@@ -515,7 +560,9 @@ impl Ports {
                 lacks_isolation,
             };
             match facts.verdict() {
-                Verdict::Open => deadlines.extend(port.open(host, now, link, bridge, repairs).await),
+                Verdict::Open => {
+                    deadlines.extend(port.open(host, now, link, bridge, repairs).await)
+                }
                 Verdict::Leave => deadlines.extend(port.leave(now, facts)),
                 Verdict::Closed(reason) => {
                     if let Err(error) = port.close(host, link, reason).await {

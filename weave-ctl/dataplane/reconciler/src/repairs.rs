@@ -38,7 +38,12 @@ struct Repair {
 
 impl Repairs {
     /// Adds an item with the result of its repair.
-    pub fn add(&mut self, kind: &'static str, fault: impl Into<String>, done: Result<(), impl Display>) {
+    pub fn add(
+        &mut self,
+        kind: &'static str,
+        fault: impl Into<String>,
+        done: Result<(), impl Display>,
+    ) {
         let error = done.err().map(|error| error.to_string());
         let fault = fault.into();
         self.0.push(Repair { kind, fault, error });
@@ -53,7 +58,12 @@ impl Repairs {
     /// Joins the descriptions of the first [`MAX_ITEMS`] items; `None` if there are none.
     fn text(&self, describe: impl Fn(&Repair) -> Option<String>) -> Option<String> {
         let all: Vec<String> = self.0.iter().filter_map(describe).collect();
-        let named = all.iter().take(MAX_ITEMS).cloned().collect::<Vec<_>>().join("; ");
+        let named = all
+            .iter()
+            .take(MAX_ITEMS)
+            .cloned()
+            .collect::<Vec<_>>()
+            .join("; ");
         match all.len().saturating_sub(MAX_ITEMS) {
             _ if all.is_empty() => None,
             0 => Some(named),
@@ -135,7 +145,11 @@ impl History {
             *self.counts.entry(repair.kind).or_default() += 1;
         }
         let done = repairs.text(|r| r.error.is_none().then(|| r.fault.clone()));
-        let failed = repairs.text(|r| r.error.as_ref().map(|error| format!("{}: {error}", r.fault)));
+        let failed = repairs.text(|r| {
+            r.error
+                .as_ref()
+                .map(|error| format!("{}: {error}", r.fault))
+        });
         let texts = [
             done.as_ref()
                 .map(|text| format!("Repaired what another program had changed: {text}")),
@@ -222,7 +236,11 @@ mod tests {
     fn long_lists_are_shortened() {
         let mut repairs = Repairs::default();
         for n in 0..7 {
-            repairs.add("container", format!("veth{n} was down"), Ok::<_, String>(()));
+            repairs.add(
+                "container",
+                format!("veth{n} was down"),
+                Ok::<_, String>(()),
+            );
         }
         let text = repairs.text(|r| Some(r.fault.clone())).unwrap();
         assert!(text.ends_with("veth4 was down; and 2 more"), "{text}");

@@ -55,16 +55,18 @@ pub(crate) fn complete(
         report.router.macs = macs(overlays, config.name, &peers);
     }
     let mut counters = counters(overlays);
-    report.sleeve = Some(match overlays.sleeve.as_ref().map(|sleeve| sleeve.engine()) {
-        Ok(engine) => weave_api_types::Sleeve {
-            problem: engine.error(),
-            counters: counters.remove(SLEEVE).unwrap_or_default(),
+    report.sleeve = Some(
+        match overlays.sleeve.as_ref().map(|sleeve| sleeve.engine()) {
+            Ok(engine) => weave_api_types::Sleeve {
+                problem: engine.error(),
+                counters: counters.remove(SLEEVE).unwrap_or_default(),
+            },
+            Err(why) => weave_api_types::Sleeve {
+                problem: Some(why.to_string()),
+                ..Default::default()
+            },
         },
-        Err(why) => weave_api_types::Sleeve {
-            problem: Some(why.to_string()),
-            ..Default::default()
-        },
-    });
+    );
     let fast = report.fast_datapath.get_or_insert_default();
     let backend = overlays.fastdp.as_ref().map_err(|why| why.as_str());
     match backend.and_then(ActiveBackend::programs) {
@@ -122,7 +124,11 @@ pub(crate) fn refusals(node: &NodeReport, overlays: &Overlays, ports: &Ports) ->
             address,
             mac: (!is_own_mac).then(|| mac_text(refused.mac)),
             holder: holder.cloned(),
-            allowed: ports.allowed(ifindex).iter().map(ToString::to_string).collect(),
+            allowed: ports
+                .allowed(ifindex)
+                .iter()
+                .map(ToString::to_string)
+                .collect(),
             seconds_ago: Duration::from(now)
                 .saturating_sub(Duration::from_nanos(refused.time_ns))
                 .as_secs(),
@@ -169,7 +175,9 @@ pub(crate) fn unallowed(
 /// Returns the packet counters of the overlays that work, by overlay.
 pub(crate) fn counters(overlays: &Overlays) -> BTreeMap<&'static str, BTreeMap<String, u64>> {
     let named = |(name, count): (&str, u64)| (name.to_owned(), count);
-    let fast = overlays.backend().and_then(|backend| backend.verdicts().ok());
+    let fast = overlays
+        .backend()
+        .and_then(|backend| backend.verdicts().ok());
     let fast = fast.map(|counts| (FASTDP, counts.into_iter().map(named).collect()));
     let names = sleeve::counters::Counters::NAMES.into_iter();
     let slow = overlays.engine().map(|engine| engine.counters().values());
@@ -192,12 +200,26 @@ impl Peers<'_> {
 }
 
 /// Returns the traffic counters of a neighbour, by overlay.
-fn traffic(overlays: &Overlays, peer: Option<PeerName>, path: ReportedPath) -> BTreeMap<String, Traffic> {
+fn traffic(
+    overlays: &Overlays,
+    peer: Option<PeerName>,
+    path: ReportedPath,
+) -> BTreeMap<String, Traffic> {
     let fastdp = overlays.backend().zip(path.fast_path);
     let fastdp = fastdp.and_then(|(backend, id)| backend.traffic(id.get()).ok());
     let sleeve = overlays.engine().and_then(|engine| engine.traffic(peer?));
-    let fastdp = fastdp.map(|t| (FASTDP, [t.packets_in, t.bytes_in, t.packets_out, t.bytes_out]));
-    let sleeve = sleeve.map(|t| (SLEEVE, [t.packets_in, t.bytes_in, t.packets_out, t.bytes_out]));
+    let fastdp = fastdp.map(|t| {
+        (
+            FASTDP,
+            [t.packets_in, t.bytes_in, t.packets_out, t.bytes_out],
+        )
+    });
+    let sleeve = sleeve.map(|t| {
+        (
+            SLEEVE,
+            [t.packets_in, t.bytes_in, t.packets_out, t.bytes_out],
+        )
+    });
     let entry = |(overlay, [packets_in, bytes_in, packets_out, bytes_out]): (&str, [u64; 4])| {
         let traffic = Traffic {
             packets_in,
@@ -214,7 +236,8 @@ fn traffic(overlays: &Overlays, peer: Option<PeerName>, path: ReportedPath) -> B
 fn macs(overlays: &Overlays, own: PeerName, peers: &Peers<'_>) -> Vec<weave_api_types::Mac> {
     let mut macs: Vec<_> = match (&overlays.fastdp, &overlays.sleeve) {
         (Ok(backend), _) => {
-            let owner = |id: Option<u32>| id.map_or(Some(own), |id| peers.short_ids.get(&id).copied());
+            let owner =
+                |id: Option<u32>| id.map_or(Some(own), |id| peers.short_ids.get(&id).copied());
             let learnt = backend.learnt_macs().unwrap_or_default().into_iter();
             learnt
                 .filter_map(|learnt| Some((learnt.mac, owner(learnt.peer)?, learnt.age)))
@@ -222,7 +245,9 @@ fn macs(overlays: &Overlays, own: PeerName, peers: &Peers<'_>) -> Vec<weave_api_
         }
         (_, Ok(sleeve)) => {
             let known = sleeve.engine().macs().into_iter();
-            known.map(|known| (known.mac, known.peer, known.age)).collect()
+            known
+                .map(|known| (known.mac, known.peer, known.age))
+                .collect()
         }
         _ => Vec::new(),
     };
@@ -232,7 +257,9 @@ fn macs(overlays: &Overlays, own: PeerName, peers: &Peers<'_>) -> Vec<weave_api_
         mac: mac_text(mac),
         name: owner.to_string(),
         nick_name: peers.nickname(owner),
-        last_seen: weave_types::calendar::rfc3339(now.checked_sub(age).unwrap_or(SystemTime::UNIX_EPOCH)),
+        last_seen: weave_types::calendar::rfc3339(
+            now.checked_sub(age).unwrap_or(SystemTime::UNIX_EPOCH),
+        ),
     };
     macs.into_iter().map(entry).collect()
 }
@@ -289,7 +316,8 @@ fn next_hops(
     peers: &Peers<'_>,
 ) -> Vec<weave_api_types::NextHop> {
     let hops = backend.next_hops().unwrap_or_default().into_iter();
-    let usable = hops.filter(|(_, hop)| hop.flags & (NextHop::USABLE | NextHop::SLEEVE) == NextHop::USABLE);
+    let usable =
+        hops.filter(|(_, hop)| hop.flags & (NextHop::USABLE | NextHop::SLEEVE) == NextHop::USABLE);
     let describe = |(id, hop): (u32, NextHop)| {
         let peer = peers.short_ids.get(&id)?;
         Some(weave_api_types::NextHop {
@@ -297,7 +325,10 @@ fn next_hops(
             nick_name: peers.nickname(*peer),
             via: peers.short_ids.get(&hop.via).unwrap_or(peer).to_string(),
             address: SocketAddr::new(ip_addr(hop.remote_ip), hop.port).to_string(),
-            interface: underlays.get(&hop.ifindex).map_or("", |u| &u.name).to_owned(),
+            interface: underlays
+                .get(&hop.ifindex)
+                .map_or("", |u| &u.name)
+                .to_owned(),
         })
     };
     usable.filter_map(describe).collect()

@@ -41,7 +41,11 @@ impl Routes {
         self.0.insert(session, followed);
     }
 
-    pub(crate) fn remove(&mut self, session: SessionId, overlays: &mut Overlays) -> anyhow::Result<()> {
+    pub(crate) fn remove(
+        &mut self,
+        session: SessionId,
+        overlays: &mut Overlays,
+    ) -> anyhow::Result<()> {
         self.0.remove(&session);
         self.write_local_addresses(overlays)
     }
@@ -96,7 +100,10 @@ impl Routes {
             let vxlan = overlays
                 .backend()
                 .and_then(|backend| backend.vxlans().get(&followed.remote.port()).copied());
-            let input = match followed.look_up(&host.nl, vxlan, steering, &host_wide).await {
+            let input = match followed
+                .look_up(&host.nl, vxlan, steering, &host_wide)
+                .await
+            {
                 Ok(found) if followed.route.as_ref() == Some(&found) => continue,
                 Ok(found) => {
                     let (route, _) = followed.route.insert(found);
@@ -126,7 +133,10 @@ impl Routes {
 
     /// Keeps unencrypted VXLAN from leaving by the interface of a session that has got a tunnel.
     pub(crate) fn guard(&self, session: SessionId, overlays: &mut Overlays) -> anyhow::Result<()> {
-        if let Some((route, _)) = self.0.get(&session).and_then(|followed| followed.route.as_ref())
+        if let Some((route, _)) = self
+            .0
+            .get(&session)
+            .and_then(|followed| followed.route.as_ref())
             && let Some(datapath) = overlays.programs_mut()
         {
             datapath.guard_underlay(route.ifindex, true)?;
@@ -159,7 +169,13 @@ impl Routes {
     }
 
     /// Updates routes after a change in the kernel's neighbour table.
-    pub(crate) async fn on_neighbour(&mut self, host: &Shared, ip: IpAddr, ifindex: u32, mac: Option<Mac>) {
+    pub(crate) async fn on_neighbour(
+        &mut self,
+        host: &Shared,
+        ip: IpAddr,
+        ifindex: u32,
+        mac: Option<Mac>,
+    ) {
         for (session, followed) in &mut self.0 {
             if let Some((route, next_hop)) = &mut followed.route
                 && (*next_hop, route.ifindex) == (ip, ifindex)
@@ -176,7 +192,8 @@ impl Routes {
 impl Followed {
     /// Returns the source address, once it is known.
     fn source(&self) -> Option<IpAddr> {
-        self.local.or(self.route.as_ref().map(|(route, _)| route.local))
+        self.local
+            .or(self.route.as_ref().map(|(route, _)| route.local))
     }
 
     fn flow(&self) -> underlay::Flow {

@@ -126,7 +126,9 @@ impl SecondaryPorts {
             info.was_restricted = link.marks.contains(&Mark::Restricted);
             self.tell(host).await;
         }
-        let Some(nsid) = link.peer_nsid else { return Ok(()) };
+        let Some(nsid) = link.peer_nsid else {
+            return Ok(());
+        };
         let container = self.found.containers.get(&nsid);
         // Only the first port of a container, and its further interfaces, are of interest.
         if is_port(&link.name) == container.is_some() {
@@ -191,7 +193,9 @@ impl SecondaryPorts {
         }
         let (ports, others): (Vec<_>, Vec<_>) = links.iter().partition(|link| is_port(&link.name));
         let mut attached = BTreeSet::from_iter(ports.iter().filter_map(|port| port.peer_nsid));
-        self.found.containers.retain(|nsid, _| attached.contains(nsid));
+        self.found
+            .containers
+            .retain(|nsid, _| attached.contains(nsid));
         let mut result = Ok(());
         if now < self.next_listing {
             let mut changed = BTreeSet::new();
@@ -202,7 +206,8 @@ impl SecondaryPorts {
                     changed.extend(link.peer_nsid);
                 }
             }
-            attached.retain(|nsid| changed.contains(nsid) || !self.found.containers.contains_key(nsid));
+            attached
+                .retain(|nsid| changed.contains(nsid) || !self.found.containers.contains_key(nsid));
         } else {
             let interval = crate::ports::polling_interval(attached.len());
             self.next_listing = now + interval.clamp(MIN_LIST_INTERVAL, MAX_LIST_INTERVAL);
@@ -232,7 +237,12 @@ impl SecondaryPorts {
     }
 
     /// Lists the interfaces of one container, and adopts their ports.
-    async fn list(&mut self, host: &Shared, overlays: &mut Overlays, nsid: i32) -> Result<(), NetError> {
+    async fn list(
+        &mut self,
+        host: &Shared,
+        overlays: &mut Overlays,
+        nsid: i32,
+    ) -> Result<(), NetError> {
         let Some(all) = secondary::interfaces(&host.nl, nsid).await? else {
             self.found.containers.remove(&nsid);
             return Ok(());
@@ -245,7 +255,9 @@ impl SecondaryPorts {
                     continue;
                 }
                 End::Gated => continue,
-                End::Host(port) => unless_gone(self.adopt(host, overlays, *port, nsid, &link).await)?,
+                End::Host(port) => {
+                    unless_gone(self.adopt(host, overlays, *port, nsid, &link).await)?
+                }
                 End::Inside | End::Weave => {}
             }
             interfaces.filtered.insert(link.index);
@@ -287,7 +299,11 @@ impl SecondaryPorts {
         let (info, secondary) = self.found.ports.entry(port.index).or_default();
         *info = crate::ports::info(port);
         if let (Some(master), None) = (port.master, &secondary.bridge) {
-            secondary.bridge = host.nl.link_by_index(master).await?.map(|bridge| bridge.name);
+            secondary.bridge = host
+                .nl
+                .link_by_index(master)
+                .await?
+                .map(|bridge| bridge.name);
         }
         Ok(secondary)
     }
@@ -318,8 +334,9 @@ impl SecondaryPorts {
             };
 
             if self.allowed.get(&port.link.index) != Some(&wanted) {
-                let limited =
-                    unless_gone(gwbridge::limit_sources(&host.nl, port.link, wanted.as_deref()).await);
+                let limited = unless_gone(
+                    gwbridge::limit_sources(&host.nl, port.link, wanted.as_deref()).await,
+                );
 
                 if limited.is_ok() {
                     self.allowed.insert(port.link.index, wanted);
@@ -353,7 +370,9 @@ impl SecondaryPorts {
         if self.told != self.found {
             self.told.clone_from(&self.found);
             host.node
-                .tell(Input::Policy(PolicyInput::OtherInterfaces(self.found.clone())))
+                .tell(Input::Policy(PolicyInput::OtherInterfaces(
+                    self.found.clone(),
+                )))
                 .await;
         }
     }

@@ -116,7 +116,11 @@ impl Guarded {
             None => first_mtu(nl, &config).await?,
         };
         if let Some(link) = &self.bridge
-            && nl.links().await?.iter().any(|port| bridge::is_port(&port.name))
+            && nl
+                .links()
+                .await?
+                .iter()
+                .any(|port| bridge::is_port(&port.name))
         {
             mtu.keep(link.mtu);
         }
@@ -138,12 +142,18 @@ impl Guarded {
         if let Err(error) = marked.await {
             tracing::warn!(%error, "the bridge's encryption mark was not updated");
         }
-        if self.bridge.as_ref().is_some_and(|link| link.mtu != mtu.bytes()) {
+        if self
+            .bridge
+            .as_ref()
+            .is_some_and(|link| link.mtu != mtu.bytes())
+        {
             // The operator has asked for another MTU, or the containers' own is of no use.
             set_guest_mtu(nl, &config.options.weave_bridge, mtu.bytes());
         }
         let esp = Esp::adopt(nl, &config, &overlays).await;
-        let inherited = overlays.backend().map(|backend| backend.inherited_next_hops());
+        let inherited = overlays
+            .backend()
+            .map(|backend| backend.inherited_next_hops());
         let mut inherited = inherited.transpose()?.unwrap_or_default();
         if !inherited.is_empty() {
             tracing::info!(
@@ -158,11 +168,14 @@ impl Guarded {
             port: config.options.port,
             is_encrypted: config.is_encrypted,
             trusted_subnets: config.options.trusted_subnets.clone(),
-            no_fastdp: overlays.fastdp.is_err().then_some(if config.options.no_fastdp {
-                Fallback::Disabled
-            } else {
-                Fallback::Unavailable
-            }),
+            no_fastdp: overlays
+                .fastdp
+                .is_err()
+                .then_some(if config.options.no_fastdp {
+                    Fallback::Disabled
+                } else {
+                    Fallback::Unavailable
+                }),
             has_sleeve: overlays.sleeve.is_ok(),
             rekey_after: config.options.rekey_after.0,
             has_aes: has_aes_instructions(),
@@ -236,9 +249,11 @@ async fn first_mtu(nl: &Netlink, config: &Config) -> Result<Mtu, NetError> {
     };
     let external = mesh_ports::external_devices(nl, &links, &config.options.weave_bridge).await;
     let underlays = links.iter().filter(|link| {
-        let is_ours =
-            link.name == config.options.weave_bridge || link.master.is_some() || link.vxlan.is_some();
-        let leads_to_containers = link.kind.as_deref() == Some("bridge") && !external.contains(&link.name);
+        let is_ours = link.name == config.options.weave_bridge
+            || link.master.is_some()
+            || link.vxlan.is_some();
+        let leads_to_containers =
+            link.kind.as_deref() == Some("bridge") && !external.contains(&link.name);
         link.up
             && link.mac.is_some()
             && link.name != "lo"
@@ -262,7 +277,8 @@ async fn obstacle_to_ipv6(nl: &Netlink, mtu: &Mtu) -> Option<String> {
     let needed = ipv6::MIN_MTU;
     let bytes = mtu.bytes();
     let reason = mtu.reason();
-    (bytes < needed).then(|| format!("they need an MTU of {needed} bytes, and it is {bytes} ({reason})"))
+    (bytes < needed)
+        .then(|| format!("they need an MTU of {needed} bytes, and it is {bytes} ({reason})"))
 }
 
 impl Prepared {
@@ -305,7 +321,10 @@ impl Prepared {
         others.spawn(crate::multicast::follow(Arc::clone(host)));
         others.spawn(crate::policy::run(Arc::clone(host), dns));
         let directory = host.config.policy.dir.clone();
-        others.spawn(crate::policy::directory::watch(directory, host.node.clone()));
+        others.spawn(crate::policy::directory::watch(
+            directory,
+            host.node.clone(),
+        ));
         if host.config.ipv6.is_some() && host.config.traffic.dns.is_some() {
             others.spawn(crate::dns::watch_ipv6_addresses(Arc::clone(host)));
         }

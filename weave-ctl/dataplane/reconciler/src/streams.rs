@@ -58,13 +58,21 @@ impl Streams {
                 stream.reader.read_u16().await?;
                 // These packets were meant for an earlier stream.
                 state.stream.clear();
-                tell(PathInput::Stream { peer, is_open: true }).await;
+                tell(PathInput::Stream {
+                    peer,
+                    is_open: true,
+                })
+                .await;
                 carry(peer, &sleeve, &state.stream, stream).await
             };
             if let Err(error) = carry.await {
                 tracing::info!(%error, "a TCP stream for frames has ended");
             }
-            tell(PathInput::Stream { peer, is_open: false }).await;
+            tell(PathInput::Stream {
+                peer,
+                is_open: false,
+            })
+            .await;
         });
         self.tasks.insert(peer, task);
     }
@@ -76,7 +84,12 @@ impl Streams {
 }
 
 /// Moves packets in both directions until the stream fails.
-async fn carry(peer: PeerName, sleeve: &Sleeve, queue: &StreamQueue, mut stream: Stream) -> io::Result<()> {
+async fn carry(
+    peer: PeerName,
+    sleeve: &Sleeve,
+    queue: &StreamQueue,
+    mut stream: Stream,
+) -> io::Result<()> {
     let send = async {
         let mut batch = Vec::new();
         loop {

@@ -123,7 +123,11 @@ impl Tunnels {
 
     /// Returns the addresses and VXLAN ports of all tunnels.
     pub(crate) fn remotes(&self) -> BTreeSet<SocketAddr> {
-        self.table.tunnels.iter().flat_map(Tunnel::remotes).collect()
+        self.table
+            .tunnels
+            .iter()
+            .flat_map(Tunnel::remotes)
+            .collect()
     }
 
     pub(crate) fn states(&self) -> impl Iterator<Item = &State> {
@@ -145,9 +149,12 @@ impl Tunnels {
     ) -> Result<(), Failure> {
         let slot = match new.mode {
             Mode::Device { .. } => self.table.assign_slot(new.remote),
-            Mode::Address { .. } => (!self.table.is_address_taken(new.remote, new.peer)).then_some(0),
+            Mode::Address { .. } => {
+                (!self.table.is_address_taken(new.remote, new.peer)).then_some(0)
+            }
         };
-        let slot = slot.ok_or_else(|| Failure::because("another peer with ESP has the same address"))?;
+        let slot =
+            slot.ok_or_else(|| Failure::because("another peer with ESP has the same address"))?;
         let outbound = State {
             direction: Direction::Out,
             local: new.local,
@@ -205,7 +212,13 @@ impl Tunnels {
             return Ok((!tunnel.spis.is_empty()).then_some(selector.1));
         }
         session.is_activated = true;
-        let states = add_states(&self.xfrm, session, session.outbound, session.peer, announced)?;
+        let states = add_states(
+            &self.xfrm,
+            session,
+            session.outbound,
+            session.peer,
+            announced,
+        )?;
         tunnel.spis = (0..LANES)
             .zip(states.iter().map(|state| state.spi).cycle())
             .collect();
@@ -249,7 +262,9 @@ impl Tunnels {
         self.table.expire(now, hops, grace);
         let mut checked = TunnelCheck::default();
         let mut restored = BTreeMap::new();
-        for (policy, spi) in BTreeMap::from_iter(self.table.tunnels.iter().flat_map(Tunnel::policies)) {
+        for (policy, spi) in
+            BTreeMap::from_iter(self.table.tunnels.iter().flat_map(Tunnel::policies))
+        {
             if policies.remove(&policy) != Some(spi) {
                 let result = self.xfrm.set_policy(policy, spi);
                 let earlier = restored.remove(&policy.remote.ip()).unwrap_or(Ok(()));

@@ -247,8 +247,13 @@ impl Worker {
             }
             Command::Policy(output) => {
                 // The filters find the maps of the fast path by their pins.
-                let is_first = matches!(&output, PolicyOutput::Enforce(snapshot) if snapshot.is_first);
-                let programs = if is_first { self.overlays.programs() } else { None };
+                let is_first =
+                    matches!(&output, PolicyOutput::Enforce(snapshot) if snapshot.is_first);
+                let programs = if is_first {
+                    self.overlays.programs()
+                } else {
+                    None
+                };
                 let pinned = programs.map(Datapath::restore_pins);
                 host.policy.send(output);
                 pinned.transpose()?;
@@ -284,9 +289,14 @@ impl Worker {
                 let connected = self.reconcile_gateways().await;
                 return refreshed.and(connected).and(self.reserve_subnets().await);
             }
-            Command::OpenGateway(gateway, answer) => drop(answer.send(self.open_gateway(gateway).await)),
+            Command::OpenGateway(gateway, answer) => {
+                drop(answer.send(self.open_gateway(gateway).await))
+            }
             Command::Isolate(ifindex, answer) => {
-                let isolated = self.ports.isolation.confirm(host, &mut self.overlays, ifindex);
+                let isolated = self
+                    .ports
+                    .isolation
+                    .confirm(host, &mut self.overlays, ifindex);
                 drop(answer.send(isolated));
             }
             Command::Allowed => {
@@ -308,7 +318,12 @@ impl Worker {
             }
             Command::CheckIsolation(answer) => {
                 self.overlays.load_port_programs(&host.config);
-                let _ = answer.send(self.overlays.port_programs().map(drop).map_err(str::to_owned));
+                let _ = answer.send(
+                    self.overlays
+                        .port_programs()
+                        .map(drop)
+                        .map_err(str::to_owned),
+                );
             }
             Command::Settle(answer) => drop(answer.send(())),
             Command::Report(report, answer) => {
@@ -316,10 +331,16 @@ impl Worker {
                 let refusals = crate::report::refusals(&report, &self.overlays, &self.ports);
                 let allowed = host.allowed.borrow().clone();
                 let networks = host.node.networks();
-                let unallowed = allowed
-                    .map(|allowed| crate::report::unallowed(&report, &self.overlays, &allowed, &networks));
-                let mut report =
-                    crate::report::complete(&report, (&host.config, now), &self.overlays, &self.routes, veth);
+                let unallowed = allowed.map(|allowed| {
+                    crate::report::unallowed(&report, &self.overlays, &allowed, &networks)
+                });
+                let mut report = crate::report::complete(
+                    &report,
+                    (&host.config, now),
+                    &self.overlays,
+                    &self.routes,
+                    veth,
+                );
                 report.fast_datapath.get_or_insert_default().refusals = refusals;
                 if let Some(process) = &mut report.process {
                     process.problems.extend(self.failures.current());
@@ -346,14 +367,20 @@ impl Worker {
                 self.routes.set_remote(session, remote);
                 self.resolve_routes(Some(session)).await?;
             }
-            KernelCommand::Carries(session, bytes) => self.routes.correct_mtu(&host.nl, session, bytes).await,
+            KernelCommand::Carries(session, bytes) => {
+                self.routes.correct_mtu(&host.nl, session, bytes).await
+            }
             KernelCommand::OpenTunnel(id, tunnel) => {
-                self.esp.open(host, &mut self.overlays, now, id, &tunnel).await;
+                self.esp
+                    .open(host, &mut self.overlays, now, id, &tunnel)
+                    .await;
                 if self.esp.has_tunnels() {
                     self.routes.guard(id.session, &mut self.overlays)?;
                 }
             }
-            KernelCommand::ActivateTunnel(id) => self.esp.activate(host, now, Owner::Weave(id), None).await,
+            KernelCommand::ActivateTunnel(id) => {
+                self.esp.activate(host, now, Owner::Weave(id), None).await
+            }
             KernelCommand::WeaveNetKey(conn, key) => {
                 self.esp
                     .activate(host, now, Owner::WeaveNet(conn), Some(key))
@@ -377,7 +404,9 @@ impl Worker {
         let host = &Arc::clone(&self.host);
         let now = self.now();
         if path.has_fast_path {
-            if let (Protection::WeaveNet(key), SessionId::Connection(conn)) = (&path.protection, session) {
+            if let (Protection::WeaveNet(key), SessionId::Connection(conn)) =
+                (&path.protection, session)
+            {
                 self.esp
                     .open_for_weave_net(host, &self.overlays, now, conn, path, key)
                     .await;
@@ -423,7 +452,10 @@ impl Worker {
         let overlays = &mut self.overlays;
         let mut is_broken = true;
         let mut may_reach_more = false;
-        if matches!(change, Change::Link(_) | Change::LinkDeleted(_) | Change::Lost) {
+        if matches!(
+            change,
+            Change::Link(_) | Change::LinkDeleted(_) | Change::Lost
+        ) {
             host.links_changed.notify_one();
         }
         match change {
@@ -465,19 +497,26 @@ impl Worker {
                 self.due.resolve = Now::ZERO;
                 may_reach_more = self.routes.is_empty();
             }
-            Change::Neighbour { ip, oif, mac } => return self.routes.on_neighbour(host, ip, oif, mac).await,
+            Change::Neighbour { ip, oif, mac } => {
+                return self.routes.on_neighbour(host, ip, oif, mac).await;
+            }
         }
         if is_broken {
             self.reconcile_soon();
         }
         if may_reach_more {
-            self.host.node.tell(Input::Mesh(MeshInput::NetworkChanged)).await;
+            self.host
+                .node
+                .tell(Input::Mesh(MeshInput::NetworkChanged))
+                .await;
         }
     }
 
     /// Tells the node and the DNS server the addresses of this host.
     async fn on_addresses(&mut self) {
-        let Shared { config, nl, node, .. } = &*self.host;
+        let Shared {
+            config, nl, node, ..
+        } = &*self.host;
         if let Some(dns) = &self.dns {
             crate::dns::update_addresses(dns, config, nl).await;
         }
@@ -487,13 +526,18 @@ impl Worker {
             Err(error) => return tracing::warn!(%error, "cannot list the addresses of this host"),
         };
         let links = nl.links().await.unwrap_or_default();
-        let bridges = container_bridges(&links, &config.options.docker_bridge).map(|bridge| bridge.index);
+        let bridges =
+            container_bridges(&links, &config.options.docker_bridge).map(|bridge| bridge.index);
         let internal: BTreeSet<u32> = bridges.chain(self.devices.bridge()).collect();
         let external = all
             .iter()
             .filter(|(index, ip)| !internal.contains(index) && !ip.is_loopback());
         // `--host ::` stands for all addresses, including IPv4.
-        let sources: Vec<IpAddr> = match config.options.host.filter(|host| *host != Ipv6Addr::UNSPECIFIED) {
+        let sources: Vec<IpAddr> = match config
+            .options
+            .host
+            .filter(|host| *host != Ipv6Addr::UNSPECIFIED)
+        {
             Some(host) => vec![host],
             None => external.map(|(_, ip)| *ip).collect(),
         };
@@ -510,11 +554,15 @@ impl Worker {
             .iter()
             .filter(|(index, _)| ipvs.is_some_and(|link| link.index == *index));
         self.virtual_servers = of_services.map(|(_, ip)| *ip).collect();
-        let earlier = std::mem::replace(&mut self.addresses, all.into_iter().map(|(_, ip)| ip).collect());
+        let earlier = std::mem::replace(
+            &mut self.addresses,
+            all.into_iter().map(|(_, ip)| ip).collect(),
+        );
         if !self.addresses.is_subset(&earlier) {
             node.tell(Input::Mesh(MeshInput::NetworkChanged)).await;
         }
-        node.tell(Input::HostAddresses(self.addresses.clone())).await;
+        node.tell(Input::HostAddresses(self.addresses.clone()))
+            .await;
         self.tell_exemptions().await;
     }
 
@@ -640,7 +688,10 @@ impl Worker {
         if let Err(error) = self.repair_devices(now, &mut repairs).await {
             repairs.add("devices", "the state of the network", Err(error));
         }
-        let isolated = self.ports.isolation.write(&self.host.config, &mut self.overlays);
+        let isolated = self
+            .ports
+            .isolation
+            .write(&self.host.config, &mut self.overlays);
         self.record_failure(isolated);
         let connected = self.reconcile_gateways().await;
         self.record_failure(connected);
@@ -657,7 +708,9 @@ impl Worker {
     }
 
     async fn open_gateway(&mut self, gateway: Cidr) -> anyhow::Result<Link> {
-        self.ports.isolation.refresh(&self.host, &mut self.overlays)?;
+        self.ports
+            .isolation
+            .refresh(&self.host, &mut self.overlays)?;
         let networks = self
             .ports
             .isolation
@@ -687,7 +740,9 @@ impl Worker {
     }
 
     async fn route_gateways(&mut self) {
-        if self.ports.isolation.networks().is_some() && self.gateways.route(&self.host).await.is_err() {
+        if self.ports.isolation.networks().is_some()
+            && self.gateways.route(&self.host).await.is_err()
+        {
             // The reconciliation tries again, and reports a failure.
             self.reconcile_soon();
         }
@@ -716,7 +771,9 @@ impl Worker {
             self.due.resolve = Now::ZERO;
         }
         overlays.repair_tap(host, &bridge, &links, repairs).await;
-        self.esp.repair_device(&host.nl, overlays, &links, repairs).await;
+        self.esp
+            .repair_device(&host.nl, overlays, &links, repairs)
+            .await;
         if is_first_check {
             self.ports.inherit(&links);
         }

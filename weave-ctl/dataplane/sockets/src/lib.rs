@@ -66,7 +66,9 @@ impl Key {
 
     fn shares_port_with(&self, other: &Self) -> bool {
         match (self, other) {
-            (Self::Tcp(a), Self::Tcp(b)) | (Self::Udp(a, _), Self::Udp(b, _)) => a.port() == b.port(),
+            (Self::Tcp(a), Self::Tcp(b)) | (Self::Udp(a, _), Self::Udp(b, _)) => {
+                a.port() == b.port()
+            }
             _ => false,
         }
     }

@@ -37,8 +37,8 @@ struct Socket {
 fn sockets(protocol: &str, port: u16) -> Vec<Socket> {
     let mut found = Vec::new();
     for family in ["", "6"] {
-        let table =
-            fs::read_to_string(format!("/proc/thread-self/net/{protocol}{family}")).unwrap_or_default();
+        let table = fs::read_to_string(format!("/proc/thread-self/net/{protocol}{family}"))
+            .unwrap_or_default();
         found.extend(
             table
                 .lines()

@@ -9,7 +9,9 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use redb::backends::InMemoryBackend;
-use redb::{Builder, Database, ReadableDatabase, ReadableTable, StorageBackend, TableDefinition, TableError};
+use redb::{
+    Builder, Database, ReadableDatabase, ReadableTable, StorageBackend, TableDefinition, TableError,
+};
 
 use super::StoreError;
 
@@ -91,7 +93,9 @@ impl Disk {
         if open.is_none_or(|open| open.file != file_id(&self.path)) {
             self.reopen(all)?;
         }
-        let Some(open) = &self.open else { return Ok(()) };
+        let Some(open) = &self.open else {
+            return Ok(());
+        };
         let written = transact(&open.db, writes);
         if written.is_err() {
             self.open = None;
@@ -110,7 +114,10 @@ impl Disk {
             let new = all
                 .into_iter()
                 .filter(|(key, value)| found.get(key) != Some(value));
-            let writes: Vec<Write> = new.map(|(key, value)| (key, Some(value))).chain(gone).collect();
+            let writes: Vec<Write> = new
+                .map(|(key, value)| (key, Some(value)))
+                .chain(gone)
+                .collect();
             let room = (KEY_ROOM.to_owned(), Some(vec![0xa5; ROOM]));
             let filled = transact(&open.db, &[room])
                 .and_then(|()| transact(&open.db, &[(KEY_ROOM.to_owned(), None)]))
@@ -159,7 +166,10 @@ fn open(path: &Path) -> Result<(Open, Content), StoreError> {
 /// Creates the file with the right permissions; redb initialises an empty file.
 fn create(path: &Path) -> io::Result<()> {
     if let Some(parent) = path.parent().filter(|p| !p.as_os_str().is_empty()) {
-        DirBuilder::new().recursive(true).mode(0o700).create(parent)?;
+        DirBuilder::new()
+            .recursive(true)
+            .mode(0o700)
+            .create(parent)?;
     }
     let mut options = OpenOptions::new();
     options.write(true).create(true).truncate(false).mode(0o600);

@@ -393,7 +393,9 @@ impl Store {
         let memory = self.memory();
         let from = memory.all.range(prefix.to_owned()..);
         let found = from.take_while(|(key, _)| key.starts_with(prefix));
-        found.map(|(key, value)| (key.clone(), value.clone())).collect()
+        found
+            .map(|(key, value)| (key.clone(), value.clone()))
+            .collect()
     }
 
     fn get<T: DeserializeOwned>(&self, key: &str) -> Result<Option<T>, StoreError> {
@@ -410,7 +412,8 @@ impl Store {
     }
 
     fn json<T: Serialize + ?Sized>(&self, value: &T) -> Result<Vec<u8>, StoreError> {
-        let to_store_error = |error: serde_json::Error| StoreError::Io(self.path.clone(), error.to_string());
+        let to_store_error =
+            |error: serde_json::Error| StoreError::Io(self.path.clone(), error.to_string());
         serde_json::to_vec(value).map_err(to_store_error)
     }
 
@@ -457,8 +460,9 @@ impl Memory {
     fn effective(&mut self, writes: Vec<Write>) -> (Vec<Write>, Vec<Write>) {
         // The last write of each key takes precedence.
         let writes: BTreeMap<String, Option<Vec<u8>>> = writes.into_iter().collect();
-        let differs =
-            |(key, value): &Write| self.delayed.contains(key) || self.all.get(key) != value.as_ref();
+        let differs = |(key, value): &Write| {
+            self.delayed.contains(key) || self.all.get(key) != value.as_ref()
+        };
         let effective: Vec<Write> = writes.into_iter().filter(differs).collect();
         if effective.is_empty() {
             return (Vec::new(), effective);
@@ -476,7 +480,8 @@ impl Memory {
     }
 
     fn delay(&mut self, writes: Vec<Write>) {
-        self.delayed.extend(writes.iter().map(|(key, _)| key.clone()));
+        self.delayed
+            .extend(writes.iter().map(|(key, _)| key.clone()));
         self.apply(writes);
     }
 

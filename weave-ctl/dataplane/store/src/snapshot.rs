@@ -11,7 +11,9 @@ use weave_linux::expose::Exposed;
 use weave_linux::service::Service;
 
 use crate::disk::{Content, Disk, from_io};
-use crate::{FILE_NAME, FLAG_PREFIX, KEY_EXPOSED, KEY_SERVICES, KEY_VERSION, Store, StoreError, Stored};
+use crate::{
+    FILE_NAME, FLAG_PREFIX, KEY_EXPOSED, KEY_SERVICES, KEY_VERSION, Store, StoreError, Stored,
+};
 
 /// Content of a store at one moment.
 #[derive(Clone, Serialize, Deserialize)]
@@ -67,7 +69,8 @@ impl Snapshot {
 
     /// Sets one of [`Stored::flags`].
     pub fn set_flag(&mut self, name: &str, value: &str) {
-        self.values.insert(format!("{FLAG_PREFIX}{name}"), json!(value));
+        self.values
+            .insert(format!("{FLAG_PREFIX}{name}"), json!(value));
     }
 
     /// Atomically replaces a store that nobody has open.
@@ -83,7 +86,8 @@ impl Snapshot {
     }
 
     fn content(&self) -> Content {
-        let encode = |(key, value): (&String, &Value)| (key.clone(), value.to_string().into_bytes());
+        let encode =
+            |(key, value): (&String, &Value)| (key.clone(), value.to_string().into_bytes());
         self.values.iter().map(encode).collect()
     }
 

@@ -184,7 +184,9 @@ fn errors_about_invalid_values_name_the_file() {
     }
     store.put(KEY_VERSION, &(VERSION + 1)).unwrap();
     drop(store);
-    assert!(matches!(Store::open(&path), Err(StoreError::Version(_, found)) if found == VERSION + 1));
+    assert!(
+        matches!(Store::open(&path), Err(StoreError::Version(_, found)) if found == VERSION + 1)
+    );
 }
 
 #[test]
@@ -238,7 +240,10 @@ fn changes_are_applied_incrementally() {
     fill(&store);
     let before = store.load().unwrap();
     let entry = state(3).ring.entries[1];
-    let changed = Entry { version: 9, ..entry };
+    let changed = Entry {
+        version: 9,
+        ..entry
+    };
     let added = OwnedRecord {
         id: "c2".to_owned(),
         ..state(1).owned[&7].clone()
@@ -268,5 +273,8 @@ fn changes_are_applied_incrementally() {
     store.save_ipam(&Changes::all(other.clone())).unwrap();
     let after = store.load().unwrap();
     assert_eq!(after.ipam, Some(other));
-    assert_eq!((after.flags, after.identity), (before.flags, before.identity));
+    assert_eq!(
+        (after.flags, after.identity),
+        (before.flags, before.identity)
+    );
 }

@@ -90,7 +90,9 @@ impl Budget {
     /// are dropped, starting with the largest product of size and age.
     fn grow(&self, now: Instant, number: u64, bytes: usize) -> Growth {
         let mut state = self.state();
-        let State { held, unfinished, .. } = &mut *state;
+        let State {
+            held, unfinished, ..
+        } = &mut *state;
         loop {
             let Some(message) = unfinished.get_mut(&number) else {
                 return Growth::Reclaimed;
@@ -196,7 +198,10 @@ impl MessageMemory {
     }
 
     /// Completes `read` unless the memory is reclaimed first.
-    pub(crate) async fn unless_reclaimed<T>(&self, read: impl Future<Output = T>) -> Result<T, OutOfMemory> {
+    pub(crate) async fn unless_reclaimed<T>(
+        &self,
+        read: impl Future<Output = T>,
+    ) -> Result<T, OutOfMemory> {
         if self.counted.is_none() {
             return Ok(read.await);
         }
@@ -258,7 +263,8 @@ mod tests {
         let started = Instant::now();
         let begin = || budget.begin(started, Arc::default());
         let silent: Vec<u64> = (0..208).map(|_| begin()).collect();
-        let grow = |secs, number, bytes| budget.grow(started + Duration::from_secs(secs), number, bytes);
+        let grow =
+            |secs, number, bytes| budget.grow(started + Duration::from_secs(secs), number, bytes);
         let granted = silent
             .iter()
             .filter(|n| grow(0, **n, 10 * MIB) == Growth::Granted);

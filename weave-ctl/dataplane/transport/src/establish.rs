@@ -29,11 +29,13 @@ use super::tls::{self, Remote};
 use super::{Reader, TransportError, Writer, socket};
 use weave_membership::nodes;
 use weave_membership::passwords::Proofs;
-use weave_membership::roster::{Applicant, Credentials, Fingerprint, PublicKey, Refusal, SecretKey};
+use weave_membership::roster::{
+    Applicant, Credentials, Fingerprint, PublicKey, Refusal, SecretKey,
+};
 use weave_mesh::crypto::{KeyPair, LowOrderKey, PUBLIC_KEY, Password, SessionKey, TcpCipher};
 use weave_mesh::handshake::{
-    CLASSIC, FLAG_ENCRYPTED, FLAG_PLAIN, Features, FeaturesError, FlagError, HEADER, HeaderError, KEYS,
-    MAX_FEATURES, STREAM, check_flag, check_header, header,
+    CLASSIC, FLAG_ENCRYPTED, FLAG_PLAIN, Features, FeaturesError, FlagError, HEADER, HeaderError,
+    KEYS, MAX_FEATURES, STREAM, check_flag, check_header, header,
 };
 use weave_mesh::secrets::SecretSource;
 
@@ -80,7 +82,10 @@ pub enum HandshakeFailure {
     },
     /// The remote's public key is unusable.
     #[error("the peer at {remote} failed the key exchange: {error}")]
-    Key { error: LowOrderKey, remote: SocketAddr },
+    Key {
+        error: LowOrderKey,
+        remote: SocketAddr,
+    },
     /// Invalid features (wire.md 2.5).
     #[error(transparent)]
     Features(#[from] FeaturesError),
@@ -157,7 +162,10 @@ pub enum Accepted {
 
 impl Connected {
     /// Sets a stream up. The first read ends after `timeout`.
-    pub(crate) fn new(stream: impl Into<ByteStream>, timeout: Duration) -> Result<Self, TransportError> {
+    pub(crate) fn new(
+        stream: impl Into<ByteStream>,
+        timeout: Duration,
+    ) -> Result<Self, TransportError> {
         let io_error = |error: io::Error| TransportError::Io(socket::reason(&error));
         let Parts {
             read,
@@ -212,7 +220,11 @@ impl Connected {
     pub(crate) async fn close_gracefully(&mut self) {
         let _ = self.writer.half.shutdown().await;
         let mut rest = (&mut self.reader.half).take(MAX_FEATURES as u64);
-        let _ = timeout(CLOSE_TIMEOUT, tokio::io::copy(&mut rest, &mut tokio::io::sink())).await;
+        let _ = timeout(
+            CLOSE_TIMEOUT,
+            tokio::io::copy(&mut rest, &mut tokio::io::sink()),
+        )
+        .await;
     }
 }
 
@@ -259,7 +271,12 @@ pub async fn negotiate(
     let (mut link, version) = parameters.open(stream, min..=max).await?;
     if version == STREAM {
         link.reader.fill_in_time(size_of::<u64>()).await?;
-        let ticket = link.reader.buffer.first_chunk().copied().unwrap_or_default();
+        let ticket = link
+            .reader
+            .buffer
+            .first_chunk()
+            .copied()
+            .unwrap_or_default();
         return Ok((link, Accepted::Stream(u64::from_be_bytes(ticket))));
     }
     let (Some(credentials), KEYS) = (credentials, version) else {
@@ -267,7 +284,9 @@ pub async fn negotiate(
         return Ok((link, Accepted::Peer(theirs)));
     };
     match tls::authenticate(&mut link, credentials, direction).await? {
-        Remote::Applicant(key, token, host) => return Ok((link, Accepted::Applicant(key, token, host))),
+        Remote::Applicant(key, token, host) => {
+            return Ok((link, Accepted::Applicant(key, token, host)));
+        }
         Remote::Member(key, chain) => link.key = Some((key, chain)),
     }
     link.writer.send(&ours.encode()).await?;
@@ -306,7 +325,10 @@ impl<'a> HandshakeParameters<'a> {
         self.direction == Direction::Outbound
     }
 
-    pub(crate) async fn perform(&self, stream: TcpStream) -> Result<(Connected, Features), HandshakeFailure> {
+    pub(crate) async fn perform(
+        &self,
+        stream: TcpStream,
+    ) -> Result<(Connected, Features), HandshakeFailure> {
         let (mut link, _) = self.open(stream, CLASSIC..=CLASSIC).await?;
         let theirs = self.finish_classic(&mut link).await?;
         Ok((link, theirs))
@@ -426,7 +448,9 @@ impl<'a> HandshakeParameters<'a> {
         let differs = |error: TransportError| {
             let theirs = match &error {
                 TransportError::Undecryptable(_) => "has another password",
-                TransportError::Ended(_) if self.secret.is_some() => "probably has another password",
+                TransportError::Ended(_) if self.secret.is_some() => {
+                    "probably has another password"
+                }
                 _ => return error.into(),
             };
             HandshakeFailure::Password {

@@ -26,7 +26,9 @@ use std::time::Duration;
 use budget::MessageMemory;
 pub use budget::Reservation;
 pub use byte_stream::ByteStream;
-pub use establish::{Accepted, Connected, Direction, HandshakeFailure, negotiate, perform_handshake};
+pub use establish::{
+    Accepted, Connected, Direction, HandshakeFailure, negotiate, perform_handshake,
+};
 pub use socket::{canonical, dial, dial_with, listen};
 pub use stream::Stream;
 pub use tls::fuzz_hello;
@@ -163,7 +165,11 @@ impl Reader {
     }
 
     /// Returns whether `opener` can decrypt the next message. The message is not consumed.
-    async fn can_decrypt_next(&mut self, max: usize, mut opener: TcpCipher) -> Result<bool, TransportError> {
+    async fn can_decrypt_next(
+        &mut self,
+        max: usize,
+        mut opener: TcpCipher,
+    ) -> Result<bool, TransportError> {
         self.fill_frame(max).await?;
         Ok(open(&mut opener, &mut self.buffer.clone()).is_ok())
     }
@@ -171,7 +177,11 @@ impl Reader {
     /// Reads until `buffer` contains the whole message.
     async fn fill_frame(&mut self, max: usize) -> Result<(), TransportError> {
         self.fill_in_time(LENGTH).await?;
-        let size = self.buffer.first_chunk().copied().map_or(0, u32::from_be_bytes) as usize;
+        let size = self
+            .buffer
+            .first_chunk()
+            .copied()
+            .map_or(0, u32::from_be_bytes) as usize;
         if size > max {
             return Err(TransportError::Incoming { size, max });
         }
@@ -180,7 +190,9 @@ impl Reader {
 
     /// Reads until `buffer` contains `length` bytes.
     async fn fill_in_time(&mut self, length: usize) -> Result<(), TransportError> {
-        let deadline = *self.deadline.get_or_insert_with(|| Instant::now() + self.timeout);
+        let deadline = *self
+            .deadline
+            .get_or_insert_with(|| Instant::now() + self.timeout);
         let result = timeout_at(deadline, self.fill(length)).await;
         Err(match result {
             Ok(Ok(true)) => return Ok(()),
@@ -196,7 +208,10 @@ impl Reader {
 
     /// Reads without a deadline until `buffer` contains `length` bytes. Returns false if the stream ends first.
     async fn fill(&mut self, length: usize) -> io::Result<bool> {
-        self.memory.reserve(length).await.map_err(io::Error::other)?;
+        self.memory
+            .reserve(length)
+            .await
+            .map_err(io::Error::other)?;
         while let Some(missing) = length.checked_sub(self.buffer.len()).filter(|n| *n > 0) {
             // The buffer grows with the received data, so an announced length alone allocates hardly any memory.
             let room = missing.min(self.buffer.len().max(CHUNK));
@@ -204,7 +219,9 @@ impl Reader {
                 self.buffer.reserve_exact(room);
             }
             let mut half = (&mut self.half).take(missing as u64);
-            let read = self.memory.unless_reclaimed(half.read_buf(&mut self.buffer));
+            let read = self
+                .memory
+                .unless_reclaimed(half.read_buf(&mut self.buffer));
             match read.await.map_err(io::Error::other)? {
                 Ok(0) => return Ok(false),
                 // TLS says this when TCP ends. Messages have a length, so none can be cut off unnoticed.
@@ -221,7 +238,9 @@ const LENGTH: usize = 4;
 
 /// Decrypts a message in place, behind its length and tag.
 fn open(opener: &mut TcpCipher, bytes: &mut [u8]) -> Result<(), Undecryptable> {
-    let sealed = bytes.get_mut(LENGTH..).and_then(<[u8]>::split_first_chunk_mut);
+    let sealed = bytes
+        .get_mut(LENGTH..)
+        .and_then(<[u8]>::split_first_chunk_mut);
     let (tag, message) = sealed.ok_or(Undecryptable)?;
     opener.open(tag, message)
 }
@@ -267,7 +286,9 @@ impl Writer {
         frame.resize(LENGTH + tag, 0);
         frame.extend_from_slice(body);
         if let Some(sealer) = &mut self.sealer
-            && let Some((tag, message)) = frame.get_mut(LENGTH..).and_then(<[u8]>::split_first_chunk_mut)
+            && let Some((tag, message)) = frame
+                .get_mut(LENGTH..)
+                .and_then(<[u8]>::split_first_chunk_mut)
         {
             *tag = sealer.seal(message)?;
         }
@@ -280,7 +301,11 @@ impl Writer {
             self.half.flush().await
         };
         written.await.map_err(|error| {
-            let text = format!("write {}: write: {}", self.endpoints, socket::reason(&error));
+            let text = format!(
+                "write {}: write: {}",
+                self.endpoints,
+                socket::reason(&error)
+            );
             TransportError::new(&error, text)
         })
     }

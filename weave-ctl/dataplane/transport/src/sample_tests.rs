@@ -50,14 +50,19 @@ async fn the_recorded_sample_of_the_handshake_is_accepted() {
             .unwrap();
         let mut answers = Vec::new();
         for message in messages {
-            tls.write_u32(message.len().try_into().unwrap()).await.unwrap();
+            tls.write_u32(message.len().try_into().unwrap())
+                .await
+                .unwrap();
             tls.write_all(&message).await.unwrap();
             tls.flush().await.unwrap();
             let mut answer = vec![0; tls.read_u32().await.unwrap() as usize];
             tls.read_exact(&mut answer).await.unwrap();
             answers.push(answer);
         }
-        sample.check_json("hello", &serde_json::from_slice::<Hello>(&answers[0]).unwrap());
+        sample.check_json(
+            "hello",
+            &serde_json::from_slice::<Hello>(&answers[0]).unwrap(),
+        );
         let (_, connection) = tls.get_ref();
         connection
             .export_keying_material([0; 32], b"EXPORTER-weave-overlays", None)

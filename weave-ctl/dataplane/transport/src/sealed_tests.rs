@@ -102,7 +102,8 @@ async fn a_cancelled_read_loses_no_encrypted_data() {
 
 #[tokio::test]
 async fn both_ends_detect_different_passwords() {
-    const PEER_ENCRYPTS: &str = "no password specificed, but peer requested an encrypted connection";
+    const PEER_ENCRYPTS: &str =
+        "no password specificed, but peer requested an encrypted connection";
     const PEER_IS_PLAIN: &str = "password specified, but peer requested an unencrypted connection";
     const UNDECRYPTABLE: &str = "Unable to decrypt TCP msg";
     const HAS: &str = "has a password, but this host has none";
@@ -163,7 +164,10 @@ async fn both_passwords_are_accepted_during_a_change() {
         assert!(of_a == features(1) && matches!(of_b, Accepted::Peer(of_b) if of_b == features(2)));
         assert!(a.session == b.session && a.proofs.unwrap().remote_has(dialler));
         let body = Message::Heartbeat.encode();
-        for (from, to) in [(&mut a.writer, &mut b.reader), (&mut b.writer, &mut a.reader)] {
+        for (from, to) in [
+            (&mut a.writer, &mut b.reader),
+            (&mut b.writer, &mut a.reader),
+        ] {
             from.send(&body).await.unwrap();
             assert_eq!(to.next().await, Ok(Message::Heartbeat));
         }
@@ -319,13 +323,17 @@ async fn captured_connections_of_weave_net_decrypt() {
                     Err(error) => break error,
                 }
             };
-            assert_eq!((end.to_string().as_str(), connected.reader.skipped), ("EOF", 0));
+            assert_eq!(
+                (end.to_string().as_str(), connected.reader.skipped),
+                ("EOF", 0)
+            );
             drop(reply.await.unwrap());
 
             if from_local {
                 let (bytes, mut opener) = captured(pcap, &secret, false);
                 let mut sealed = sealed_messages(&bytes).into_iter();
-                let features = Features::decode(&open(&mut opener, sealed.next().unwrap()).unwrap()).unwrap();
+                let features =
+                    Features::decode(&open(&mut opener, sealed.next().unwrap()).unwrap()).unwrap();
                 assert_eq!(features.nickname, "host2");
                 for message in sealed {
                     let opened = open(&mut opener, message).unwrap();
@@ -415,7 +423,10 @@ fn captured_version_1_connections_decrypt() {
             let mut decoder = Decoder::new(&stream[HEADER.len()..]);
             let features = decoder.next_value().unwrap().unwrap();
             let keys = features.as_map("features").unwrap();
-            assert!(keys.iter().any(|(key, _)| key.as_str("key") == Ok("PublicKey")));
+            assert!(
+                keys.iter()
+                    .any(|(key, _)| key.as_str("key") == Ok("PublicKey"))
+            );
             while let Some(value) = decoder.next_value().unwrap() {
                 let Value::Bytes(sealed) = value else {
                     panic!("{value:?}");
@@ -472,8 +483,16 @@ async fn both_ends_of_tls_get_the_same_new_key() {
     let mut keys = Vec::new();
     for _ in 0..2 {
         let (a, b) = pair().await;
-        let end =
-            |stream, direction| negotiate(stream, &features, (None, None), Some(&ours), None, direction);
+        let end = |stream, direction| {
+            negotiate(
+                stream,
+                &features,
+                (None, None),
+                Some(&ours),
+                None,
+                direction,
+            )
+        };
         let ((mut a, _), (mut b, _)) =
             tokio::try_join!(end(a, Direction::Inbound), end(b, Direction::Outbound)).unwrap();
         assert!(a.session.is_some() && a.session == b.session && !keys.contains(&a.session));
@@ -483,7 +502,10 @@ async fn both_ends_of_tls_get_the_same_new_key() {
         assert_eq!(received, large);
         keys.push(a.session.take());
         drop(a);
-        assert!(matches!(b.reader.next().await, Err(TransportError::Ended(_))));
+        assert!(matches!(
+            b.reader.next().await,
+            Err(TransportError::Ended(_))
+        ));
     }
 }
 
@@ -517,7 +539,14 @@ async fn a_stranger_inside_tls_is_told_only_that_it_is_refused() {
         assert!(link.reader.frame(1000).await.is_err());
     };
     let (refused, ()) = tokio::join!(
-        negotiate(a, &features, (None, None), Some(&ours), None, Direction::Inbound),
+        negotiate(
+            a,
+            &features,
+            (None, None),
+            Some(&ours),
+            None,
+            Direction::Inbound
+        ),
         stranger
     );
     assert!(matches!(refused, Err(HandshakeFailure::Unwelcome(..))));

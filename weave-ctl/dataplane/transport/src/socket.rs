@@ -58,13 +58,18 @@ pub async fn dial(address: SocketAddr, bind: Option<IpAddr>) -> io::Result<TcpSt
 ///
 /// # Errors
 /// As [`dial`].
-pub async fn dial_with(address: SocketAddr, bind: Option<IpAddr>, effort: Effort) -> io::Result<TcpStream> {
+pub async fn dial_with(
+    address: SocketAddr,
+    bind: Option<IpAddr>,
+    effort: Effort,
+) -> io::Result<TcpStream> {
     let limit = match effort {
         Effort::Full => CONNECT_TIMEOUT,
         Effort::Brief => BRIEF_TIMEOUT,
     };
     let from = bind.map_or_else(|| ":0".to_owned(), |ip| SocketAddr::new(ip, 0).to_string());
-    let failed = |kind, text: String| io::Error::new(kind, format!("dial tcp {from}->{address}: {text}"));
+    let failed =
+        |kind, text: String| io::Error::new(kind, format!("dial tcp {from}->{address}: {text}"));
     let connect = async {
         let socket = match address {
             SocketAddr::V4(_) => TcpSocket::new_v4()?,
@@ -101,14 +106,22 @@ pub fn listen(host: Option<IpAddr>, port: u16) -> io::Result<TcpListener> {
 
 /// Returns whether the kernel has no IPv6 or has it disabled.
 fn no_ipv6(error: &io::Error) -> bool {
-    [libc::EAFNOSUPPORT, libc::EADDRNOTAVAIL, libc::EPROTONOSUPPORT]
-        .iter()
-        .any(|code| error.raw_os_error() == Some(*code))
+    [
+        libc::EAFNOSUPPORT,
+        libc::EADDRNOTAVAIL,
+        libc::EPROTONOSUPPORT,
+    ]
+    .iter()
+    .any(|code| error.raw_os_error() == Some(*code))
 }
 
 /// Listens on one address, even if this host does not have the address yet.
 fn listen_on(address: SocketAddr) -> io::Result<TcpListener> {
-    let socket = Socket::new(Domain::for_address(address), Type::STREAM, Some(Protocol::TCP))?;
+    let socket = Socket::new(
+        Domain::for_address(address),
+        Type::STREAM,
+        Some(Protocol::TCP),
+    )?;
     if address.ip() == IpAddr::V6(Ipv6Addr::UNSPECIFIED) {
         socket.set_only_v6(false)?;
     }
@@ -205,6 +218,9 @@ mod tests {
             let _stream = dial(v6, None).await.unwrap();
             assert_eq!(canonical(listener.accept().await.unwrap().1).ip(), v6.ip());
         }
-        assert_eq!(listen(None, port).unwrap_err().kind(), io::ErrorKind::AddrInUse);
+        assert_eq!(
+            listen(None, port).unwrap_err().kind(),
+            io::ErrorKind::AddrInUse
+        );
     }
 }

@@ -50,7 +50,9 @@ async fn connected() -> (Connected, Connected) {
 }
 
 /// Performs a handshake with a remote that sends `bytes` and then closes its sending half.
-async fn handshake_with(bytes: &[u8]) -> (Result<(Connected, Features), HandshakeFailure>, TcpStream) {
+async fn handshake_with(
+    bytes: &[u8],
+) -> (Result<(Connected, Features), HandshakeFailure>, TcpStream) {
     let (stream, mut remote) = pair().await;
     remote.write_all(bytes).await.unwrap();
     remote.shutdown().await.unwrap();
@@ -145,7 +147,11 @@ async fn captured_session() {
     assert_eq!(connected.reader.next().await, Ok(control));
     assert_eq!(connected.reader.skipped, 2);
 
-    connected.writer.send(&Message::Heartbeat.encode()).await.unwrap();
+    connected
+        .writer
+        .send(&Message::Heartbeat.encode())
+        .await
+        .unwrap();
     drop(connected.writer);
     let mut sent = Vec::new();
     beta.read_to_end(&mut sent).await.unwrap();
@@ -212,7 +218,10 @@ async fn failed_handshakes_report_the_reason() {
         "incoming message exceeds maximum size: 65537 > 65536"
     );
     assert_eq!(failure(&with(&[0, 0, 0, 0, 5, 1])).await, "unexpected EOF");
-    assert_eq!(failure(&with(&[0, 0, 0, 0, 0])).await, "gob: features is missing");
+    assert_eq!(
+        failure(&with(&[0, 0, 0, 0, 0])).await,
+        "gob: features is missing"
+    );
 }
 
 #[tokio::test]
@@ -289,7 +298,10 @@ async fn a_cancelled_read_loses_no_data() {
 #[tokio::test]
 async fn an_announced_length_allocates_no_memory() {
     let (mut a, mut b) = connected().await;
-    a.writer.write(&(MAX_BODY as u32).to_be_bytes()).await.unwrap();
+    a.writer
+        .write(&(MAX_BODY as u32).to_be_bytes())
+        .await
+        .unwrap();
     a.writer.write(&[0; 1000]).await.unwrap();
     while b.reader.buffer.len() < 1004 {
         let _ = tokio::time::timeout(Duration::from_millis(1), b.reader.next()).await;
@@ -315,7 +327,10 @@ async fn socket_options() {
     let socket = socket2::SockRef::from(&stream);
     assert_eq!(socket.linger().unwrap(), Some(Duration::ZERO));
     assert!(socket.tcp_nodelay().unwrap());
-    assert_eq!(socket.tcp_user_timeout().unwrap(), Some(socket::USER_TIMEOUT));
+    assert_eq!(
+        socket.tcp_user_timeout().unwrap(),
+        Some(socket::USER_TIMEOUT)
+    );
     assert!(socket.keepalive().unwrap());
     assert_eq!(socket.tcp_keepalive_time().unwrap(), socket::PROBE_AFTER);
 }

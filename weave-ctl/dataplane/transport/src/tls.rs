@@ -89,7 +89,10 @@ pub(crate) async fn encrypt(
     key: &SecretKey,
     direction: Direction,
 ) -> Result<PublicKey, HandshakeFailure> {
-    let deadline = link.reader.deadline.unwrap_or_else(tokio::time::Instant::now);
+    let deadline = link
+        .reader
+        .deadline
+        .unwrap_or_else(tokio::time::Instant::now);
     let result = tokio::time::timeout_at(deadline, start_tls(link, key, direction)).await;
     let result = result.unwrap_or_else(|_| Err(super::socket::TIMEOUT.into()));
     let (theirs, session) =
@@ -99,7 +102,9 @@ pub(crate) async fn encrypt(
 }
 
 async fn send(writer: &mut Writer, hello: &Hello) -> Result<(), TransportError> {
-    writer.send(&serde_json::to_vec(hello).unwrap_or_default()).await
+    writer
+        .send(&serde_json::to_vec(hello).unwrap_or_default())
+        .await
 }
 
 async fn receive(reader: &mut Reader, max: usize) -> Result<Hello, HandshakeFailure> {
@@ -126,7 +131,8 @@ pub(crate) async fn authenticate(
     let remote = link.remote;
     let Connected { reader, writer, .. } = link;
     let roster = &ours.roster;
-    let hello = Hello::Member([roster.chain(ours.key.public()), roster.root_revocations()].concat());
+    let hello =
+        Hello::Member([roster.chain(ours.key.public()), roster.root_revocations()].concat());
     let mut root_revocations = Vec::new();
     let is_known = roster.member(key).is_some();
     let role = roster.hosts().get(&key).map(|host| host.role);
@@ -148,7 +154,8 @@ pub(crate) async fn authenticate(
                 // The admission that this host has signed stands for the token.
                 Err(Refusal::Expired)
                     if direction == Direction::Inbound
-                        && let Some((lessor, token, host)) = roster.expired_admission(key, &chain)
+                        && let Some((lessor, token, host)) =
+                            roster.expired_admission(key, &chain)
                         && lessor == ours.key.public() =>
                 {
                     return Ok(Remote::Applicant(key, token, host));
@@ -157,14 +164,22 @@ pub(crate) async fn authenticate(
             },
             Hello::Joined(records) if is_known => {
                 let why = Refusal::Expired;
-                return Err(HandshakeFailure::Refused { remote, why, records });
+                return Err(HandshakeFailure::Refused {
+                    remote,
+                    why,
+                    records,
+                });
             }
             Hello::Join(secret, host) if direction == Direction::Inbound => {
                 return Ok(Remote::Applicant(key, secret.fingerprint(), host));
             }
             // Anybody can say this, but only the word of a member counts.
             Hello::Refused(why, records) if is_known => {
-                return Err(HandshakeFailure::Refused { remote, why, records });
+                return Err(HandshakeFailure::Refused {
+                    remote,
+                    why,
+                    records,
+                });
             }
             _ => Err(Refusal::NotMember),
         }
@@ -204,9 +219,16 @@ impl Issuer {
         let mut link = Connected::new(stream, super::establish::HEADER_TIMEOUT)?;
         let remote = link.remote;
         match exchange_headers(&mut link, KEYS..=KEYS, Direction::Outbound).await {
-            Err(HandshakeFailure::Header(weave_mesh::handshake::HeaderError::Incompatible { .. })) => {}
+            Err(HandshakeFailure::Header(weave_mesh::handshake::HeaderError::Incompatible {
+                ..
+            })) => {}
             Err(error) => return Err(error),
-            Ok(_) if encrypt(&mut link, key, Direction::Outbound).await?.fingerprint() == token.issuer => {
+            Ok(_)
+                if encrypt(&mut link, key, Direction::Outbound)
+                    .await?
+                    .fingerprint()
+                    == token.issuer =>
+            {
                 return Ok(Self(link));
             }
             Ok(_) => {}
@@ -235,11 +257,16 @@ impl Issuer {
         reader.authenticated().store(true, Ordering::Relaxed);
         send(&mut writer, &Hello::Join(token.proof(), host)).await?;
         match receive(&mut reader, MAX_BODY).await? {
-            Hello::Refused(why, records) => Err(HandshakeFailure::Refused { remote, why, records }),
+            Hello::Refused(why, records) => Err(HandshakeFailure::Refused {
+                remote,
+                why,
+                records,
+            }),
             Hello::Joined(lines) => Roster::try_from(lines)
                 .ok()
                 .filter(|roster| {
-                    roster.root().fingerprint() == token.cluster && roster.member(key.public()).is_some()
+                    roster.root().fingerprint() == token.cluster
+                        && roster.member(key.public()).is_some()
                 })
                 .ok_or(HandshakeFailure::Hello),
             _ => Err(HandshakeFailure::Hello),

@@ -7,8 +7,7 @@ use serde::{Deserialize, Serialize};
 use crate::traffic::{MapFill, MapRepairs};
 
 /// Warning for hosts that use Open vSwitch and have no BPF.
-pub const UNCHECKED: &str =
-    "containers on this host can forge their source addresses, and network policy cannot be enforced";
+pub const UNCHECKED: &str = "containers on this host can forge their source addresses, and network policy cannot be enforced";
 
 /// State of the fast path.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
@@ -86,7 +85,8 @@ impl FastDatapath {
 /// Returns the counters of dropped packets, without their prefix and without zeros.
 pub fn drops(counters: &BTreeMap<String, u64>) -> impl Iterator<Item = (&str, u64)> {
     let counted = counters.iter().filter(|(_, count)| **count > 0);
-    counted.filter_map(|(name, count)| Some((name.strip_prefix(FastDatapath::DROP_PREFIX)?, *count)))
+    counted
+        .filter_map(|(name, count)| Some((name.strip_prefix(FastDatapath::DROP_PREFIX)?, *count)))
 }
 
 /// State of the Open vSwitch datapath.

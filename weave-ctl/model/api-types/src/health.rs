@@ -85,7 +85,11 @@ pub struct Remote {
     #[serde(rename = "PathMTU", default, skip_serializing_if = "Option::is_none")]
     pub path_mtu: Option<u32>,
     /// Prefix of the IPv6 addresses of the neighbour's containers; `None` for IPv4 only.
-    #[serde(rename = "IPv6Prefix", default, skip_serializing_if = "Option::is_none")]
+    #[serde(
+        rename = "IPv6Prefix",
+        default,
+        skip_serializing_if = "Option::is_none"
+    )]
     pub ipv6_prefix: Option<String>,
     /// Overlay in use.
     pub overlay: OverlayInUse,

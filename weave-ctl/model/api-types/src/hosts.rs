@@ -12,9 +12,13 @@ impl Report {
     /// Returns the addresses at which this host reaches other hosts, or expects those that are down.
     #[must_use]
     pub fn peer_addresses(&self) -> BTreeSet<IpAddr> {
-        let connected = self.router.remotes().map(|(connection, _)| &connection.address);
+        let connected = self
+            .router
+            .remotes()
+            .map(|(connection, _)| &connection.address);
         let hosts = self.cluster.iter().flat_map(|cluster| &cluster.hosts);
-        let members = hosts.filter(|host| matches!(host.role, Role::Admin | Role::Member | Role::Ephemeral));
+        let members =
+            hosts.filter(|host| matches!(host.role, Role::Admin | Role::Member | Role::Ephemeral));
         let latest = members.filter_map(|host| host.addresses.first());
         let parse = |text: &str| match text.parse::<SocketAddr>() {
             Ok(address) => Some(address.ip()),
@@ -31,7 +35,11 @@ impl Report {
             .filter_map(|(_, remote)| Some(remote.path_address?.ip()));
         let texts = connected.chain(&self.router.targets).chain(latest);
         let addresses = texts.flat_map(|text| text.split(','));
-        addresses.filter_map(parse).chain(direct).chain(others).collect()
+        addresses
+            .filter_map(parse)
+            .chain(direct)
+            .chain(others)
+            .collect()
     }
 }
 

@@ -21,7 +21,11 @@ pub struct Ipam {
     /// Subnet for requests that do not specify one, as CIDR.
     pub default_subnet: String,
     /// Extension: prefix of the IPv6 addresses that the allocated addresses imply; absent for IPv4 only.
-    #[serde(rename = "IPv6Prefix", default, skip_serializing_if = "Option::is_none")]
+    #[serde(
+        rename = "IPv6Prefix",
+        default,
+        skip_serializing_if = "Option::is_none"
+    )]
     pub ipv6_prefix: Option<String>,
     /// Extension: number of addresses in the default subnet that are free according to reachable peers.
     #[serde(default, skip_serializing_if = "Option::is_none")]

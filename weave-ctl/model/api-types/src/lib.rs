@@ -21,8 +21,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 pub use fastdp::{FastDatapath, NextHop, Overlay, Program, Underlay, Xdp};
 pub use health::{
-    Attempt, ClockSkew, Collision, IpamConflict, LostAddress, Notice, OverlayInUse, Process, Remote, Repairs,
-    RisingDrops, Unallowed,
+    Attempt, ClockSkew, Collision, IpamConflict, LostAddress, Notice, OverlayInUse, Process,
+    Remote, Repairs, RisingDrops, Unallowed,
 };
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -407,7 +407,9 @@ impl Report {
     pub fn to_json(&self) -> Result<String, serde_json::Error> {
         let mut out = Vec::new();
         let layout = serde_json::ser::PrettyFormatter::with_indent(b"    ");
-        self.serialize(&mut serde_json::Serializer::with_formatter(&mut out, layout))?;
+        self.serialize(&mut serde_json::Serializer::with_formatter(
+            &mut out, layout,
+        ))?;
         Ok(escape_html(&String::from_utf8_lossy(&out)))
     }
 }
@@ -418,7 +420,9 @@ pub fn escape_html(json: &str) -> String {
     let mut out = String::with_capacity(json.len());
     for c in json.chars() {
         match c {
-            '<' | '>' | '&' | '\u{2028}' | '\u{2029}' => out.push_str(&format!("\\u{:04x}", u32::from(c))),
+            '<' | '>' | '&' | '\u{2028}' | '\u{2029}' => {
+                out.push_str(&format!("\\u{:04x}", u32::from(c)))
+            }
             _ => out.push(c),
         }
     }

@@ -31,7 +31,16 @@ impl Report {
 
 /// Whether a network agrees with the others. Only a partition leads to a state other than `active`.
 #[derive(
-    Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema, strum::Display, strum::IntoStaticStr,
+    Debug,
+    Clone,
+    Copy,
+    PartialEq,
+    Eq,
+    Serialize,
+    Deserialize,
+    ToSchema,
+    strum::Display,
+    strum::IntoStaticStr,
 )]
 #[serde(rename_all = "snake_case")]
 #[strum(serialize_all = "snake_case")]
@@ -86,7 +95,10 @@ pub fn count_by_state(networks: &[NamedNetwork]) -> [(usize, &'static str); 3] {
         NetworkState::Blocked,
     ]
     .map(|state| {
-        let count = networks.iter().filter(|network| network.state == state).count();
+        let count = networks
+            .iter()
+            .filter(|network| network.state == state)
+            .count();
         (count, state.into())
     })
 }

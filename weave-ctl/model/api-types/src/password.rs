@@ -82,7 +82,11 @@ impl PasswordChange {
     pub fn text(change: Option<&Self>) -> String {
         match change {
             None => "No password change is in progress.\n".to_owned(),
-            Some(change) => change.steps().iter().map(|step| format!("{step}\n")).collect(),
+            Some(change) => change
+                .steps()
+                .iter()
+                .map(|step| format!("{step}\n"))
+                .collect(),
         }
     }
 }

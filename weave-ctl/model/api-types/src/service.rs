@@ -71,7 +71,10 @@ impl TargetStatus {
     /// Returns the name, followed by the IP address if the name is not one.
     #[must_use]
     pub fn title(&self) -> String {
-        match self.address.filter(|address| address.to_string() != self.name) {
+        match self
+            .address
+            .filter(|address| address.to_string() != self.name)
+        {
             Some(address) => format!("{} ({})", self.name, address.ip()),
             None => self.name.clone(),
         }
@@ -81,8 +84,13 @@ impl TargetStatus {
 impl ServiceStatus {
     /// Returns one line for each error and each target that is down.
     pub fn problems(&self) -> impl Iterator<Item = String> {
-        let down =
-            |target: &TargetStatus| Some(format!("{} is down: {}", target.title(), target.down.as_ref()?));
+        let down = |target: &TargetStatus| {
+            Some(format!(
+                "{} is down: {}",
+                target.title(),
+                target.down.as_ref()?
+            ))
+        };
         let errors = self.errors.iter().cloned();
         let problems = errors.chain(self.targets.iter().filter_map(down));
         problems.map(|problem| format!("{} {}: {problem}", self.kind, self.listen))

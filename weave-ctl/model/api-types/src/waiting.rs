@@ -46,7 +46,10 @@ impl Report {
         });
         let names = BTreeSet::from_iter(names);
         let unreachable = Vec::from_iter(names.iter().copied()).join(", ");
-        let has_lost_data = self.process.as_ref().is_some_and(|process| process.is_data_lost);
+        let has_lost_data = self
+            .process
+            .as_ref()
+            .is_some_and(|process| process.is_data_lost);
         let vote = ipam.paxos.as_ref().filter(|paxos| paxos.elector);
         let vote = vote.map(|paxos| (paxos.quorum, paxos.known_nodes));
         let claim = if ipam.paxos.is_none() {
@@ -54,15 +57,22 @@ impl Report {
         } else {
             None
         };
-        let lease = self.cluster.as_ref().and_then(|cluster| cluster.lease.as_ref());
+        let lease = self
+            .cluster
+            .as_ref()
+            .and_then(|cluster| cluster.lease.as_ref());
         let lessor = lease.map_or("its admin", |lease| &lease.lessor);
         let for_peer = |reason: String| (reason, true);
         let for_now = |reason: String| (reason, false);
         let (reason, needs_peer) = match (vote, claim) {
             _ if has_lost_data => for_peer(format!("this host has no address ring. {DATA_LOST}")),
-            _ if ipam.withheld => for_peer(format!("this ephemeral host has no lease from {lessor}")),
+            _ if ipam.withheld => {
+                for_peer(format!("this ephemeral host has no lease from {lessor}"))
+            }
             // The vote has no quorum until it begins.
-            (Some((0, _)), _) => for_peer(format!("{undivided}: the vote on that waits for the other hosts")),
+            (Some((0, _)), _) => for_peer(format!(
+                "{undivided}: the vote on that waits for the other hosts"
+            )),
             (Some((quorum, known)), _) if known < quorum => for_peer(format!(
                 "{undivided}: {quorum} hosts must agree on that, and only {known} can be reached"
             )),

@@ -120,7 +120,11 @@ mod tests {
             ("+2s", 2000),
             (".5s", 500),
         ] {
-            assert_eq!(duration(text), Ok(Duration::from_millis(milliseconds)), "{text}");
+            assert_eq!(
+                duration(text),
+                Ok(Duration::from_millis(milliseconds)),
+                "{text}"
+            );
         }
         for bad in [
             "",
@@ -137,7 +141,11 @@ mod tests {
             "nan s",
         ] {
             let error = duration(bad).err().map(|e| e.to_string());
-            assert_eq!(error, Some(format!("time: invalid duration {bad}")), "{bad}");
+            assert_eq!(
+                error,
+                Some(format!("time: invalid duration {bad}")),
+                "{bad}"
+            );
         }
     }
 }

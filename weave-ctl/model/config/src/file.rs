@@ -120,7 +120,13 @@ pub fn read(path: &Path) -> Result<Layer, Error> {
 }
 
 pub(crate) fn parse(text: &str, path: &Path) -> Result<Layer, Error> {
-    let line_at = |offset| 1 + text.bytes().take(offset).filter(|byte| *byte == b'\n').count();
+    let line_at = |offset| {
+        1 + text
+            .bytes()
+            .take(offset)
+            .filter(|byte| *byte == b'\n')
+            .count()
+    };
     let table = DeTable::parse(text).map_err(|error| {
         let line = error.span().map_or(0, |span| line_at(span.start));
         // The parser's full message quotes the line, which may hold a misplaced secret.

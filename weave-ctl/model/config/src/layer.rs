@@ -188,12 +188,18 @@ impl Layer {
     fn insert(&mut self, key: &str, mut value: Value, origin: Origin) {
         if key == "ipv6" {
             // As one option, a later layer overrides an earlier one in whichever way each has put it.
-            let prefix = if value == true { DEFAULT_PREFIX } else { NO_PREFIX };
+            let prefix = if value == true {
+                DEFAULT_PREFIX
+            } else {
+                NO_PREFIX
+            };
             let entry = Entry {
                 value: prefix.into(),
                 origin,
             };
-            self.entries.entry("ipalloc-range6".to_owned()).or_insert(entry);
+            self.entries
+                .entry("ipalloc-range6".to_owned())
+                .or_insert(entry);
             return;
         }
         if let Value::String(text) = &mut value

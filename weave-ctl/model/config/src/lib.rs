@@ -17,6 +17,8 @@ mod values;
 
 pub use duration::{Interval, InvalidDuration, duration};
 pub use layer::{Entry, Error, Layer, Origin, Problem, Resolved, resolve};
-pub use options::{Config, DEFAULT_RANGE, FIXED, NO_PREFIX, POLICY_DIR, ProxyTls, STICKY, VARIABLES};
+pub use options::{
+    Config, DEFAULT_RANGE, FIXED, NO_PREFIX, POLICY_DIR, ProxyTls, STICKY, VARIABLES,
+};
 pub use schema::{NotBoolean, accept_boolean_value, boolean, choices_hint, key_of};
 pub use values::{DatapathChoice, InvalidMtu, LogFormat, Mtu, XdpPolicy};

@@ -1,5 +1,8 @@
 //! Definition of all options. The comments on the fields are their help texts.
-#![allow(rustdoc::broken_intra_doc_links, reason = "help texts have square brackets")]
+#![allow(
+    rustdoc::broken_intra_doc_links,
+    reason = "help texts have square brackets"
+)]
 
 use std::net::IpAddr;
 use std::path::PathBuf;
@@ -17,7 +20,13 @@ pub const POLICY_DIR: &str = "/etc/weave/policy";
 /// Value of `ipalloc-range6` that turns IPv6 off.
 pub const NO_PREFIX: &str = "none";
 /// Options that a host cannot change without losing its addresses, its containers or its key.
-pub const FIXED: [&str; 5] = ["data-dir", "host-key", "ipalloc-range", "name", "weave-bridge"];
+pub const FIXED: [&str; 5] = [
+    "data-dir",
+    "host-key",
+    "ipalloc-range",
+    "name",
+    "weave-bridge",
+];
 /// Options that protect a host. Even a launch without `--resume` keeps them, until it gives another value.
 pub const STICKY: [&str; 6] = [
     "allow-mcast",
@@ -167,7 +176,12 @@ pub struct Config {
     #[arg(long, value_name = "SECONDS", allow_hyphen_values = true, value_parser = crate::duration::ttl, default_value = "1", help_heading = "DNS")]
     pub dns_ttl: u32,
     /// Timeout for the upstream DNS servers, which resolve names outside the WeaveDNS domain
-    #[arg(long, value_name = "DURATION", default_value = "5s", help_heading = "DNS")]
+    #[arg(
+        long,
+        value_name = "DURATION",
+        default_value = "5s",
+        help_heading = "DNS"
+    )]
     pub dns_fallback_timeout: Interval,
     /// File with the addresses of the upstream DNS servers; empty for none
     #[arg(long, value_name = "PATH", default_value = "/etc/resolv.conf", value_hint = ValueHint::FilePath, help_heading = "DNS")]
@@ -290,7 +304,12 @@ pub struct Config {
     #[arg(long, value_name = "ENDPOINT", help_heading = "Docker")]
     pub docker_api: Option<String>,
     /// Name of Docker's bridge (DOCKER_BRIDGE)
-    #[arg(long, value_name = "NAME", default_value = "docker0", help_heading = "Docker")]
+    #[arg(
+        long,
+        value_name = "NAME",
+        default_value = "docker0",
+        help_heading = "Docker"
+    )]
     pub docker_bridge: String,
     /// Offer a network plugin to Docker: `docker run --net=weave` [default: on, with Docker]
     #[arg(long, help_heading = "Docker")]
@@ -314,7 +333,12 @@ pub struct Config {
     /// Address of the proxy: tcp://ADDRESS:PORT, unix:///PATH or fd://NAME; may be repeated [default:
     /// unix:///var/run/weave/weave.sock, or tcp://0.0.0.0:12375 if Docker is reached over TCP (tcp://127.0.0.1:12375 if
     /// that is on 127.0.0.1)]
-    #[arg(short = 'H', long, value_name = "ENDPOINT", help_heading = "Docker API proxy")]
+    #[arg(
+        short = 'H',
+        long,
+        value_name = "ENDPOINT",
+        help_heading = "Docker API proxy"
+    )]
     pub proxy_listen: Vec<String>,
     /// Take the host names of containers from this label, if they have it, instead of the container's name
     #[arg(

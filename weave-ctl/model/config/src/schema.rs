@@ -57,7 +57,9 @@ pub(crate) fn find(key: &str) -> Result<&'static Arg, Problem> {
     if let Some((_, arg)) = options().find(|(known, _)| *known == key) {
         return Ok(arg);
     }
-    if let Some((file_key, _)) = options().find(|(known, _)| known.strip_suffix("-file") == Some(key)) {
+    if let Some((file_key, _)) =
+        options().find(|(known, _)| known.strip_suffix("-file") == Some(key))
+    {
         return Err(Problem::Secret { file_key });
     }
     let scored = options().map(|(known, _)| (strsim::jaro(known, key), known));
@@ -88,7 +90,10 @@ pub(crate) fn is_list(arg: &Arg) -> bool {
 }
 
 pub(crate) fn is_path(arg: &Arg) -> bool {
-    matches!(arg.get_value_hint(), ValueHint::AnyPath | ValueHint::FilePath)
+    matches!(
+        arg.get_value_hint(),
+        ValueHint::AnyPath | ValueHint::FilePath
+    )
 }
 
 /// Returns the value of every option in `matches`, by key; null for one that is not set and has no default.
@@ -144,7 +149,10 @@ fn hint(arg: &Arg, error: &clap::Error) -> String {
     if is_boolean(arg) {
         return "use true or false".to_owned();
     }
-    if error.source().is_some_and(|cause| cause.is::<InvalidDuration>()) {
+    if error
+        .source()
+        .is_some_and(|cause| cause.is::<InvalidDuration>())
+    {
         return "use a number with the unit ms, s, m, h or d, such as 90s or 7d".to_owned();
     }
     if let Some(hint) = choices_hint(error) {
@@ -154,7 +162,9 @@ fn hint(arg: &Arg, error: &clap::Error) -> String {
         .source()
         .map_or_else(|| "it must not be empty".to_owned(), ToString::to_string);
     match arg.get_default_values() {
-        [default] if !default.is_empty() => format!("{cause}; the default is {}", default.display()),
+        [default] if !default.is_empty() => {
+            format!("{cause}; the default is {}", default.display())
+        }
         _ => cause,
     }
 }

@@ -6,7 +6,9 @@ use std::time::Duration;
 
 use weave_testkit::sample::Sample;
 
-use crate::{Error, FIXED, Interval, Layer, Mtu, Resolved, STICKY, VARIABLES, file, resolve, schema};
+use crate::{
+    Error, FIXED, Interval, Layer, Mtu, Resolved, STICKY, VARIABLES, file, resolve, schema,
+};
 
 fn parse(text: &str) -> Result<Layer, Error> {
     file::parse(text, Path::new("/etc/w/c.toml"))
@@ -57,15 +59,22 @@ fn a_mistake_is_refused_with_its_line_and_a_suggestion() {
 
 #[test]
 fn a_later_layer_replaces_whole_values() {
-    let first = parse("port = 1\ndns-ttl = 2\npeers = ['a', 'b']\nipalloc-range6 = 'fd00::/64'").unwrap();
+    let first =
+        parse("port = 1\ndns-ttl = 2\npeers = ['a', 'b']\nipalloc-range6 = 'fd00::/64'").unwrap();
     let second = parse("peers = ['c']\nipv6 = false").unwrap();
-    let variables = Layer::from_variables(|name| (name == "WEAVE_PORT").then(|| "3".to_owned())).unwrap();
+    let variables =
+        Layer::from_variables(|name| (name == "WEAVE_PORT").then(|| "3".to_owned())).unwrap();
     let layers = [&first, &second, &variables];
     let Resolved { config, effective } = resolve(&layers).unwrap();
     assert_eq!((config.port, config.dns_ttl), (3, 2));
     assert_eq!(config.peers, ["c"]);
     assert_eq!(config.ipalloc_range6.unwrap(), "none");
-    assert!(effective.entries.keys().eq(Layer::defaults().entries.keys()));
+    assert!(
+        effective
+            .entries
+            .keys()
+            .eq(Layer::defaults().entries.keys())
+    );
     let origins = ["port", "dns-ttl", "mtu"].map(|key| effective.entries[key].origin.to_string());
     assert_eq!(origins, ["WEAVE_PORT", "/etc/w/c.toml:2", "default"]);
 }
@@ -96,7 +105,10 @@ fn the_tables_name_existing_options() {
 fn the_recorded_sample_of_the_options_is_only_extended() {
     let mut today = BTreeMap::new();
     for (key, option) in schema::options() {
-        today.insert(format!("default of {key}"), schema::defaults()[key].to_string());
+        today.insert(
+            format!("default of {key}"),
+            schema::defaults()[key].to_string(),
+        );
         for choice in option.get_possible_values() {
             let meaning = schema::parse(key, &[choice.get_name().to_owned()]).unwrap();
             today.insert(

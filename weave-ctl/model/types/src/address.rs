@@ -124,7 +124,9 @@ impl Cidr {
     /// Returns the netmask, in which the first `prefix_len` bits are set.
     #[must_use]
     pub fn netmask(self) -> Address {
-        u32::MAX.checked_shl(32 - u32::from(self.prefix_len)).unwrap_or(0)
+        u32::MAX
+            .checked_shl(32 - u32::from(self.prefix_len))
+            .unwrap_or(0)
     }
 
     /// Returns the CIDR with all host bits set to zero.
@@ -234,16 +236,20 @@ pub fn network(text: &str) -> Option<IpNetwork> {
 #[must_use]
 pub fn networks_in(range: &RangeInclusive<IpAddr>) -> Vec<IpNetwork> {
     let (mut first, last, width) = match (*range.start(), *range.end()) {
-        (IpAddr::V4(first), IpAddr::V4(last)) => {
-            (first.to_bits().into(), last.to_bits().into(), Ipv4Addr::BITS)
-        }
+        (IpAddr::V4(first), IpAddr::V4(last)) => (
+            first.to_bits().into(),
+            last.to_bits().into(),
+            Ipv4Addr::BITS,
+        ),
         (IpAddr::V6(first), IpAddr::V6(last)) => (first.to_bits(), last.to_bits(), Ipv6Addr::BITS),
         _ => return Vec::new(),
     };
     let mut networks = Vec::new();
 
     while first <= last {
-        let fitting = (last - first).checked_add(1).map_or(u128::BITS, u128::ilog2);
+        let fitting = (last - first)
+            .checked_add(1)
+            .map_or(u128::BITS, u128::ilog2);
         let host_bits = first.trailing_zeros().min(fitting);
 
         let address = match u32::try_from(first) {
@@ -298,7 +304,12 @@ mod tests {
         assert_eq!(cidrs(0x0a20_0000, 0x0a30_0000), ["10.32.0.0/12"]);
         assert_eq!(
             cidrs(0x0a20_0001, 0x0a20_0009),
-            ["10.32.0.1/32", "10.32.0.2/31", "10.32.0.4/30", "10.32.0.8/32"]
+            [
+                "10.32.0.1/32",
+                "10.32.0.2/31",
+                "10.32.0.4/30",
+                "10.32.0.8/32"
+            ]
         );
         assert_eq!(cidrs(5, 5), [] as [&str; 0]);
         assert_eq!(cidrs(0, u32::MAX).len(), 32);

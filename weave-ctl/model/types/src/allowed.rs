@@ -44,8 +44,14 @@ impl AllowedAddresses {
     /// Returns all hosts that may use an address.
     #[must_use]
     pub fn holders(&self, address: IpAddr) -> BTreeSet<PeerName> {
-        let grants = self.grants.iter().filter(|(_, prefix)| prefix.contains(address));
-        grants.map(|(host, _)| *host).chain(self.owner(address)).collect()
+        let grants = self
+            .grants
+            .iter()
+            .filter(|(_, prefix)| prefix.contains(address));
+        grants
+            .map(|(host, _)| *host)
+            .chain(self.owner(address))
+            .collect()
     }
 
     /// Returns whether floods from an address are kept from a host.
@@ -55,7 +61,10 @@ impl AllowedAddresses {
     }
 }
 
-fn prefixes_of(all: &BTreeSet<(PeerName, IpNetwork)>, host: PeerName) -> impl Iterator<Item = &IpNetwork> {
+fn prefixes_of(
+    all: &BTreeSet<(PeerName, IpNetwork)>,
+    host: PeerName,
+) -> impl Iterator<Item = &IpNetwork> {
     let lowest = IpNetwork::from(Cidr {
         addr: 0,
         prefix_len: 0,
@@ -75,7 +84,9 @@ pub fn without(prefix: IpNetwork, hole: IpNetwork) -> Vec<IpNetwork> {
     let other_half = |length: u8| {
         let flipped: IpAddr = match hole.ip() {
             IpAddr::V4(ip) => Ipv4Addr::from_bits(ip.to_bits() ^ 1 << (32 - length)).into(),
-            IpAddr::V6(ip) => std::net::Ipv6Addr::from_bits(ip.to_bits() ^ 1 << (128 - length)).into(),
+            IpAddr::V6(ip) => {
+                std::net::Ipv6Addr::from_bits(ip.to_bits() ^ 1 << (128 - length)).into()
+            }
         };
         let half = IpNetwork::new(flipped, length).ok()?;
         IpNetwork::new(half.network(), length).ok()

@@ -43,7 +43,10 @@ mod tests {
             (4_107_542_400, 0, "2100-03-01T00:00:00Z"),
             (1_798_761_599, 1, "2026-12-31T23:59:59.000000001Z"),
         ] {
-            assert_eq!(rfc3339(UNIX_EPOCH + Duration::new(seconds, nanos)), expected);
+            assert_eq!(
+                rfc3339(UNIX_EPOCH + Duration::new(seconds, nanos)),
+                expected
+            );
         }
         let time = UNIX_EPOCH + Duration::new(1_438_887_338, 246_910_357);
         assert_eq!(with_zone(time), "2015-08-06 18:55:38.246910357 +0000 UTC");

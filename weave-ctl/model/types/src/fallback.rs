@@ -5,7 +5,9 @@ use std::net::IpAddr;
 use serde::{Deserialize, Serialize};
 
 /// Reason why heartbeats do not validate a path.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, thiserror::Error)]
+#[derive(
+    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, thiserror::Error,
+)]
 #[serde(rename_all = "kebab-case")]
 pub enum HeartbeatProblem {
     #[error("no heartbeat acknowledged yet")]
@@ -18,8 +20,14 @@ pub enum HeartbeatProblem {
 }
 
 /// Reason for a fallback to sleeve. MTUs are in bytes.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, thiserror::Error)]
-#[serde(tag = "Code", rename_all = "kebab-case", rename_all_fields = "PascalCase")]
+#[derive(
+    Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, thiserror::Error,
+)]
+#[serde(
+    tag = "Code",
+    rename_all = "kebab-case",
+    rename_all_fields = "PascalCase"
+)]
 pub enum Fallback {
     #[error("--no-fastdp")]
     Disabled,
@@ -38,7 +46,9 @@ pub enum Fallback {
     #[error("the fast path carries packets of {mtu} bytes only, and sleeve longer ones")]
     TooNarrow { mtu: u32 },
     #[error("frames go through a relay: {reason}")]
-    Relayed { reason: crate::path_table::RelayReason },
+    Relayed {
+        reason: crate::path_table::RelayReason,
+    },
     #[error("the peer has sent no keys for ESP")]
     AwaitingKeys,
     #[error("the peer has no short ID")]

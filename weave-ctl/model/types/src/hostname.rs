@@ -34,7 +34,10 @@ impl FromStr for Hostname {
         } else {
             return Ok(Self(text.to_owned()));
         };
-        Err(InvalidHostname(text.chars().take(MAX_NAME).collect(), reason))
+        Err(InvalidHostname(
+            text.chars().take(MAX_NAME).collect(),
+            reason,
+        ))
     }
 }
 

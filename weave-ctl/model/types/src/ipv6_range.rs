@@ -46,7 +46,9 @@ pub enum PrefixError {
 
 /// Error for an IPv6 address that belongs to an IPv4 address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{address} belongs to the IPv4 address {ipv4}: give that address, which implies the other one")]
+#[error(
+    "{address} belongs to the IPv4 address {ipv4}: give that address, which implies the other one"
+)]
 pub struct ImpliedAddress {
     address: Ipv6Addr,
     ipv4: Ipv4Addr,
@@ -217,7 +219,9 @@ mod tests {
             ("10.56.0.1/22", None),
             ("10.31.255.255/12", None),
         ] {
-            let found = range().implied(cidr(given)).map(|address| address.to_string());
+            let found = range()
+                .implied(cidr(given))
+                .map(|address| address.to_string());
             assert_eq!(found.as_deref(), implied, "{given}");
         }
     }
@@ -230,10 +234,17 @@ mod tests {
             "::",
             "fd77:6561:7665:0:1::",
         ] {
-            assert_eq!(range().implied_by(outside.parse().unwrap()), None, "{outside}");
+            assert_eq!(
+                range().implied_by(outside.parse().unwrap()),
+                None,
+                "{outside}"
+            );
         }
         let all = Ipv6Range::new(cidr("0.0.0.0/0"), "fd00::/96").unwrap();
-        assert_eq!(all.implied_by("fd00::ffff:ffff".parse().unwrap()), Some(u32::MAX));
+        assert_eq!(
+            all.implied_by("fd00::ffff:ffff".parse().unwrap()),
+            Some(u32::MAX)
+        );
         assert_eq!(all.implied_by("fd00::1:0:0".parse().unwrap()), None);
     }
 
@@ -241,7 +252,10 @@ mod tests {
     fn implied_addresses_cannot_be_given() {
         let check = |text: &str| range().check_given(text.parse().unwrap());
         let error = check("fd77:6561:7665::5/64").unwrap_err().to_string();
-        assert!(error.contains("belongs to the IPv4 address 10.32.0.5"), "{error}");
+        assert!(
+            error.contains("belongs to the IPv4 address 10.32.0.5"),
+            "{error}"
+        );
         for free in ["fd77:6561:7665::1:0:5/64", "fd00:1::5/64", "10.32.0.5/12"] {
             assert_eq!(check(free), Ok(()));
         }

@@ -167,7 +167,10 @@ impl Network {
             .gateway
             .filter(|gateway| self.subnet.host_range().contains(*gateway))?;
 
-        Some(Cidr { addr, ..self.subnet })
+        Some(Cidr {
+            addr,
+            ..self.subnet
+        })
     }
 }
 
@@ -387,7 +390,8 @@ impl Networks {
     /// Returns the active network with this name.
     #[must_use]
     pub fn named(&self, name: &str) -> Option<&Entry> {
-        let is_it = |entry: &&Entry| entry.state == State::Active && entry.network.name.as_str() == name;
+        let is_it =
+            |entry: &&Entry| entry.state == State::Active && entry.network.name.as_str() == name;
         self.entries.iter().find(is_it)
     }
 
@@ -395,12 +399,16 @@ impl Networks {
     #[must_use]
     pub fn at(&self, ip: IpAddr) -> Option<&Entry> {
         let addr = self.to_ipv4(ip)?;
-        let after = self.subnets.partition_point(|(subnet, _)| subnet.addr <= addr);
+        let after = self
+            .subnets
+            .partition_point(|(subnet, _)| subnet.addr <= addr);
         let (subnet, position) = self.subnets.get(after.checked_sub(1)?)?;
         if !subnet.range().contains(addr) {
             return None;
         }
-        self.entries.get(*position).filter(|entry| self.applies(entry))
+        self.entries
+            .get(*position)
+            .filter(|entry| self.applies(entry))
     }
 
     /// Returns whether an address of either family is that of a network's gateway.

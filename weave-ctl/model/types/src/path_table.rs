@@ -88,7 +88,9 @@ pub struct PathEntry {
 }
 
 /// Reason why the frames for a peer go through another host.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, thiserror::Error)]
+#[derive(
+    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, thiserror::Error,
+)]
 #[serde(rename_all = "kebab-case")]
 pub enum RelayReason {
     #[error("a direct path without a connection needs a password or host keys")]

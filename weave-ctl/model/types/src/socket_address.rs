@@ -22,7 +22,9 @@ pub fn is_private(address: IpAddr) -> bool {
 #[must_use]
 pub fn zone(address: SocketAddr) -> Option<u32> {
     match address {
-        SocketAddr::V6(v6) if is_link_local(address.ip()) && v6.scope_id() != 0 => Some(v6.scope_id()),
+        SocketAddr::V6(v6) if is_link_local(address.ip()) && v6.scope_id() != 0 => {
+            Some(v6.scope_id())
+        }
         _ => None,
     }
 }

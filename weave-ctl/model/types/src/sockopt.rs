@@ -28,7 +28,15 @@ pub fn get(socket: &impl AsRawFd, level: i32, option: i32, value: &mut [u8]) -> 
     value.fill(0);
     let mut length = libc::socklen_t::try_from(value.len()).map_err(io::Error::other)?;
     // SAFETY: the descriptor is open and `value` is writable for `length` bytes.
-    match unsafe { libc::getsockopt(fd, level, option, value.as_mut_ptr().cast(), &raw mut length) } {
+    match unsafe {
+        libc::getsockopt(
+            fd,
+            level,
+            option,
+            value.as_mut_ptr().cast(),
+            &raw mut length,
+        )
+    } {
         0 => Ok(length as usize),
         _ => Err(io::Error::last_os_error()),
     }
@@ -42,7 +50,9 @@ pub fn tcp_info(socket: &impl AsRawFd, offset: usize) -> io::Result<u32> {
     let mut info = [0; size_of::<libc::tcp_info>()];
     let length = get(socket, libc::IPPROTO_TCP, libc::TCP_INFO, &mut info)?;
     let field = info.get(offset..length).and_then(<[u8]>::first_chunk);
-    Ok(u32::from_ne_bytes(*field.ok_or(io::ErrorKind::Unsupported)?))
+    Ok(u32::from_ne_bytes(
+        *field.ok_or(io::ErrorKind::Unsupported)?,
+    ))
 }
 
 /// Allows a socket to bind to an address that this host does not have yet, for example during boot.

@@ -55,7 +55,9 @@ impl FromStr for Sources {
                 None => Some(ip.into()),
             });
             match network.ok_or_else(|| InvalidSources::Syntax(word.chars().take(80).collect()))? {
-                network if network.ip() != network.network() => Err(InvalidSources::HostBits(network)),
+                network if network.ip() != network.network() => {
+                    Err(InvalidSources::HostBits(network))
+                }
                 network if network.ip().is_multicast() || network.ip().is_loopback() => {
                     Err(InvalidSources::NoSource(network))
                 }
@@ -145,7 +147,11 @@ impl Sources {
                 }
             };
             let mut start = Some(first);
-            for hole in given.range(address(first)..=address(last)).copied().map(bits) {
+            for hole in given
+                .range(address(first)..=address(last))
+                .copied()
+                .map(bits)
+            {
                 add(start, hole.checked_sub(1));
                 start = hole.checked_add(1);
             }
@@ -165,7 +171,10 @@ mod tests {
 
     #[test]
     fn texts_are_read_or_refused() {
-        for (text, read) in [("any", "any"), ("10.0.0.1, fd00::/64", "10.0.0.1/32,fd00::/64")] {
+        for (text, read) in [
+            ("any", "any"),
+            ("10.0.0.1, fd00::/64", "10.0.0.1/32,fd00::/64"),
+        ] {
             assert_eq!(text.parse::<Sources>().unwrap().to_string(), read);
         }
         let many = ["10.100.100.100"; 20].join(",");

@@ -5,7 +5,10 @@ const GAP: usize = 2;
 
 /// Formats rows as left-aligned columns below their headings. Control characters are dropped, because cells may come
 /// from other hosts.
-pub fn render<const N: usize>(headings: [&str; N], rows: impl IntoIterator<Item = [String; N]>) -> String {
+pub fn render<const N: usize>(
+    headings: [&str; N],
+    rows: impl IntoIterator<Item = [String; N]>,
+) -> String {
     layout(usize::MAX, headings, rows).concat()
 }
 
@@ -21,8 +24,11 @@ pub fn layout<const N: usize>(
     let printable = |row: [String; N]| row.map(|cell| cell.replace(char::is_control, ""));
     let rows = std::iter::once(headings.map(str::to_owned)).chain(rows);
     let rows: Vec<[String; N]> = rows.map(printable).collect();
-    let mut widths: [usize; N] =
-        std::array::from_fn(|at| rows.iter().map(|row| row[at].chars().count()).fold(0, usize::max));
+    let mut widths: [usize; N] = std::array::from_fn(|at| {
+        rows.iter()
+            .map(|row| row[at].chars().count())
+            .fold(0, usize::max)
+    });
     if let Some((last, others)) = widths.split_last_mut() {
         // A long text in the last column is left to the terminal to wrap.
         let needed = others.iter().sum::<usize>() + GAP * others.len() + (*last).min(limit / 2);
@@ -62,7 +68,10 @@ mod tests {
     #[test]
     fn columns_fit_their_widest_cell_and_carry_no_escape_sequences() {
         let rows = [["größer", ""], ["a\x1b[2J", "b"]].map(|row| row.map(str::to_owned));
-        assert_eq!(super::render(["X", "Y"], rows), "X       Y\ngrößer\na[2J    b\n");
+        assert_eq!(
+            super::render(["X", "Y"], rows),
+            "X       Y\ngrößer\na[2J    b\n"
+        );
         let rows = [["0123456789", "ab"].map(str::to_owned)];
         assert_eq!(
             super::layout(9, ["X", "Y"], rows),

@@ -83,7 +83,11 @@ mod tests {
             ("2001:db8:8000::1", false),
             ("::", false),
         ] {
-            assert_eq!(subnets.contains(address.parse().unwrap()), trusted, "{address}");
+            assert_eq!(
+                subnets.contains(address.parse().unwrap()),
+                trusted,
+                "{address}"
+            );
         }
         let texts: Vec<_> = subnets.texts().collect();
         assert_eq!(texts, ["10.1.0.0/16", "192.0.2.7/32", "2001:db8::/33"]);

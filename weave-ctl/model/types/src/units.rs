@@ -41,7 +41,11 @@ pub fn latency(time: Duration) -> String {
 /// Formats a time without rounding: `45s`, `30m`, `1h30m`, and from two days on `7d`.
 #[must_use]
 pub fn duration(seconds: u64) -> String {
-    let days = if seconds < 2 * 86_400 { 0 } else { seconds / 86_400 };
+    let days = if seconds < 2 * 86_400 {
+        0
+    } else {
+        seconds / 86_400
+    };
     let parts = [
         (days, 'd'),
         (seconds / 3600 - 24 * days, 'h'),
@@ -50,7 +54,11 @@ pub fn duration(seconds: u64) -> String {
     ];
     let shown = parts.into_iter().filter(|(n, _)| *n > 0);
     let text: String = shown.map(|(n, unit)| format!("{n}{unit}")).collect();
-    if text.is_empty() { "0s".to_owned() } else { text }
+    if text.is_empty() {
+        "0s".to_owned()
+    } else {
+        text
+    }
 }
 
 #[cfg(test)]

@@ -87,7 +87,11 @@ pub fn interface_address(given: IpNetwork) -> Checked {
 pub fn destination(ip: IpAddr) -> Checked {
     let why = "nothing can be reached there; give the address of a host or container";
     let plain = ip.to_canonical();
-    refuse_if(plain.is_unspecified() || plain == IpAddr::from([255; 4]), ip, why)
+    refuse_if(
+        plain.is_unspecified() || plain == IpAddr::from([255; 4]),
+        ip,
+        why,
+    )
 }
 
 /// Checks the address of a peer or server, to which connections are made.
@@ -105,7 +109,11 @@ pub fn server(ip: IpAddr) -> Checked {
 /// # Errors
 /// If it is a multicast address, or 255.255.255.255.
 pub fn host_or_all(ip: IpAddr) -> Checked {
-    if ip.is_unspecified() { Ok(()) } else { server(ip) }
+    if ip.is_unspecified() {
+        Ok(())
+    } else {
+        server(ip)
+    }
 }
 
 /// Checks a listen address, `[HOST]:PORT`. Other texts pass, such as the path of a socket.
@@ -147,7 +155,9 @@ pub fn interval(time: std::time::Duration) -> Checked {
 pub fn not_isolated(subnet: Cidr, default: Cidr) -> Option<String> {
     let subnet = subnet.network();
     (subnet != default && subnet.range().overlaps(default.range())).then(|| {
-        format!("the subnet {subnet} is not isolated, because it overlaps the default subnet {default}")
+        format!(
+            "the subnet {subnet} is not isolated, because it overlaps the default subnet {default}"
+        )
     })
 }
 
@@ -181,7 +191,10 @@ mod tests {
                     "unspecified",
                 ),
                 ("127.0.0.2/8 127.1.1.1/32 126.0.0.1/7 ::1/128", "loopback"),
-                ("224.0.0.1/24 239.1.1.1/32 192.168.0.1/2 ff02::1/64", "multicast"),
+                (
+                    "224.0.0.1/24 239.1.1.1/32 192.168.0.1/2 ff02::1/64",
+                    "multicast",
+                ),
                 ("::ffff:10.0.0.1/120", "mapped"),
                 ("fd00::/64", "subnet itself"),
                 ("10.47.255.255/12 10.0.0.3/30", "broadcast"),

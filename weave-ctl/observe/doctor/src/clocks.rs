@@ -6,8 +6,7 @@ use super::{Code, Finding, View, list};
 const WARNING_SKEW: u64 = 60;
 /// Difference beyond which Weave Net peers with WeaveDNS close connections (control.md 2.2), in seconds.
 const MAX_SKEW: u64 = 900;
-const WHY: &str =
-    "Weave Net 2 peers with WeaveDNS close connections to hosts whose clock is off by more than 900 s";
+const WHY: &str = "Weave Net 2 peers with WeaveDNS close connections to hosts whose clock is off by more than 900 s";
 const WHY_WITH_HOST_KEYS: &str =
     "weave works all the same, but the hosts' logs and times of expiry don't agree";
 
@@ -49,7 +48,12 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
     };
     let what = format!("{}{reference}", list(&text));
     // A cluster that accepts only host keys has no Weave Net peers.
-    let finding = if view.report.cluster.as_ref().is_some_and(|cluster| cluster.locked) {
+    let finding = if view
+        .report
+        .cluster
+        .as_ref()
+        .is_some_and(|cluster| cluster.locked)
+    {
         Finding::warning(Code::ClockSkew, what).why(WHY_WITH_HOST_KEYS)
     } else if worst > MAX_SKEW {
         Finding::problem(Code::ClockSkew, what).why(WHY)

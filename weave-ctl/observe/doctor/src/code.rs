@@ -198,7 +198,11 @@ impl Code {
     pub fn is_mutual(self) -> bool {
         matches!(
             self,
-            Self::PathBroken | Self::ConnectionPending | Self::StuckOnSleeve | Self::OverTcp | Self::NoRoute
+            Self::PathBroken
+                | Self::ConnectionPending
+                | Self::StuckOnSleeve
+                | Self::OverTcp
+                | Self::NoRoute
         )
     }
 }

@@ -78,8 +78,8 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
             Code::PasswordChange,
             "the password of the cluster is being changed",
         );
-        let finding =
-            finding.why("the previous password remains valid until the change is finished on every host");
+        let finding = finding
+            .why("the previous password remains valid until the change is finished on every host");
         found.push(change.steps().into_iter().fold(finding, Finding::run));
     }
     for (target, why) in &router.unresolved {
@@ -96,7 +96,10 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
     let mut lost = Vec::new();
     let mut lost_peers = BTreeSet::new();
     for (connection, attempt) in router.attempts() {
-        let may_be_absent = attempt.peer.as_ref().is_some_and(|peer| view.may_be_absent(peer));
+        let may_be_absent = attempt
+            .peer
+            .as_ref()
+            .is_some_and(|peer| view.may_be_absent(peer));
         if !is_refusal(attempt) && !may_be_absent && view.target(&connection.address).is_none() {
             lost.push(format!("{}: {}", connection.address, attempt.error));
             lost_peers.insert(attempt.peer.as_ref().unwrap_or(&connection.address));
@@ -116,7 +119,9 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
         });
     }
     // Peers without a direct connection are covered by the check of the topology.
-    if !lost.is_empty() && view.remotes().next().is_some() && view.remotes().count() + 1 >= router.peers.len()
+    if !lost.is_empty()
+        && view.remotes().next().is_some()
+        && view.remotes().count() + 1 >= router.peers.len()
     {
         // Hosts may leave for good, and peers may report addresses that only they can reach.
         let what = format!(
@@ -126,7 +131,10 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
         found.push(
             Finding::note(Code::PeerNotAnswering, what)
                 .about(lost_peers)
-                .run(format!("if one will not return: {}", view.removal_command()))
+                .run(format!(
+                    "if one will not return: {}",
+                    view.removal_command()
+                ))
                 .temporary(),
         );
     }
@@ -180,7 +188,9 @@ fn without_overlay(view: &View<'_>, connection: &Connection) -> Option<Finding> 
         None if remote.overlay_seconds >= MAX_PENDING => {
             let time = seconds(remote.overlay_seconds);
             let reason = remote.fallback.as_ref().map(ToString::to_string);
-            let reason = reason.as_deref().unwrap_or("no heartbeat has been answered");
+            let reason = reason
+                .as_deref()
+                .unwrap_or("no heartbeat has been answered");
             let what = format!("no overlay has worked between {ends} for {time}: {reason}");
             Finding::problem(Code::ConnectionPending, what)
                 .why("the hosts are connected over TCP, but container traffic does not get through")
@@ -195,7 +205,10 @@ fn without_overlay(view: &View<'_>, connection: &Connection) -> Option<Finding> 
 }
 
 /// Step that opens the UDP ports of these connections in the firewalls. `own`: this host's port.
-pub(super) fn allow_udp<'a>(own: u16, connections: impl IntoIterator<Item = &'a Connection>) -> String {
+pub(super) fn allow_udp<'a>(
+    own: u16,
+    connections: impl IntoIterator<Item = &'a Connection>,
+) -> String {
     // Both ends of the fast path use the port of the one that was dialled (wire.md 8.2).
     let dialled = connections.into_iter().filter(|one| one.outbound);
     let theirs = dialled.filter_map(|one| one.address.rsplit_once(':')?.1.parse().ok());

@@ -12,7 +12,11 @@ pub(super) const RECENT: u64 = 600;
 const MAX_DUPLICATES: usize = 20;
 
 pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
-    let refusals = view.report.fast_datapath.iter().flat_map(|fast| &fast.refusals);
+    let refusals = view
+        .report
+        .fast_datapath
+        .iter()
+        .flat_map(|fast| &fast.refusals);
     let recent = refusals.filter(|one| one.seconds_ago < RECENT);
     let mut found = Vec::from_iter(recent.map(refused_source));
     found.extend(duplicate_addresses(view));
@@ -45,7 +49,11 @@ fn duplicate_addresses(view: &View<'_>) -> Vec<Finding> {
             .run("remove one of the containers, and create it again")
             .run("if Docker allocates their addresses, create their network with 'weave network create', or with a different --ip-range on each host")
     };
-    users.into_iter().take(MAX_DUPLICATES).map(finding).collect()
+    users
+        .into_iter()
+        .take(MAX_DUPLICATES)
+        .map(finding)
+        .collect()
 }
 
 fn refused_source(refusal: &Refusal) -> Finding {
@@ -63,7 +71,11 @@ fn refused_source(refusal: &Refusal) -> Finding {
     let finding = Finding::warning(Code::SourceRefused, what)
         .why("a container may send only from the addresses that it was given");
     let allow = |sources: &str| format!("weave attach --allow-source {sources} {container}");
-    let address = if mac.is_none() { address.as_ref() } else { None };
+    let address = if mac.is_none() {
+        address.as_ref()
+    } else {
+        None
+    };
     match (address, &refusal.holder) {
         (Some(_), Some(holder)) => finding.run(format!("{holder} has this address, and no network of --allow-source includes it: stop {container}, or let it use another one")),
         (Some(address), None) if address.is_unspecified() => finding.run(format!("for a DHCP client: {}", allow("SUBNET_OF_THE_LEASES"))),

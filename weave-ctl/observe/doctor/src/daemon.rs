@@ -6,8 +6,7 @@ use super::facts::{Answer, Data};
 use super::{Code, Finding, Fix, HostFacts, list};
 
 /// Consequence of a missing daemon.
-const NO_DAEMON: &str =
-    "without a daemon no addresses are allocated, and changes in the cluster have no effect on this host";
+const NO_DAEMON: &str = "without a daemon no addresses are allocated, and changes in the cluster have no effect on this host";
 
 pub(super) fn check(report: Option<&Report>, facts: &HostFacts) -> Vec<Finding> {
     let mut found = match report {
@@ -113,14 +112,17 @@ fn check_without_report(facts: &HostFacts) -> Vec<Finding> {
         found.push(
             Finding::problem(Code::PortTaken, format!("{} is in use by {who}", user.port))
                 .why("the daemon cannot start while another program uses its port")
-                .run("stop that process, or choose a different --port, --http-addr or --status-addr"),
+                .run(
+                    "stop that process, or choose a different --port, --http-addr or --status-addr",
+                ),
         );
     }
     if !facts.stale_pins.is_empty() {
         let files = list(&facts.stale_pins);
         let what = format!("a previous daemon left these files behind: {files}");
-        let mut finding = Finding::note(Code::Leftovers, what)
-            .why("they belong to interfaces that do not exist any more; the next launch removes them");
+        let mut finding = Finding::note(Code::Leftovers, what).why(
+            "they belong to interfaces that do not exist any more; the next launch removes them",
+        );
         for path in &facts.stale_pins {
             finding = finding.fix(Fix::Remove { path: path.clone() });
         }
@@ -135,7 +137,8 @@ fn no_report(facts: &HostFacts) -> Option<Finding> {
     Some(match (&facts.answer, facts.lock_holder) {
         (Answer::Report, _) => return None,
         (Answer::NoConnection(_), None) if facts.restarting => {
-            let what = "the daemon keeps crashing, and is restarting".to_owned() + &last_error(facts);
+            let what =
+                "the daemon keeps crashing, and is restarting".to_owned() + &last_error(facts);
             Finding::problem(Code::Restarting, what)
                 .why(NO_DAEMON)
                 .run("weave logs")
@@ -158,7 +161,8 @@ fn no_report(facts: &HostFacts) -> Option<Finding> {
                 .run("weave restart (save the log first, and report the problem)")
         }
         (Answer::Other(why), _) => {
-            let what = format!("the program that answers at {address} is not a weave daemon: {why}");
+            let what =
+                format!("the program that answers at {address} is not a weave daemon: {why}");
             Finding::problem(Code::NotWeave, what)
                 .why("commands reach another program, and a weave daemon cannot use this address")
                 .run("stop that program, or set WEAVE_HTTP_ADDR=127.0.0.1:OTHER for all commands")
@@ -168,7 +172,9 @@ fn no_report(facts: &HostFacts) -> Option<Finding> {
 
 fn last_error(facts: &HostFacts) -> String {
     let error = facts.last_error.as_ref();
-    error.map_or_else(String::new, |text| format!("; last error in its log: {text}"))
+    error.map_or_else(String::new, |text| {
+        format!("; last error in its log: {text}")
+    })
 }
 
 fn not_running(facts: &HostFacts) -> Finding {

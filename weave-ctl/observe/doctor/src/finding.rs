@@ -91,7 +91,10 @@ impl Finding {
     }
 
     pub(super) fn shared_cause(self, shared_cause: String) -> Self {
-        Self { shared_cause, ..self }
+        Self {
+            shared_cause,
+            ..self
+        }
     }
 
     pub(super) fn about(mut self, subjects: impl IntoIterator<Item: ToString>) -> Self {

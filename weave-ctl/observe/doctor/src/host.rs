@@ -171,8 +171,7 @@ fn firewall_drops(blocking: &BlockingChain) -> Finding {
     let chain = &blocking.chain;
     let traffic = &blocking.traffic;
     let what = format!("the firewall's chain '{chain}' drops {traffic}");
-    let why =
-        "weave does not change firewall tables of other programs, and cannot accept packets that they drop";
+    let why = "weave does not change firewall tables of other programs, and cannot accept packets that they drop";
     let found = if blocking.routed {
         Finding::warning(Code::FirewallDrops, what)
             .why("weave cannot accept packets that another firewall table drops; no change is needed if you want to keep other machines out")
@@ -183,7 +182,8 @@ fn firewall_drops(blocking: &BlockingChain) -> Finding {
     if blocking.is_remedy_permanent {
         return found;
     }
-    found.run("add the rule to the firewall's configuration file as well (often /etc/nftables.conf)")
+    found
+        .run("add the rule to the firewall's configuration file as well (often /etc/nftables.conf)")
 }
 
 /// Checks the requirements of a launch. A running daemon reports missing ones itself.
@@ -288,21 +288,27 @@ fn bridge(report: Option<&Report>, facts: &HostFacts, found: &mut Vec<Finding>) 
             None => vec![(fast, vxlan.as_str()), (sleeve, TAP)],
         };
         let is_missing = |port: &str| !bridge.ports.iter().any(|own| own == port);
-        for (_, port) in wanted.iter().filter(|(wanted, port)| *wanted && is_missing(port)) {
+        for (_, port) in wanted
+            .iter()
+            .filter(|(wanted, port)| *wanted && is_missing(port))
+        {
             let what = format!("the interface {port} is not attached to the bridge {name}");
             found.push(
                 Finding::problem(Code::PortMissing, what)
                     .about([port])
                     .why("traffic to other hosts does not leave this host")
                     .run(format!("ip link set {port} master {name}"))
-                    .run(format!("if the interface {port} does not exist: {relaunch}"))
+                    .run(format!(
+                        "if the interface {port} does not exist: {relaunch}"
+                    ))
                     .temporary(),
             );
         }
     }
     if !facts.off_bridge.is_empty() {
         let ports = list(&facts.off_bridge);
-        let what = format!("interfaces of containers are not attached to the bridge {name}: {ports}");
+        let what =
+            format!("interfaces of containers are not attached to the bridge {name}: {ports}");
         let mut finding = Finding::problem(Code::ContainerUnplugged, what)
             .about(&facts.off_bridge)
             .why("these containers are disconnected from the network");

@@ -10,8 +10,7 @@ use super::{Code, Finding, View, list, seconds};
 /// Time in seconds that a new daemon may take to get a lease.
 const FIRST_LEASE: u64 = 10;
 
-pub(super) const RESTART_EARLIER_CONTAINERS: &str =
-    "restart the containers that ran before this host joined, as their addresses belong to a revoked host";
+pub(super) const RESTART_EARLIER_CONTAINERS: &str = "restart the containers that ran before this host joined, as their addresses belong to a revoked host";
 
 impl View<'_> {
     /// Returns whether the roster has a host with this peer name, and all such hosts have one of these roles.
@@ -45,7 +44,8 @@ impl View<'_> {
                 .parse()
                 .ok()
                 .and_then(|start: Ipv4Addr| address.to_bits().checked_sub(start.to_bits()));
-            offset.is_some_and(|offset| u64::from(offset) < entry.size) && self.is_revoked(&entry.peer)
+            offset.is_some_and(|offset| u64::from(offset) < entry.size)
+                && self.is_revoked(&entry.peer)
         })
     }
 
@@ -68,7 +68,8 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
         return Vec::new();
     };
     let shut_out = cluster.shut_out.iter().map(|why| {
-        Finding::problem(Code::NotAMember, why.clone()).why("no other host exchanges traffic with this one")
+        Finding::problem(Code::NotAMember, why.clone())
+            .why("no other host exchanges traffic with this one")
     });
     let warning = |what| Finding::warning(Code::HostKeys, what).run("weave hosts");
     let lease = match &cluster.lease {
@@ -89,7 +90,12 @@ fn missing_grants(view: &View<'_>, cluster: &Cluster) -> Option<Finding> {
         return None;
     }
     let what = BTreeSet::from_iter(cluster.refused.iter().map(|one| one.what.clone()));
-    let commands = BTreeSet::from_iter(cluster.refused.iter().filter_map(|one| one.command.as_deref()));
+    let commands = BTreeSet::from_iter(
+        cluster
+            .refused
+            .iter()
+            .filter_map(|one| one.command.as_deref()),
+    );
     let verb = if cluster.locked {
         "refuse"
     } else {
@@ -159,5 +165,9 @@ fn overdue_lease(view: &View<'_>, lease: &LeaseStatus) -> Option<Finding> {
         .run("if 'weave status connections' shows that the token is refused: weave reset, and weave join with a new one");
     let process = view.report.process.as_ref();
     let is_starting = process.is_some_and(|process| process.uptime_seconds < FIRST_LEASE);
-    Some(if is_starting { finding.temporary() } else { finding })
+    Some(if is_starting {
+        finding.temporary()
+    } else {
+        finding
+    })
 }

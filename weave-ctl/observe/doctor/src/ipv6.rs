@@ -11,18 +11,25 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
     };
     let mut others: BTreeMap<&str, Vec<String>> = BTreeMap::new();
     for remote in view.remotes() {
-        if let Some(theirs) = remote.ipv6_prefix.as_deref().filter(|theirs| *theirs != ours) {
+        if let Some(theirs) = remote
+            .ipv6_prefix
+            .as_deref()
+            .filter(|theirs| *theirs != ours)
+        {
             let name = view.names.display(&remote.name);
             others.entry(theirs).or_default().push(name);
         }
     }
     let finding = |(theirs, names): (&str, Vec<String>)| {
         let names = list(&names);
-        let text =
-            format!("containers have IPv6 addresses in {ours} on this host, but in {theirs} on {names}");
+        let text = format!(
+            "containers have IPv6 addresses in {ours} on this host, but in {theirs} on {names}"
+        );
         Finding::warning(Code::Ipv6PrefixDiffers, text)
             .why("containers with different prefixes cannot reach each other over IPv6")
-            .run(format!("weave options set --ipalloc-range6 {ours} on all hosts"))
+            .run(format!(
+                "weave options set --ipalloc-range6 {ours} on all hosts"
+            ))
     };
     others.into_iter().map(finding).collect()
 }

@@ -30,7 +30,12 @@ pub struct Joining {
 pub fn describe(report: &Report, facts: &HostFacts) -> Joining {
     let router = &report.router;
     let view = View::new(report, facts);
-    let in_state = |state| router.connections.iter().filter(move |one| one.state == state);
+    let in_state = |state| {
+        router
+            .connections
+            .iter()
+            .filter(move |one| one.state == state)
+    };
     let (established, one_way): (Vec<_>, Vec<_>) =
         in_state(State::Established).partition(|one| is_mutual(report, one));
     let pending = [in_state(State::Pending).collect(), one_way].concat();
@@ -45,14 +50,24 @@ pub fn describe(report: &Report, facts: &HostFacts) -> Joining {
     for ((path, reason), hosts) in paths(&established) {
         lines.push(format!("  Path:       {path} to {}", list(&hosts)));
         let hint = "'weave doctor' explains what to do if this persists";
-        lines.extend(reason.map(|reason| format!("              because {reason}\n              {hint}")));
+        lines.extend(
+            reason.map(|reason| format!("              because {reason}\n              {hint}")),
+        );
     }
-    lines.push(format!("  Encryption: {}", encryption(report, &established)));
+    lines.push(format!(
+        "  Encryption: {}",
+        encryption(report, &established)
+    ));
     for problem in problems.iter().take(MAX_PROBLEMS) {
         let why = Some(problem.why).filter(|why| !why.is_empty());
         lines.push(format!("  Problem:    {}", problem.what));
         lines.extend(why.map(|why| format!("              {why}")));
-        lines.extend(problem.run.first().map(|step| format!("  To do:      {step}")));
+        lines.extend(
+            problem
+                .run
+                .first()
+                .map(|step| format!("  To do:      {step}")),
+        );
     }
     let cluster = report.cluster.as_ref();
     let own = cluster.and_then(|cluster| cluster.hosts.iter().find(|host| host.key == cluster.key));
@@ -97,21 +112,37 @@ pub fn describe(report: &Report, facts: &HostFacts) -> Joining {
 fn problems(view: &View<'_>, pending: &[&Connection], established: &[&Connection]) -> Vec<Finding> {
     let has_joined = !established.is_empty();
     let router = &view.report.router;
-    let mut problems = [hosts::check(view), connections::check(view), ring::check(view)].concat();
+    let mut problems = [
+        hosts::check(view),
+        connections::check(view),
+        ring::check(view),
+    ]
+    .concat();
     problems.retain(|finding| {
         finding.severity != Severity::Note && !finding.temporary && !UNREACHED.contains(&finding.id)
     });
-    for finding in problems.iter_mut().filter(|one| one.id == Code::PasswordDiffers) {
+    for finding in problems
+        .iter_mut()
+        .filter(|one| one.id == Code::PasswordDiffers)
+    {
         // The reason says the same as the error, in fewer words.
         let address = list(&finding.subjects);
         finding.what = format!("{address} does not accept this host");
-        finding.run =
-            vec!["run 'weave stop', and launch again with the password of the other hosts".to_owned()];
+        finding.run = vec![
+            "run 'weave stop', and launch again with the password of the other hosts".to_owned(),
+        ];
     }
     // Hosts behind NAT answer no dial, and need none.
-    let is_needed =
-        |one: &&Connection| !(has_joined && router.encryption) || view.target(&one.address).is_some();
-    problems.extend(router.connections.iter().filter(is_needed).filter_map(unreached));
+    let is_needed = |one: &&Connection| {
+        !(has_joined && router.encryption) || view.target(&one.address).is_some()
+    };
+    problems.extend(
+        router
+            .connections
+            .iter()
+            .filter(is_needed)
+            .filter_map(unreached),
+    );
     if !has_joined && problems.is_empty() {
         for (one, attempt) in router.attempts() {
             let what = format!("{}: {}", one.address, attempt.error);
@@ -122,8 +153,10 @@ fn problems(view: &View<'_>, pending: &[&Connection], established: &[&Connection
     }
     problems.extend(pending.iter().map(|one| {
         let address = &one.address;
-        let what = format!("{address} answers over TCP, but container traffic does not get through");
-        Finding::problem(Code::ConnectionPending, what).run(connections::allow_udp(router.port, [*one]))
+        let what =
+            format!("{address} answers over TCP, but container traffic does not get through");
+        Finding::problem(Code::ConnectionPending, what)
+            .run(connections::allow_udp(router.port, [*one]))
     }));
     problems
 }
@@ -131,7 +164,11 @@ fn problems(view: &View<'_>, pending: &[&Connection], established: &[&Connection
 /// Returns whether the other host has announced that its packets arrive, too.
 fn is_mutual(report: &Report, connection: &Connection) -> bool {
     let name = connection.remote.as_ref().map(|remote| &remote.name);
-    let remote = report.router.peers.iter().filter(|peer| Some(&peer.name) == name);
+    let remote = report
+        .router
+        .peers
+        .iter()
+        .filter(|peer| Some(&peer.name) == name);
     remote
         .flat_map(|peer| &peer.connections)
         .any(|back| back.name == report.router.name && back.established)
@@ -165,7 +202,9 @@ fn may_become_faster(connection: &Connection) -> bool {
 }
 
 /// Returns the names of the neighbours by the path to them, and by the reason why it is not the fast one.
-fn paths<'a>(established: &[&'a Connection]) -> BTreeMap<(&'static str, Option<&'a Fallback>), Vec<String>> {
+fn paths<'a>(
+    established: &[&'a Connection],
+) -> BTreeMap<(&'static str, Option<&'a Fallback>), Vec<String>> {
     let mut paths: BTreeMap<_, Vec<String>> = BTreeMap::new();
     for remote in established.iter().filter_map(|one| one.remote.as_ref()) {
         let path = match remote.overlay {
@@ -180,7 +219,10 @@ fn paths<'a>(established: &[&'a Connection]) -> BTreeMap<(&'static str, Option<&
 
 fn encryption(report: &Report, established: &[&Connection]) -> String {
     let is_plain = |one: &&&Connection| !one.is_encrypted();
-    let remotes = established.iter().filter(is_plain).flat_map(|one| &one.remote);
+    let remotes = established
+        .iter()
+        .filter(is_plain)
+        .flat_map(|one| &one.remote);
     let plain = Vec::from_iter(remotes.map(|remote| remote.nick_name.clone()));
     let port = report.router.port;
     if !report.router.encryption {

@@ -126,7 +126,10 @@ pub fn problems(report: &Report) -> Vec<String> {
 /// As [`problems`], each with its ID and its first remedy. `known` has the facts that the caller knows.
 pub fn lasting(report: &Report, known: HostFacts) -> impl Iterator<Item = (&'static str, String)> {
     lasting_findings(report, known).map(|finding| match finding.run.first() {
-        Some(remedy) => (finding.id.into(), format!("{}. To do: {remedy}", finding.what)),
+        Some(remedy) => (
+            finding.id.into(),
+            format!("{}. To do: {remedy}", finding.what),
+        ),
         None => (finding.id.into(), finding.what),
     })
 }
@@ -138,7 +141,10 @@ pub fn lasting_findings(report: &Report, known: HostFacts) -> impl Iterator<Item
         ..known
     };
     // The status of Weave Net has no such lines.
-    let found = report.process.as_ref().map(|_| findings(Some(report), &facts));
+    let found = report
+        .process
+        .as_ref()
+        .map(|_| findings(Some(report), &facts));
     let mut found = found.unwrap_or_default();
     found.retain(|finding| finding.severity != Severity::Note && !finding.temporary);
     link_causes(&mut found);

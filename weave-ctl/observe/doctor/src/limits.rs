@@ -17,23 +17,46 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
     let mut found = Vec::new();
     let mut limit = |what: &str, used: usize, most: usize, why, remedy: &str| {
         if used.saturating_mul(100) >= most.saturating_mul(WARNING_PERCENT) && most > 0 {
-            let state = if used < most { "are near" } else { "have reached" };
+            let state = if used < most {
+                "are near"
+            } else {
+                "have reached"
+            };
             let text = format!("{what} {state} their limit: {used} of {most}");
-            found.push(Finding::warning(Code::LimitReached, text).why(why).run(remedy));
+            found.push(
+                Finding::warning(Code::LimitReached, text)
+                    .why(why)
+                    .run(remedy),
+            );
         }
     };
-    if let Some(fast) = report.fast_datapath.as_ref().filter(|fast| fast.is_available()) {
+    if let Some(fast) = report
+        .fast_datapath
+        .as_ref()
+        .filter(|fast| fast.is_available())
+    {
         // All neighbours on sleeve share one next hop.
         let on_sleeve = view
             .remotes()
             .filter(|remote| remote.overlay == OverlayInUse::Sleeve);
         let on_sleeve = BTreeSet::from_iter(on_sleeve.map(|remote| &remote.name));
         let trees = report.router.broadcast_routes.iter();
-        let hops = trees.map(|tree| tree.via.iter().filter(|name| !on_sleeve.contains(name)).count());
+        let hops = trees.map(|tree| {
+            tree.via
+                .iter()
+                .filter(|name| !on_sleeve.contains(name))
+                .count()
+        });
         let hops = hops.max().unwrap_or(0);
         let why = "further hosts get no broadcasts, such as ARP requests";
         let remedy = "weave options set --conn-limit=200";
-        limit("the next hops of a broadcast", hops, MAX_FLOOD_HOPS, why, remedy);
+        limit(
+            "the next hops of a broadcast",
+            hops,
+            MAX_FLOOD_HOPS,
+            why,
+            remedy,
+        );
         // `OWNERS` is a cache, which replaces its oldest entries.
         for map in fast.maps.iter().filter(|map| map.name != "OWNERS") {
             let what = format!("the entries of the BPF map {}", map.name);

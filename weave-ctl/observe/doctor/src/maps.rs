@@ -10,7 +10,11 @@ const MIN_REPAIRS: u64 = 3;
 const RECENT: u64 = 10 * 60;
 
 pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
-    let repairs = view.report.fast_datapath.iter().flat_map(|fast| &fast.repairs);
+    let repairs = view
+        .report
+        .fast_datapath
+        .iter()
+        .flat_map(|fast| &fast.repairs);
     let recent: Vec<_> = repairs
         .filter_map(|map| Some((map, map.seconds_ago.filter(|ago| *ago < RECENT)?)))
         .collect();

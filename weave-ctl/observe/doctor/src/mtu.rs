@@ -25,7 +25,10 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
         let name = view.names.display(&remote.name);
         // Weave Net's default is not reported: hosts have it during a migration, and keep it for running containers.
         let is_weave_net_mtu = |mtu: u32| ours.min(mtu) == WEAVE_NET_MTU;
-        if let Some(mtu) = remote.mtu.filter(|mtu| *mtu != ours && !is_weave_net_mtu(*mtu)) {
+        if let Some(mtu) = remote
+            .mtu
+            .filter(|mtu| *mtu != ours && !is_weave_net_mtu(*mtu))
+        {
             different.entry(mtu).or_default().push(name.clone());
         }
         // Sleeve, the overlay in userspace, splits frames to fit the path, so a small path MTU does no harm there.
@@ -33,7 +36,10 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
             && let Some(mtu) = remote.path_mtu
             && ours + overhead > mtu
         {
-            path_too_small.entry((mtu, overhead)).or_default().push(name);
+            path_too_small
+                .entry((mtu, overhead))
+                .or_default()
+                .push(name);
         }
     }
     for ((mtu, overhead), names) in path_too_small {
@@ -46,7 +52,9 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
             .run("raise the MTU of routers, tunnels and switches between the hosts, if it is smaller than that of the hosts");
         // A smaller MTU would remove the IPv6 addresses of containers.
         found.push(match mtu.saturating_sub(overhead) {
-            fits @ IPV6_MIN_MTU.. => finding.run(format!("or: weave options set --mtu {fits} on all hosts")),
+            fits @ IPV6_MIN_MTU.. => {
+                finding.run(format!("or: weave options set --mtu {fits} on all hosts"))
+            }
             _ => finding,
         });
     }

@@ -63,7 +63,11 @@ impl Names {
     /// Unambiguous name for commands such as `rmpeer`.
     pub(super) fn argument(&self, name: &str) -> String {
         let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
-        match self.nick.get(name).filter(|nick| nick.chars().all(is_plain)) {
+        match self
+            .nick
+            .get(name)
+            .filter(|nick| nick.chars().all(is_plain))
+        {
             Some(nick) if !self.shared.contains_key(nick) => nick.clone(),
             _ => name.to_owned(),
         }

@@ -14,7 +14,11 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
     if networks.is_empty() {
         return Vec::new();
     }
-    let mut found = Vec::from_iter(networks.iter().filter_map(|network| conflict(view, network)));
+    let mut found = Vec::from_iter(
+        networks
+            .iter()
+            .filter_map(|network| conflict(view, network)),
+    );
     found.extend(weave_net_hosts(view));
     found.extend(pool(view.report));
     found
@@ -25,14 +29,17 @@ fn conflict(view: &View<'_>, network: &NamedNetwork) -> Option<Finding> {
     let mut finding = match network.state {
         NetworkState::Active => return None,
         NetworkState::Superseded => {
-            let what =
-                format!("the network {name} ({subnet}) is superseded by an older one with the same name");
+            let what = format!(
+                "the network {name} ({subnet}) is superseded by an older one with the same name"
+            );
             Finding::problem(Code::NetworkSuperseded, what).why(
                 "both were created while their hosts did not answer each other; the containers of one don't reach those of the other",
             )
         }
         NetworkState::Blocked => {
-            let what = format!("the network {name} ({subnet}) is blocked, because it overlaps an older one");
+            let what = format!(
+                "the network {name} ({subnet}) is blocked, because it overlaps an older one"
+            );
             Finding::problem(Code::NetworkBlocked, what).why(
                 "both were created while their hosts did not answer each other; its containers are cut off, so that the two don't mix",
             )
@@ -56,7 +63,9 @@ fn conflict(view: &View<'_>, network: &NamedNetwork) -> Option<Finding> {
 }
 
 fn weave_net_hosts(view: &View<'_>) -> Option<Finding> {
-    let old = view.remotes().filter(|remote| remote.implementation.is_none());
+    let old = view
+        .remotes()
+        .filter(|remote| remote.implementation.is_none());
     let names = Vec::from_iter(old.map(|remote| view.names.display(&remote.name)));
     if names.is_empty() {
         return None;
@@ -65,8 +74,9 @@ fn weave_net_hosts(view: &View<'_>) -> Option<Finding> {
         "these hosts run Weave Net, which doesn't isolate named networks: {}",
         list(&names)
     );
-    let finding = Finding::warning(Code::NetworksNotEnforced, what)
-        .why("a container there is on a named network as soon as it gets or forges one of its addresses");
+    let finding = Finding::warning(Code::NetworksNotEnforced, what).why(
+        "a container there is on a named network as soon as it gets or forges one of its addresses",
+    );
     Some(finding.run("migrate these hosts: see docs/guides/migrating.md"))
 }
 
@@ -76,22 +86,23 @@ fn pool(report: &Report) -> Option<Finding> {
     let range: Cidr = ipam.range.parse().ok()?;
     let subnets = report.networks.iter().map(|network| network.subnet);
     let mut inside = subnets.filter(|subnet| range.includes(*subnet));
-    let Some((pool, percent)) = pool.filter(|(pool, _)| inside.all(|subnet| pool.includes(subnet))) else {
+    let Some((pool, percent)) = pool.filter(|(pool, _)| inside.all(|subnet| pool.includes(subnet)))
+    else {
         let what = format!(
             "this host's default subnet {} is in the half of the range that named networks use",
             ipam.default_subnet
         );
         let finding = Finding::problem(Code::PoolDiffers, what)
             .why("the default network and named networks need separate addresses");
-        return Some(
-            finding.run("give all hosts the same ipalloc-default-subnet: see docs/reference/networks.md"),
-        );
+        return Some(finding.run(
+            "give all hosts the same ipalloc-default-subnet: see docs/reference/networks.md",
+        ));
     };
     if percent < NEARLY_FULL {
         return None;
     }
     let what = format!("the pool of named networks, {pool}, is {percent} % full");
-    let finding =
-        Finding::warning(Code::PoolNearlyFull, what).why("when it is full, no network can be created");
+    let finding = Finding::warning(Code::PoolNearlyFull, what)
+        .why("when it is full, no network can be created");
     Some(finding.run("remove unused networks: see 'weave network ls' and 'weave network rm'"))
 }

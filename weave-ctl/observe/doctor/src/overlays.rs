@@ -54,7 +54,10 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
     let mut found = Vec::new();
     let report = view.report;
     found.extend(report.fast_datapath.iter().flat_map(open_vswitch));
-    let missing = report.fast_datapath.as_ref().filter(|fast| !fast.is_available());
+    let missing = report
+        .fast_datapath
+        .as_ref()
+        .filter(|fast| !fast.is_available());
     match missing {
         Some(fast) if fast.is_disabled => found.push(
             Finding::note(Code::FastPathOff, "this host was launched with --no-fastdp").why(
@@ -78,7 +81,11 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
         ),
         None => {}
     }
-    if let Some(why) = report.sleeve.as_ref().and_then(|sleeve| sleeve.problem.as_ref()) {
+    if let Some(why) = report
+        .sleeve
+        .as_ref()
+        .and_then(|sleeve| sleeve.problem.as_ref())
+    {
         let what = format!("this host cannot use the fallback overlay, sleeve: {why}");
         found.push(
             Finding::warning(Code::NoSleeve, what)
@@ -108,7 +115,10 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
         found.push(
             Finding::warning(
                 Code::OverTcp,
-                format!("UDP does not reach {}, so traffic goes over TCP", list(&names)),
+                format!(
+                    "UDP does not reach {}, so traffic goes over TCP",
+                    list(&names)
+                ),
             )
             .about(
                 over_tcp
@@ -117,7 +127,10 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
                     .map(|remote| &remote.name),
             )
             .why("that is slower, and each lost packet delays all containers' traffic to the peer")
-            .run(format!("allow UDP to the same ports as TCP: {}", list(&targets)))
+            .run(format!(
+                "allow UDP to the same ports as TCP: {}",
+                list(&targets)
+            ))
             .run(format!(
                 "for the fast path, {}; neither change needs a restart",
                 allow_udp(report.router.port, over_tcp)
@@ -132,13 +145,18 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
     for remote in view.remotes() {
         // TCP and relays have findings of their own.
         let is_direct_udp = !remote.is_over_tcp && remote.relay.is_none();
-        if remote.overlay == OverlayInUse::Sleeve && is_direct_udp && remote.overlay_seconds >= MIN_AGE {
+        if remote.overlay == OverlayInUse::Sleeve
+            && is_direct_udp
+            && remote.overlay_seconds >= MIN_AGE
+        {
             let reason = remote.fallback.as_ref().unwrap_or(&Fallback::Unknown);
             stuck.entry(reason).or_default().push(remote);
         }
     }
     for (reason, remotes) in stuck {
-        found.push(on_sleeve(view, reason, &remotes).about(remotes.iter().map(|remote| &remote.name)));
+        found.push(
+            on_sleeve(view, reason, &remotes).about(remotes.iter().map(|remote| &remote.name)),
+        );
     }
     found
 }
@@ -165,7 +183,9 @@ fn on_sleeve(view: &View<'_>, reason: &Fallback, remotes: &[&Remote]) -> Finding
     }
     let finding = Finding::warning(Code::StuckOnSleeve, what)
         .why("traffic to these peers goes through userspace, which is much slower, until weave finds that the fast path works");
-    let recent = remotes.iter().any(|one| one.overlay_seconds < MTU_PROBE_TIME);
+    let recent = remotes
+        .iter()
+        .any(|one| one.overlay_seconds < MTU_PROBE_TIME);
     if matches!(
         (reason, recent),
         (Fallback::MeasuringMtu { .. }, _) | (Fallback::MtuLimited { .. }, true)
@@ -175,7 +195,9 @@ fn on_sleeve(view: &View<'_>, reason: &Fallback, remotes: &[&Remote]) -> Finding
             .temporary();
     }
     let router = &view.report.router;
-    let affected = router.remotes().filter(|(_, remote)| remotes.contains(remote));
+    let affected = router
+        .remotes()
+        .filter(|(_, remote)| remotes.contains(remote));
     let udp = allow_udp(router.port, affected.map(|(connection, _)| connection));
     match (reason, reason.symptom()) {
         (Fallback::MtuTooLarge { .. } | Fallback::MtuBelowWeaveNet { .. }, _) => {

@@ -26,7 +26,11 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
             .run(format!("weave options set --max-flows={}", capacity * 4))
     });
     let quarantines = policy.quarantines.iter().map(|one| quarantined(view, one));
-    failing.chain(incomplete).chain(full).chain(quarantines).collect()
+    failing
+        .chain(incomplete)
+        .chain(full)
+        .chain(quarantines)
+        .collect()
 }
 
 fn quarantined(view: &View<'_>, Quarantine { container, hosts }: &Quarantine) -> Finding {

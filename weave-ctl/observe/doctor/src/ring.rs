@@ -69,7 +69,10 @@ fn lost_addresses(view: &View<'_>, ipam: &Ipam, found: &mut Vec<Finding>) {
     for lost in &ipam.lost {
         let address = &lost.address;
         // Docker's plugin records an address under itself.
-        let holder = address.parse().ok().and_then(|ip| view.facts.holders.get(&ip));
+        let holder = address
+            .parse()
+            .ok()
+            .and_then(|ip| view.facts.holders.get(&ip));
         let ident = holder.map_or(&lost.ident, |holder| &holder.name);
         let owner = format!("{}({})", lost.peer, lost.nickname);
         let what = match lost.their_ident.as_str() {
@@ -77,7 +80,9 @@ fn lost_addresses(view: &View<'_>, ipam: &Ipam, found: &mut Vec<Finding>) {
                 format!("{ident} is disconnected: its address {address} belongs to {owner} now")
             }
             "" => format!("{address} of {ident} belongs to {owner} now, and is in use there"),
-            theirs => format!("{address} is in use twice: by {ident} here, and by {theirs} on {owner}"),
+            theirs => {
+                format!("{address} is in use twice: by {ident} here, and by {theirs} on {owner}")
+            }
         };
         let mut finding = Finding::problem(Code::AddressLost, what).why(if lost.is_disconnected {
             "the address was given away while this ephemeral host was absent"
@@ -90,7 +95,9 @@ fn lost_addresses(view: &View<'_>, ipam: &Ipam, found: &mut Vec<Finding>) {
         found.push(finding.run(match ident.as_str() {
             EXPOSE => "weave hide && weave expose".to_owned(),
             _ if holder.is_some_and(|holder| holder.needs_restart) => {
-                format!("restart the container, which gives it a new address: docker restart {ident}")
+                format!(
+                    "restart the container, which gives it a new address: docker restart {ident}"
+                )
             }
             _ => format!("weave detach {ident} && weave attach {ident}"),
         }));
@@ -124,7 +131,10 @@ impl View<'_> {
     pub(super) fn removals<'a>(&self, peers: impl Iterator<Item = &'a str>) -> Vec<String> {
         const MAX_STEPS: usize = 3;
 
-        peers.take(MAX_STEPS).map(|peer| self.removal(peer)).collect()
+        peers
+            .take(MAX_STEPS)
+            .map(|peer| self.removal(peer))
+            .collect()
     }
 
     /// Returns whether this neighbour is a Weave Net peer.
@@ -137,7 +147,10 @@ impl View<'_> {
 /// Returns the peer whose ring this host should adopt, if any. The side with fewer peers adopts the other ring. In a
 /// tie, this host adopts if the other peer has the lower name, or runs Weave Net, which cannot adopt a ring.
 fn ring_to_adopt<'a>(view: &View<'_>, ipam: &'a Ipam) -> Option<&'a str> {
-    let rings = ipam.conflicts.iter().filter(|conflict| !conflict.ranges_differ);
+    let rings = ipam
+        .conflicts
+        .iter()
+        .filter(|conflict| !conflict.ranges_differ);
     let conflicting: BTreeSet<&str> = rings.map(|conflict| conflict.peer.as_str()).collect();
     let first = *conflicting.first()?;
     let names = view.remotes().map(|remote| remote.name.as_str());
@@ -186,7 +199,10 @@ fn unreachable_owners(view: &View<'_>, ipam: &Ipam, found: &mut Vec<Finding>) {
     let is_isolated = !view.report.router.has_connection();
     let total = ipam.range_num_ips.max(1);
     if unreachable.len() == owner_count(ipam) {
-        let names: Vec<String> = unreachable.keys().map(|name| view.names.display(name)).collect();
+        let names: Vec<String> = unreachable
+            .keys()
+            .map(|name| view.names.display(name))
+            .collect();
         let names = list(&names);
         let what = format!("all addresses belong to peers that cannot be reached: {names}");
         let mut finding = Finding::problem(Code::AllOwnersUnreachable, what)
@@ -197,7 +213,9 @@ fn unreachable_owners(view: &View<'_>, ipam: &Ipam, found: &mut Vec<Finding>) {
         }
 
         finding = finding.run(connect);
-        finding.run.extend(view.removals(unreachable.keys().copied()));
+        finding
+            .run
+            .extend(view.removals(unreachable.keys().copied()));
         found.push(finding);
         return;
     }
@@ -213,12 +231,16 @@ fn unreachable_owners(view: &View<'_>, ipam: &Ipam, found: &mut Vec<Finding>) {
             .run(CHECK_THIS_HOST)
             .run("weave launch --resume, on a host on which weave has stopped")
             .run(BRING_BACK);
-        finding.run.extend(view.removals(unreachable.keys().copied()));
+        finding
+            .run
+            .extend(view.removals(unreachable.keys().copied()));
 
         return found.push(finding);
     }
     for (name, (size, since)) in unreachable {
-        let since = since.map(|s| format!(" for {}", seconds(s))).unwrap_or_default();
+        let since = since
+            .map(|s| format!(" for {}", seconds(s)))
+            .unwrap_or_default();
         let shown = view.names.display(name);
         let percent = size as f64 * 100.0 / total as f64;
         let what = format!(
@@ -238,7 +260,11 @@ fn unreachable_owners(view: &View<'_>, ipam: &Ipam, found: &mut Vec<Finding>) {
 }
 
 fn owner_count(ipam: &Ipam) -> usize {
-    let owners: BTreeSet<&str> = ipam.entries.iter().map(|entry| entry.peer.as_str()).collect();
+    let owners: BTreeSet<&str> = ipam
+        .entries
+        .iter()
+        .map(|entry| entry.peer.as_str())
+        .collect();
     owners.len()
 }
 

@@ -23,7 +23,10 @@ fn quota(view: &View<'_>, ipam: &Ipam) -> Option<Finding> {
         return None;
     }
     let host = view.names.argument(&view.report.router.name);
-    let what = format!("this host has used up its share of {}", list(&ipam.quota_reached));
+    let what = format!(
+        "this host has used up its share of {}",
+        list(&ipam.quota_reached)
+    );
     let finding = Finding::problem(Code::QuotaReached, what)
         .why("a member gets at most half of the addresses, so its new containers get none")
         .run(format!("on an admin: weave grant {host} --no-quota"))
@@ -41,8 +44,15 @@ fn pending(ipam: &Ipam, found: &mut Vec<Finding>) {
         let cidr = &claim.cidr;
         format!("{} for {}/{}", claim.ident, cidr.addr, cidr.prefix_len)
     });
-    let who: Vec<String> = ipam.pending_allocates.iter().cloned().chain(claims).collect();
-    let age = ipam.pending_seconds.map(|age| format!(" for {}", seconds(age)));
+    let who: Vec<String> = ipam
+        .pending_allocates
+        .iter()
+        .cloned()
+        .chain(claims)
+        .collect();
+    let age = ipam
+        .pending_seconds
+        .map(|age| format!(" for {}", seconds(age)));
     let age = age.unwrap_or_default();
     let what = format!("{waiting} requests have been waiting{age}: {}", list(&who));
     found.push(
@@ -57,7 +67,9 @@ fn pending(ipam: &Ipam, found: &mut Vec<Finding>) {
 /// Number of free addresses of all reachable owners; `None` if an entry lacks the number.
 fn reachable_free(ipam: &Ipam) -> Option<u64> {
     let reachable = ipam.entries.iter().filter(|entry| entry.is_known_peer);
-    reachable.map(|entry| Some(entry.free?.min(entry.size))).sum()
+    reachable
+        .map(|entry| Some(entry.free?.min(entry.size)))
+        .sum()
 }
 
 /// Free and total number of addresses in the default subnet, without its first and last address, which are never

@@ -37,7 +37,11 @@ fn explain(attempt: &FailedAttempt, dns: &Dns) -> Option<Finding> {
     let ago = seconds(attempt.seconds_ago);
 
     let text = address.to_string();
-    let entries: Vec<_> = dns.entries.iter().filter(|entry| entry.address == text).collect();
+    let entries: Vec<_> = dns
+        .entries
+        .iter()
+        .filter(|entry| entry.address == text)
+        .collect();
     let is_over = entries
         .iter()
         .all(|entry| entry.tombstone != 0 && entry.tombstone + GRACE < attempt.time);
@@ -47,7 +51,8 @@ fn explain(attempt: &FailedAttempt, dns: &Dns) -> Option<Finding> {
 
     // WeaveDNS keeps a deleted name for only half an hour.
     let finding = if entries.is_empty() {
-        let what = format!("{container} has tried to reach {address} {ago} ago, which no container has");
+        let what =
+            format!("{container} has tried to reach {address} {ago} ago, which no container has");
         Finding::note(Code::StaleAddress, what).run(format!(
             "if a service has had that address: docker restart {container}"
         ))
@@ -109,10 +114,18 @@ mod tests {
                 vec![entry("10.0.0.1", 900), entry("10.0.0.2", 0)],
                 Some(Severity::Warning),
             ),
-            ("moving", vec![entry("10.0.0.1", 995), entry("10.0.0.2", 0)], None),
+            (
+                "moving",
+                vec![entry("10.0.0.1", 995), entry("10.0.0.2", 0)],
+                None,
+            ),
             ("stopped", vec![entry("10.0.0.1", 900)], None),
             ("cut off", vec![entry("10.0.0.1", 0)], None),
-            ("moved long ago", vec![entry("10.0.0.2", 0)], Some(Severity::Note)),
+            (
+                "moved long ago",
+                vec![entry("10.0.0.2", 0)],
+                Some(Severity::Note),
+            ),
         ] {
             let dns = Dns {
                 entries,

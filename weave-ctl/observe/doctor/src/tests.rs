@@ -191,8 +191,7 @@ fn cases() -> Vec<Case> {
         .map(|place| (place, json!(free)))
         .to_vec()
     };
-    let collision =
-        json!([{"Name": ONE, "NickName": "clone", "Address": "172.30.0.9:6783", "SecondsAgo": 300}]);
+    let collision = json!([{"Name": ONE, "NickName": "clone", "Address": "172.30.0.9:6783", "SecondsAgo": 300}]);
     let waiting = vec![
         ("/IPAM/PendingAllocates", json!(["c1 10.32.0.0/20"])),
         ("/IPAM/PendingSeconds", json!(90)),
@@ -425,7 +424,9 @@ fn without_a_daemon_the_host_is_still_checked() {
         "leftovers",
     ];
     assert_eq!(ids(&found), expected, "{found:#?}");
-    assert!(found[0].what.ends_with("FATA: it hurts") && found[1].what.ends_with("process 12 (nginx)"));
+    assert!(
+        found[0].what.ends_with("FATA: it hurts") && found[1].what.ends_with("process 12 (nginx)")
+    );
     let silent = HostFacts {
         answer: Answer::Timeout,
         ..host()
@@ -461,8 +462,10 @@ fn without_a_daemon_the_host_is_still_checked() {
 #[test]
 fn an_owner_without_a_nickname_gets_that_of_the_roster() {
     let name = "7a:00:00:00:00:09";
-    let member = json!({"NickName": "cloud", "Name": name, "Key": "", "Role": "admin", "Addresses": []});
-    let cluster = json!({"Fingerprint": "", "Key": "", "Locked": true, "Warnings": [], "Hosts": [member]});
+    let member =
+        json!({"NickName": "cloud", "Name": name, "Key": "", "Role": "admin", "Addresses": []});
+    let cluster =
+        json!({"Fingerprint": "", "Key": "", "Locked": true, "Warnings": [], "Hosts": [member]});
     let changes = [
         ("/Cluster", cluster),
         ("/IPAM/Entries/2/Peer", json!(name)),
@@ -483,7 +486,10 @@ fn unreachable_owners_are_reported_together() {
     let entries = json!([{"Token": "10.32.0.0", "Size": 3072, "Peer": "7a:00:00:00:00:09", "Nickname": "gone",
                           "IsKnownPeer": false, "Version": 1, "Free": 3000}]);
     let found = with(&[("/IPAM/Entries", entries)], &host());
-    assert!(ids(&found).contains(&"all-owners-unreachable"), "{found:#?}");
+    assert!(
+        ids(&found).contains(&"all-owners-unreachable"),
+        "{found:#?}"
+    );
     assert!(!ids(&found).contains(&"owner-unreachable"));
     assert!(
         found[0]
@@ -531,8 +537,9 @@ fn the_smaller_side_of_a_conflict_adopts_the_other_ring() {
             .collect();
         ("/IPAM/Conflicts", Value::Array(all))
     };
-    let adopts =
-        |findings: &[Finding]| -> Vec<Fix> { findings.iter().flat_map(|f| f.safe_fix.clone()).collect() };
+    let adopts = |findings: &[Finding]| -> Vec<Fix> {
+        findings.iter().flat_map(|f| f.safe_fix.clone()).collect()
+    };
     let adopt = |peer: &str| {
         vec![Fix::Adopt {
             peer: peer.to_owned(),
@@ -581,7 +588,10 @@ fn the_smaller_side_of_a_conflict_adopts_the_other_ring() {
         each["Remedy"] = json!("launch it with the same range");
     }
     let found = with(&[range], &host());
-    assert_eq!((ids(&found), adopts(&found)), (vec!["ring-conflict"; 2], vec![]));
+    assert_eq!(
+        (ids(&found), adopts(&found)),
+        (vec!["ring-conflict"; 2], vec![])
+    );
     assert_eq!(found[0].run, ["launch it with the same range"]);
 }
 
@@ -637,14 +647,21 @@ fn lost_peers_are_reported_with_their_addresses() {
         .find(|finding| finding.id == Code::PeersLost)
         .unwrap();
     assert!(
-        lost_peers.what.contains("172.30.0.9:6783: no route to host"),
+        lost_peers
+            .what
+            .contains("172.30.0.9:6783: no route to host"),
         "{lost_peers:#?}"
     );
     let mut connections = healthy()["Router"]["Connections"].clone();
     connections.as_array_mut().unwrap().push(lost);
     // With other peers still connected, nothing needs a repair.
     let found = with(&[("/Router/Connections", connections)], &host());
-    only(&found, "peer-not-answering", Severity::Note, &["172.30.0.9:6783"]);
+    only(
+        &found,
+        "peer-not-answering",
+        Severity::Note,
+        &["172.30.0.9:6783"],
+    );
 }
 
 #[test]
@@ -735,7 +752,10 @@ fn weave_net_reports_are_accepted() {
         let text = weave_testkit::golden::text(&format!("{scenario}.report.json"));
         let report: Report = serde_json::from_str(&text).unwrap();
         let found = findings(Some(&report), &host());
-        assert!(ids(&found).contains(&"other-daemon"), "{scenario}: {found:#?}");
+        assert!(
+            ids(&found).contains(&"other-daemon"),
+            "{scenario}: {found:#?}"
+        );
     }
 }
 
@@ -774,9 +794,17 @@ fn named_networks_are_checked() {
     for state in ["superseded", "blocked"] {
         let found = check("10.32.8.0/24", state, &[]);
         let texts = ["on h2", "web, db", "weave network create shop --internal"];
-        only(&found, &format!("network-{state}"), Severity::Problem, &texts);
+        only(
+            &found,
+            &format!("network-{state}"),
+            Severity::Problem,
+            &texts,
+        );
     }
-    assert_eq!(ids(&check("10.32.8.0/21", "active", &[])), ["pool-nearly-full"]);
+    assert_eq!(
+        ids(&check("10.32.8.0/21", "active", &[])),
+        ["pool-nearly-full"]
+    );
     assert_eq!(ids(&check("10.32.1.0/24", "active", &[])), ["pool-differs"]);
     let weave_net = [("/Router/Connections/0/Remote/Implementation", Value::Null)];
     assert!(ids(&check("10.32.8.0/24", "active", &weave_net)).contains(&"networks-not-enforced"));
@@ -786,8 +814,14 @@ fn named_networks_are_checked() {
 fn every_code_is_documented_and_does_not_follow_from_itself() {
     let guide = include_str!("../../../../docs/reference/repair.md");
     let all = <Code as strum::VariantArray>::VARIANTS;
-    let missing = Vec::from_iter(all.iter().filter(|code| !guide.contains(&format!("`{code}`"))));
-    assert!(missing.is_empty(), "docs/reference/repair.md lacks {missing:?}");
+    let missing = Vec::from_iter(
+        all.iter()
+            .filter(|code| !guide.contains(&format!("`{code}`"))),
+    );
+    assert!(
+        missing.is_empty(),
+        "docs/reference/repair.md lacks {missing:?}"
+    );
     for code in all {
         let mut causes = code.causes().to_vec();
         while let Some(cause) = causes.pop() {
@@ -836,7 +870,11 @@ fn data_of_another_version_cannot_be_resumed() {
     };
     let found = findings(None, &facts);
     assert!(text::for_people(&found, Colour::Off).contains("1 problem,"));
-    assert!(!text::for_scripts(&found, None).unwrap().contains("--resume"));
+    assert!(
+        !text::for_scripts(&found, None)
+            .unwrap()
+            .contains("--resume")
+    );
 }
 
 #[test]
@@ -877,7 +915,10 @@ fn nobody_is_asked_to_bring_back_a_revoked_or_ephemeral_host() {
         let found = with(&changes, &host());
         let has = |code| found.iter().any(|finding| finding.id == code);
         assert!(has(Code::OwnerRemoved), "{found:?}");
-        assert!(!has(Code::OwnerUnreachable) && !has(Code::PeersLost), "{found:?}");
+        assert!(
+            !has(Code::OwnerUnreachable) && !has(Code::PeersLost),
+            "{found:?}"
+        );
     }
 }
 
@@ -889,15 +930,19 @@ fn addresses_of_a_revoked_host_count_as_free_unless_none_is_left() {
         ("revoked", 0, Some(Code::SpaceExhausted)),
     ] {
         let two = json!({"NickName": "two", "Name": TWO, "Key": "", "Role": role, "Addresses": []});
-        let cluster = json!({"Fingerprint": "", "Key": "", "Locked": true, "Warnings": [], "Hosts": [two]});
+        let cluster =
+            json!({"Fingerprint": "", "Key": "", "Locked": true, "Warnings": [], "Hosts": [two]});
         let changes = [
             ("/IPAM/Entries/0/Free", json!(free)),
             ("/IPAM/Entries/1/IsKnownPeer", json!(false)),
             ("/IPAM/Entries/2/Free", json!(free)),
             ("/Cluster", cluster),
         ];
-        let mut codes = with(&changes, &host()).into_iter().map(|finding| finding.id);
-        let found = codes.find(|code| [Code::SpaceNearlyExhausted, Code::SpaceExhausted].contains(code));
+        let mut codes = with(&changes, &host())
+            .into_iter()
+            .map(|finding| finding.id);
+        let found =
+            codes.find(|code| [Code::SpaceNearlyExhausted, Code::SpaceExhausted].contains(code));
         assert_eq!(found, expected, "{role}, {free}");
     }
 }
@@ -924,7 +969,10 @@ fn a_grant_is_not_the_first_advice_while_a_revoked_host_has_addresses() {
             ("/Cluster", cluster),
         ];
         let found = with(&changes, &facts);
-        let finding = found.iter().find(|finding| finding.id == Code::NoGrant).unwrap();
+        let finding = found
+            .iter()
+            .find(|finding| finding.id == Code::NoGrant)
+            .unwrap();
         assert_eq!(finding.run[0], expected);
     }
 }
@@ -934,10 +982,10 @@ fn an_absent_admin_is_reported_with_the_hosts_that_have_leases_from_it() {
     for (last_seen, is_reported) in [(0, false), (70, true)] {
         let admin = json!({"NickName": "two", "Name": TWO, "Key": "aa", "Role": "admin", "Addresses": [], "LastSeenSeconds": last_seen});
         let lessee = json!({"NickName": "job", "Name": "", "Key": "bb", "Role": "ephemeral", "Lessor": "aa", "Addresses": []});
-        let cluster =
-            json!({"Fingerprint": "", "Key": "", "Locked": true, "Warnings": [], "Hosts": [admin, lessee]});
+        let cluster = json!({"Fingerprint": "", "Key": "", "Locked": true, "Warnings": [], "Hosts": [admin, lessee]});
         let found = with(&[("/Cluster", cluster)], &host());
-        let names_lessee = |finding: &Finding| finding.id == Code::NoLease && finding.what.ends_with("job");
+        let names_lessee =
+            |finding: &Finding| finding.id == Code::NoLease && finding.what.ends_with("job");
         assert_eq!(found.iter().any(names_lessee), is_reported, "{found:?}");
     }
 }
@@ -948,7 +996,9 @@ fn losing_the_only_target_is_a_problem() {
         let mut failed = attempt("no route to host");
         failed["Attempt"]["Peer"] = json!(peer);
         let found = with(&[("/Router/Connections", json!([failed]))], &host());
-        let target = found.iter().find(|finding| finding.id == Code::TargetUnreachable);
+        let target = found
+            .iter()
+            .find(|finding| finding.id == Code::TargetUnreachable);
         assert_eq!(target.unwrap().severity, severity);
     }
 }

@@ -57,7 +57,9 @@ fn push_effects(text: &mut String, cause: &Finding, pending: &mut Vec<&Finding>)
 /// Returns whether nothing needs to be repaired.
 #[must_use]
 pub fn is_healthy(findings: &[Finding]) -> bool {
-    findings.iter().all(|finding| finding.severity == Severity::Note)
+    findings
+        .iter()
+        .all(|finding| finding.severity == Severity::Note)
 }
 
 /// Formats the findings as text, grouped by severity, with a summary in the last line.
@@ -96,9 +98,15 @@ fn summary(findings: &[Finding]) -> String {
     };
     let problems = with_plural(count(findings, Severity::Problem), "problem");
     let warnings = with_plural(count(findings, Severity::Warning), "warning");
-    match findings.iter().filter(|one| !one.safe_fix.is_empty()).count() {
+    match findings
+        .iter()
+        .filter(|one| !one.safe_fix.is_empty())
+        .count()
+    {
         0 => format!("{problems}, {warnings}"),
-        fixable => format!("{problems}, {warnings}; {fixable} can be repaired with 'weave-ctl doctor --fix'"),
+        fixable => format!(
+            "{problems}, {warnings}; {fixable} can be repaired with 'weave-ctl doctor --fix'"
+        ),
     }
 }
 
@@ -107,7 +115,10 @@ fn summary(findings: &[Finding]) -> String {
 ///
 /// # Errors
 /// None in practice, as the object has only strings and numbers.
-pub fn for_scripts(findings: &[Finding], fixed: Option<&[String]>) -> Result<String, serde_json::Error> {
+pub fn for_scripts(
+    findings: &[Finding],
+    fixed: Option<&[String]>,
+) -> Result<String, serde_json::Error> {
     #[derive(Serialize)]
     struct JsonOutput<'a> {
         problems: usize,

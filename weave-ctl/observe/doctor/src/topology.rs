@@ -20,10 +20,14 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
 /// Reports connections that only one side has, or that only one side has established.
 fn one_sided(view: &View<'_>, found: &mut Vec<Finding>) {
     let peers = &view.report.router.peers;
-    let link = |from: &Peer, to: &str| Some(from.connections.iter().find(|c| c.name == to)?.established);
+    let link =
+        |from: &Peer, to: &str| Some(from.connections.iter().find(|c| c.name == to)?.established);
     let mut unconfirmed = Vec::new();
     let mut half_established = Vec::new();
-    let by_name: BTreeMap<&str, &Peer> = peers.iter().map(|peer| (peer.name.as_str(), peer)).collect();
+    let by_name: BTreeMap<&str, &Peer> = peers
+        .iter()
+        .map(|peer| (peer.name.as_str(), peer))
+        .collect();
     for peer in peers {
         for connection in &peer.connections {
             let Some(other) = by_name.get(connection.name.as_str()) else {
@@ -33,13 +37,18 @@ fn one_sided(view: &View<'_>, found: &mut Vec<Finding>) {
             let to = view.names.display(&other.name);
             match (connection.established, link(other, &peer.name)) {
                 (_, None) => unconfirmed.push(format!("{from} reports a connection to {to}")),
-                (true, Some(false)) => half_established.push(format!("on {from}, but not yet on {to}")),
+                (true, Some(false)) => {
+                    half_established.push(format!("on {from}, but not yet on {to}"))
+                }
                 _ => {}
             }
         }
     }
     if !unconfirmed.is_empty() {
-        let what = format!("connections are known on one side only: {}", list(&unconfirmed));
+        let what = format!(
+            "connections are known on one side only: {}",
+            list(&unconfirmed)
+        );
         found.push(
             Finding::warning(Code::OneSidedConnection, what)
                 .why("such a connection carries no traffic; it has ended, or the other peer's report is late")
@@ -88,7 +97,9 @@ type Relayed = BTreeMap<Option<RelayReason>, Vec<String>>;
 fn relay_notes(relayed: Relayed, remedy: &str) -> Vec<Finding> {
     let mut found = Vec::new();
     for (reason, peers) in relayed {
-        let suffix = reason.map(|reason| format!(": {reason}")).unwrap_or_default();
+        let suffix = reason
+            .map(|reason| format!(": {reason}"))
+            .unwrap_or_default();
         let what = format!("traffic is relayed to {}{suffix}", list(&peers));
         let note = Finding::note(Code::Relayed, what).run("weave status paths");
         found.push(if reason == Some(RelayReason::DirectIsWorse) {
@@ -142,14 +153,24 @@ fn unconnected(view: &View<'_>, found: &mut Vec<Finding>) {
             .iter()
             .find(|one| one.name == peer.name && one.is_end_to_end)
         {
-            let Some(relay) = &indirect.relay else { continue };
-            let Some(reason) = indirect.reason else { continue };
-            let line = format!("{} (through {})", view.names.display(&peer.name), relay.nick_name);
+            let Some(relay) = &indirect.relay else {
+                continue;
+            };
+            let Some(reason) = indirect.reason else {
+                continue;
+            };
+            let line = format!(
+                "{} (through {})",
+                view.names.display(&peer.name),
+                relay.nick_name
+            );
             match indirect.mtu {
                 Some(_) => sealed.entry(Some(reason)).or_default().push(line),
                 None => cut_off.push((&peer.name, format!("{line}: {reason}"))),
             }
-        } else if !neighbours.contains(peer.name.as_str()) && !router.idle_peers.contains(&peer.name) {
+        } else if !neighbours.contains(peer.name.as_str())
+            && !router.idle_peers.contains(&peer.name)
+        {
             let next_hop = via
                 .get(peer.name.as_str())
                 .map(|via| view.names.display(via))
@@ -238,7 +259,10 @@ mod tests {
     fn each_reason_has_a_note_and_a_better_relay_needs_no_remedy() {
         let relayed = Relayed::from([
             (Some(RelayReason::DirectIsWorse), vec!["a".to_owned()]),
-            (Some(RelayReason::Filtered), vec!["b".to_owned(), "c".to_owned()]),
+            (
+                Some(RelayReason::Filtered),
+                vec!["b".to_owned(), "c".to_owned()],
+            ),
         ]);
         let notes = relay_notes(relayed, "open a port");
         assert_eq!(notes[0].run, ["weave status paths"]);

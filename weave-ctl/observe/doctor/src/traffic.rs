@@ -13,7 +13,10 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
     let report = view.report;
     let services = report.services.iter().flat_map(failing_service);
     let drops = report.rising_drops.iter().filter_map(dropped);
-    let recent = report.unallowed.iter().filter(|one| one.seconds_ago < RECENT);
+    let recent = report
+        .unallowed
+        .iter()
+        .filter(|one| one.seconds_ago < RECENT);
     services
         .chain(recent.map(|one| unallowed(view, one)))
         .chain(drops)
@@ -30,7 +33,9 @@ fn failing_service(service: &ServiceStatus) -> impl Iterator<Item = Finding> {
             .run(format!(
                 "start the target, or replace it: weave service bind {port} NAME:PORT"
             ))
-            .run(format!("weave service remove {port}, if it is no longer needed"))
+            .run(format!(
+                "weave service remove {port}, if it is no longer needed"
+            ))
     })
 }
 
@@ -50,7 +55,10 @@ fn unallowed(view: &View<'_>, refused: &Unallowed) -> Finding {
             .run(format!("on {host}, find the container that uses the address, and give it another one"));
     }
 
-    let owner = refused.owner.as_ref().map(|owner| view.names.display(owner));
+    let owner = refused
+        .owner
+        .as_ref()
+        .map(|owner| view.names.display(owner));
     let owner = owner
         .map(|owner| format!(", which belongs to {owner}"))
         .unwrap_or_default();
@@ -95,7 +103,9 @@ fn dropped(drops: &RisingDrops) -> Option<Finding> {
         // Nothing is lost: these frames are not meant to leave the host.
         "spanning_tree" | "local_destination" => return None,
         // Senders find the speed and the MTU of a path by losing packets.
-        "busy" | "path_mtu" | "special_rate" => return Some(Finding::note(Code::DropsRising, what)),
+        "busy" | "path_mtu" | "special_rate" => {
+            return Some(Finding::note(Code::DropsRising, what));
+        }
         "spoofed_ip" | "spoofed_mac" | "bad_source_mac" | "router_advertisement" => {
             "find the container that sends from an address which it was not given: see docs/reference/isolation.md"
         }
@@ -109,7 +119,9 @@ fn dropped(drops: &RisingDrops) -> Option<Finding> {
             "find the host that lacks a grant for the address: see docs/reference/isolation.md"
         }
         "forged_origin" => "find the member that sends in the name of other hosts, and revoke it",
-        "too_big" => "lower the MTU of the containers, or raise that of the network between the hosts",
+        "too_big" => {
+            "lower the MTU of the containers, or raise that of the network between the hosts"
+        }
         _ => "weave status connections, to see whether a peer is missing",
     };
     let finding = Finding::warning(Code::DropsRising, what)

@@ -23,8 +23,7 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
     }
     if !weave_net_peers.is_empty() {
         let what = format!("these peers run Weave Net 2: {}", list(&weave_net_peers));
-        let why =
-            "with such peers a broken path is noticed only after a minute, and the MTU towards them is 1376";
+        let why = "with such peers a broken path is noticed only after a minute, and the MTU towards them is 1376";
         found.push(Finding::note(Code::OriginalPeers, what).why(why));
     }
     for (version, names) in others {

@@ -47,7 +47,9 @@ fn spread<'a>(local: &ServiceVolume, dns: &'a Dns) -> Option<(String, BTreeSet<&
         .copied()
         .find(|entry| entry.container_id == local.container_id)?;
     let project = own.namespace.as_deref()?;
-    let replicas = named.into_iter().filter(|entry| entry.namespace == own.namespace);
+    let replicas = named
+        .into_iter()
+        .filter(|entry| entry.namespace == own.namespace);
     let peers = BTreeSet::from_iter(replicas.map(|entry| entry.origin.as_str()));
     (peers.len() > 1).then(|| (format!("{project}/{}", local.service), peers))
 }

@@ -34,12 +34,17 @@ impl ClusterView {
         let mut causes = BTreeMap::new();
         for host in &self.hosts {
             for finding in &host.findings {
-                let chain = std::iter::successors(Some((host, finding)), |effect| self.cause_of(*effect));
+                let chain =
+                    std::iter::successors(Some((host, finding)), |effect| self.cause_of(*effect));
                 let (origin, root) = chain.take(MAX_DEPTH).last().unwrap_or((host, finding));
                 // Descriptions of the same subject differ in ages and counts.
-                let is_shared = !root.subjects.is_empty() || root.code().is_some_and(Code::is_cluster_wide);
+                let is_shared =
+                    !root.subjects.is_empty() || root.code().is_some_and(Code::is_cluster_wide);
                 let description = (!is_shared).then_some(&root.what);
-                let other_end = root.code().is_some_and(Code::is_mutual).then_some(&origin.peer);
+                let other_end = root
+                    .code()
+                    .is_some_and(Code::is_mutual)
+                    .then_some(&origin.peer);
                 let subjects = root.shared_cause.is_empty().then_some(&root.subjects);
                 let key = (
                     root.severity(),
@@ -81,7 +86,10 @@ impl ClusterView {
         let mut users = BTreeMap::<IpAddr, BTreeMap<&str, &str>>::new();
         for host in &self.hosts {
             for address in host.containers.iter().flat_map(|one| &one.addresses) {
-                users.entry(*address).or_default().insert(&host.peer, &host.name);
+                users
+                    .entry(*address)
+                    .or_default()
+                    .insert(&host.peer, &host.name);
             }
         }
         users.retain(|_, hosts| hosts.len() > 1);
@@ -93,7 +101,8 @@ impl ClusterView {
                 why: "connections to the address reach either container".to_owned(),
                 run: vec![
                     "weave ls, to find the containers".to_owned(),
-                    "create their Docker networks with different values of --subnet or --ip-range".to_owned(),
+                    "create their Docker networks with different values of --subnet or --ip-range"
+                        .to_owned(),
                 ],
                 ..Finding::default()
             },
@@ -135,7 +144,8 @@ impl ClusterView {
     /// Returns the finding that explains this one, on the same host or on the peer that it is about.
     fn cause_of<'a>(&'a self, (host, effect): Reported<'a>) -> Option<Reported<'a>> {
         if let Some(cause) = host.findings.iter().find(|one| {
-            effect.follows_from.contains(&one.id) && subjects_overlap(&one.subjects, &effect.subjects)
+            effect.follows_from.contains(&one.id)
+                && subjects_overlap(&one.subjects, &effect.subjects)
         }) {
             return Some((host, cause));
         }
@@ -149,14 +159,18 @@ impl ClusterView {
                 let is_cause = theirs
                     .code()
                     .is_some_and(|cause| code.causes_on_peer().contains(&cause));
-                let concerns_host = theirs.subjects.is_empty() || theirs.subjects.contains(&host.peer);
+                let concerns_host =
+                    theirs.subjects.is_empty() || theirs.subjects.contains(&host.peer);
                 return is_cause && concerns_host && theirs.severity() <= effect.severity();
             }
             // The fault is more likely at a host that has it with several peers. Names break the tie.
             let is_preferred = theirs.subjects.len() > 1 || peer.peer < host.peer;
             code.is_mutual() && theirs.subjects.contains(&host.peer) && is_preferred
         };
-        peer.findings.iter().find(explains).map(|cause| (peer, cause))
+        peer.findings
+            .iter()
+            .find(explains)
+            .map(|cause| (peer, cause))
     }
 }
 
@@ -263,7 +277,11 @@ mod tests {
             ["no-fast-path on b"]
         );
         assert_eq!(
-            causes(&[("a", "owner-unreachable", "x"), ("b", "owner-unreachable", "x")]).len(),
+            causes(&[
+                ("a", "owner-unreachable", "x"),
+                ("b", "owner-unreachable", "x")
+            ])
+            .len(),
             1
         );
     }
@@ -275,7 +293,11 @@ mod tests {
             2
         );
         assert_eq!(
-            causes(&[("a", "owner-unreachable", "x"), ("b", "owner-unreachable", "y")]).len(),
+            causes(&[
+                ("a", "owner-unreachable", "x"),
+                ("b", "owner-unreachable", "y")
+            ])
+            .len(),
             2
         );
         assert_eq!(
@@ -286,6 +308,9 @@ mod tests {
             causes(&[("a", "path-broken", "c"), ("b", "path-broken", "a")]).len(),
             2
         );
-        assert_eq!(causes(&[("a", "disk-full", ""), ("b", "disk-full", "")]).len(), 2);
+        assert_eq!(
+            causes(&[("a", "disk-full", ""), ("b", "disk-full", "")]).len(),
+            2
+        );
     }
 }

@@ -9,7 +9,9 @@ use weave_doctor::HostFacts;
 use weave_policy::workload::Workload;
 use weave_policy::world::World;
 
-use crate::messages::{Container, ContainerState, End, Host, Kind, Link, PathKind, Silence, Silent};
+use crate::messages::{
+    Container, ContainerState, End, Host, Kind, Link, PathKind, Silence, Silent,
+};
 
 /// Describes this host, without its aggregates.
 pub(crate) fn host(report: &Report, world: &World) -> Host {
@@ -42,7 +44,10 @@ pub(crate) fn host(report: &Report, world: &World) -> Host {
             .unwrap_or_default(),
         addresses: host_addresses(report, world),
         share: own.map(|entry| entry.size as f64).sum::<f64>()
-            / report.ipam.as_ref().map_or(1, |ipam| ipam.range_num_ips.max(1)) as f64,
+            / report
+                .ipam
+                .as_ref()
+                .map_or(1, |ipam| ipam.range_num_ips.max(1)) as f64,
         containers: containers
             .into_iter()
             .map(|(end, addresses)| Container {
@@ -72,7 +77,9 @@ pub(crate) fn host(report: &Report, world: &World) -> Host {
             .filter(|(port, _)| !port.frontend.ip().is_loopback())
             .map(|(port, server)| (*server, port.target.number).into())
             .collect(),
-        findings: findings.and_then(serde_json::from_value).unwrap_or_default(),
+        findings: findings
+            .and_then(serde_json::from_value)
+            .unwrap_or_default(),
         ..Host::default()
     }
 }
@@ -102,7 +109,9 @@ fn published_ports(world: &World, addresses: &[IpAddr]) -> Vec<String> {
         .iter()
         .filter(|(_, server)| addresses.contains(server));
     let texts = own.map(|(port, _)| match port.frontend {
-        frontend if frontend.ip().is_unspecified() => format!("{}->{}", frontend.port(), port.target),
+        frontend if frontend.ip().is_unspecified() => {
+            format!("{}->{}", frontend.port(), port.target)
+        }
         frontend => format!("{frontend}->{}", port.target),
     });
     Vec::from_iter(BTreeSet::from_iter(texts))
@@ -149,7 +158,8 @@ pub(crate) fn add_attachment(host: &mut Host, attachment: Attachment) {
         });
         return;
     }
-    let has_interface = |one: &&mut Container| one.addresses.iter().any(|own| addresses.contains(own));
+    let has_interface =
+        |one: &&mut Container| one.addresses.iter().any(|own| addresses.contains(own));
     if let Some(container) = host.containers.iter_mut().find(has_interface) {
         container.id = id;
         container.aliases.extend(aliases);
@@ -216,7 +226,10 @@ pub(crate) fn relays(report: &Report) -> BTreeMap<String, String> {
     let router = &report.router;
     let mut relays = BTreeMap::new();
     for route in &router.unicast_routes {
-        if route.via != route.dest && route.dest != router.name && !router.idle_peers.contains(&route.dest) {
+        if route.via != route.dest
+            && route.dest != router.name
+            && !router.idle_peers.contains(&route.dest)
+        {
             relays.insert(route.dest.clone(), route.via.clone());
         }
     }
@@ -295,7 +308,10 @@ pub(crate) fn others(report: &Report, own: &Host) -> Vec<Silent> {
     };
     let owners = owners.map(|entry| (&entry.peer, (&entry.nickname, why)));
     let present = report.router.peers.iter().map(|peer| {
-        let is_old = own.links.get(&peer.name).is_some_and(|link| link.is_weave_net);
+        let is_old = own
+            .links
+            .get(&peer.name)
+            .is_some_and(|link| link.is_weave_net);
         let why = if is_old {
             Silence::WeaveNet
         } else {
@@ -321,16 +337,22 @@ pub(crate) fn elsewhere(report: &Report, world: &World, silent: &[Silent]) -> Ve
     let names = dns_names(report);
     let mut found = BTreeMap::<(End, &str), Vec<IpAddr>>::new();
     let owner = |address: IpAddr| {
-        let (IpAddr::V4(address), mut entries) = (address, report.ipam.as_ref()?.entries.iter()) else {
+        let (IpAddr::V4(address), mut entries) = (address, report.ipam.as_ref()?.entries.iter())
+        else {
             return None;
         };
-        let offset = |token: &str| u32::from(address).checked_sub(token.parse::<Ipv4Addr>().ok()?.into());
-        let entry = entries.find(|entry| offset(&entry.token).is_some_and(|at| u64::from(at) < entry.size));
+        let offset =
+            |token: &str| u32::from(address).checked_sub(token.parse::<Ipv4Addr>().ok()?.into());
+        let entry =
+            entries.find(|entry| offset(&entry.token).is_some_and(|at| u64::from(at) < entry.size));
         Some(entry?.peer.as_str())
     };
     let known = world.holders.keys().chain(names.keys());
     for address in BTreeSet::from_iter(known) {
-        let (name, origin) = names.get(address).and_then(|all| all.first().cloned()).unzip();
+        let (name, origin) = names
+            .get(address)
+            .and_then(|all| all.first().cloned())
+            .unzip();
         let end = world.workload(*address).map(End::of);
         let end = end.or_else(|| Some(End::named(Kind::Container, &name?)));
         let host = silent

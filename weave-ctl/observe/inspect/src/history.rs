@@ -62,7 +62,13 @@ impl History {
         if !own.is_some_and(|own| own.contains_key(&key)) {
             let is_full = own.is_some_and(|own| own.len() >= MAX_AGGREGATES.0);
             if is_full || self.len >= MAX_AGGREGATES.1 {
-                let largest = || self.clients.iter().max_by_key(|(_, all)| all.len())?.0.clone();
+                let largest = || {
+                    self.clients
+                        .iter()
+                        .max_by_key(|(_, all)| all.len())?
+                        .0
+                        .clone()
+                };
                 self.evict(now, &if is_full { client.clone() } else { largest() });
             }
             self.len += 1;
@@ -96,7 +102,9 @@ impl History {
                     last.2 + aggregate.bytes,
                 )
             }
-            None => record.minutes.push_back((minute, connections, aggregate.bytes)),
+            None => record
+                .minutes
+                .push_back((minute, connections, aggregate.bytes)),
         }
     }
 
@@ -105,11 +113,15 @@ impl History {
         let Some(all) = self.clients.get_mut(client) else {
             return;
         };
-        let least = all.iter().min_by_key(|(_, one)| (one.minutes.len(), one.seen));
+        let least = all
+            .iter()
+            .min_by_key(|(_, one)| (one.minutes.len(), one.seen));
         let least = least.map(|(key, _)| key.clone());
         if let Some((key, record)) = least.and_then(|key| all.remove_entry(&key)) {
             self.len -= 1;
-            let name = client.as_ref().map_or_else(|| key.to.to_string(), End::to_string);
+            let name = client
+                .as_ref()
+                .map_or_else(|| key.to.to_string(), End::to_string);
             let connections = record.minutes.iter().map(|minute| u64::from(minute.1));
             self.add_lost(now, name, connections.sum());
         }
@@ -151,7 +163,12 @@ impl History {
                 denied,
                 at_client,
             } = Key::clone(key);
-            let minutes = || record.minutes.iter().filter(|one| u64::from(one.0) >= start / 60);
+            let minutes = || {
+                record
+                    .minutes
+                    .iter()
+                    .filter(|one| u64::from(one.0) >= start / 60)
+            };
 
             FlowAggregate {
                 from,
@@ -172,7 +189,9 @@ impl History {
         });
         let lost = self.lost.iter().filter(|(_, (_, at))| *at >= start);
         let lost = lost.map(|(name, (count, _))| {
-            format!("{count} connections from or to {name} are left out: too many addresses or ports")
+            format!(
+                "{count} connections from or to {name} are left out: too many addresses or ports"
+            )
         });
         (aggregates.collect(), lost.collect())
     }
@@ -200,7 +219,10 @@ pub(crate) mod tests {
             is_audit: false,
             from: end(from),
             to: end(to),
-            port: Port { protocol: 6, number },
+            port: Port {
+                protocol: 6,
+                number,
+            },
             denied: false,
             at_client: false,
             probes: 0,
@@ -242,16 +264,17 @@ pub(crate) mod tests {
     fn scanners_push_out_only_their_own_aggregates() {
         let mut history = History::default();
         history.add(0, aggregate("web", "db", 5432), 0);
-        for (scanner, port) in (0..9).flat_map(|scanner| (1..1100).map(move |port| (scanner, port))) {
+        for (scanner, port) in (0..9).flat_map(|scanner| (1..1100).map(move |port| (scanner, port)))
+        {
             history.add(1, aggregate(&format!("scanner-{scanner}"), "db", port), 0);
         }
         history.add(2, aggregate("late", "db", 5432), 0);
         let (aggregates, lost) = history.since(2, KEPT);
         assert_eq!((aggregates.len(), lost.len()), (MAX_AGGREGATES.1, 9));
-        assert!(
-            ["web", "late"]
+        assert!(["web", "late"].iter().all(|name| {
+            aggregates
                 .iter()
-                .all(|name| aggregates.iter().any(|aggregate| aggregate.from.name == *name))
-        );
+                .any(|aggregate| aggregate.from.name == *name)
+        }));
     }
 }

@@ -91,7 +91,9 @@ pub fn list(report: &Report, view: &ClusterView) -> Vec<Row> {
             rows.push(row);
         } else {
             // If the host left while this daemon was not running, the ring has counted since the daemon's start.
-            let in_ring = known.get(host.name.as_str()).and_then(|owner| owner.down_seconds);
+            let in_ring = known
+                .get(host.name.as_str())
+                .and_then(|owner| owner.down_seconds);
             if host.last_seen_seconds.is_none() {
                 row.down_seconds = in_ring;
             }
@@ -120,7 +122,10 @@ pub fn list(report: &Report, view: &ClusterView) -> Vec<Row> {
 
 /// Returns whether a path is encrypted whose hops each decide that for themselves. This host knows only the first one.
 fn encryption_via(relay: &str, report: &Report) -> Option<bool> {
-    let (first_hop, _) = report.router.remotes().find(|(_, remote)| remote.name == relay)?;
+    let (first_hop, _) = report
+        .router
+        .remotes()
+        .find(|(_, remote)| remote.name == relay)?;
     if first_hop.is_encrypted() {
         None
     } else {
@@ -279,14 +284,17 @@ mod tests {
         );
 
         // A direct path takes precedence over the route.
-        report.router.indirect_peers.push(weave_api_types::IndirectPeer {
-            name: "c".to_owned(),
-            address: "192.0.2.1:6783".parse().ok(),
-            is_fast: true,
-            is_end_to_end: true,
-            round_trip_micros: Some(90),
-            ..Default::default()
-        });
+        report
+            .router
+            .indirect_peers
+            .push(weave_api_types::IndirectPeer {
+                name: "c".to_owned(),
+                address: "192.0.2.1:6783".parse().ok(),
+                is_fast: true,
+                is_end_to_end: true,
+                round_trip_micros: Some(90),
+                ..Default::default()
+            });
         let rows = list(&report, &ClusterView::default());
         assert_eq!(rows[2].path, Path::Fastdp);
         assert_eq!(rows[2].encrypted, Some(true));

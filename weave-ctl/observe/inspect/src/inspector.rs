@@ -53,7 +53,8 @@ const NOT_ALLOWED: &str = "it answers this only in a cluster with a password, or
 const OUT_OF_SCOPE: &str = "it tells this host only of the projects in its scope";
 
 /// Source of the daemon's report.
-pub type Reporter = Arc<dyn Fn(Detail) -> BoxFuture<'static, Result<Report, RequestError>> + Send + Sync>;
+pub type Reporter =
+    Arc<dyn Fn(Detail) -> BoxFuture<'static, Result<Report, RequestError>> + Send + Sync>;
 
 /// Source of what the container runtimes know. It must answer well within the three seconds of a cluster query.
 pub type Attachments = Box<dyn Fn(Wanted) -> BoxFuture<'static, Vec<Attachment>> + Send + Sync>;
@@ -157,21 +158,28 @@ impl Inspector {
     /// # Errors
     /// If the daemon is stopping.
     pub async fn query_cluster(&self, wanted: Wanted) -> Result<ClusterView, RequestError> {
-        serde_json::from_value(self.run(Request::ClusterQuery(wanted)).await?).map_err(RequestError::internal)
+        serde_json::from_value(self.run(Request::ClusterQuery(wanted)).await?)
+            .map_err(RequestError::internal)
     }
 
     /// Runs a probe on this host or another one.
     ///
     /// # Errors
     /// If the daemon is stopping, or the peer name is invalid.
-    pub async fn run_probe(&self, RunProbe { peer, probe }: RunProbe) -> Result<Outcome, RequestError> {
-        serde_json::from_value(self.run(Request::Probe(peer, probe)).await?).map_err(RequestError::internal)
+    pub async fn run_probe(
+        &self,
+        RunProbe { peer, probe }: RunProbe,
+    ) -> Result<Outcome, RequestError> {
+        serde_json::from_value(self.run(Request::Probe(peer, probe)).await?)
+            .map_err(RequestError::internal)
     }
 
     /// Returns the reply as a JSON value, in which all texts of other hosts have been made safe to print.
     async fn run(&self, request: Request) -> Result<Value, RequestError> {
         let reply = match &request {
-            Request::ClusterQuery(wanted) => serde_json::to_value(self.gather_answers(*wanted).await?),
+            Request::ClusterQuery(wanted) => {
+                serde_json::to_value(self.gather_answers(*wanted).await?)
+            }
             Request::Probe(peer, _) => match peer.parse().map_err(RequestError::bad)? {
                 own if own == self.0.host.config().name => {
                     return self.answer(request, Asker::ThisHost).await;
@@ -232,7 +240,10 @@ impl Inspector {
                 *name = crate::resolve::with_peer(name, peer);
             }
         }
-        for Host { name, containers, .. } in &mut hosts {
+        for Host {
+            name, containers, ..
+        } in &mut hosts
+        {
             for container in containers {
                 container.host.clone_from(name);
             }
@@ -244,7 +255,12 @@ impl Inspector {
             domain: report.dns.map(|dns| dns.domain).unwrap_or_default(),
             hosts,
             silent,
-            kubernetes: self.0.host.config().is_kubernetes.then_some(world.directory),
+            kubernetes: self
+                .0
+                .host
+                .config()
+                .is_kubernetes
+                .then_some(world.directory),
         })
     }
 
@@ -258,11 +274,16 @@ impl Inspector {
         let number = rand::random();
         let (sender, answer) = oneshot::channel();
         {
-            let mut waiting = self.0.waiting.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut waiting = self
+                .0
+                .waiting
+                .lock()
+                .unwrap_or_else(PoisonError::into_inner);
             waiting.retain(|_, sender| !sender.is_closed());
             waiting.insert((peer, number), sender);
         }
-        self.send(peer, &Message::Question(number, request.clone())).await;
+        self.send(peer, &Message::Question(number, request.clone()))
+            .await;
         serde_json::from_value(timeout(deadline, answer).await.ok()?.ok()?).ok()
     }
 
@@ -278,7 +299,11 @@ impl Inspector {
             while answering.try_join_next().is_some() {}
             match serde_json::from_slice(&bytes) {
                 Ok(Message::Answer(number, value)) => {
-                    let mut waiting = self.0.waiting.lock().unwrap_or_else(PoisonError::into_inner);
+                    let mut waiting = self
+                        .0
+                        .waiting
+                        .lock()
+                        .unwrap_or_else(PoisonError::into_inner);
                     if let Some(asker) = waiting.remove(&(from, number)) {
                         let _ = asker.send(value);
                     }
@@ -293,7 +318,9 @@ impl Inspector {
                         }
                     }));
                 }
-                _ => tracing::debug!(peer = %from, "ignored a query that is invalid or over the limit"),
+                _ => {
+                    tracing::debug!(peer = %from, "ignored a query that is invalid or over the limit")
+                }
             }
         }
     }
@@ -317,23 +344,35 @@ impl Inspector {
                         .map_err(RequestError::internal);
                 }
                 let outcome = self.probe_here(world, probe, asker).await;
-                serde_json::to_value(outcome.unwrap_or_else(|error| Outcome::Failed(format!("{error:#}"))))
+                serde_json::to_value(
+                    outcome.unwrap_or_else(|error| Outcome::Failed(format!("{error:#}"))),
+                )
             }
         };
         answer.map_err(RequestError::internal)
     }
 
-    async fn probe_here(&self, world: World, probe: Probe, asker: Asker) -> anyhow::Result<Outcome> {
+    async fn probe_here(
+        &self,
+        world: World,
+        probe: Probe,
+        asker: Asker,
+    ) -> anyhow::Result<Outcome> {
         if let Test::DryRunLookup(name) = &probe.test {
             let Some(result) = self.dry_run_lookup(&world, probe.address, name).await else {
                 anyhow::bail!("no process tells how {} looks names up", probe.address);
             };
-            return Ok(result.map_or_else(|error| Outcome::Unreachable(error.to_string()), Outcome::Found));
+            return Ok(result.map_or_else(
+                |error| Outcome::Unreachable(error.to_string()),
+                Outcome::Found,
+            ));
         }
         if let Test::Check(mut request) = probe.test {
             // The asker's scope was checked for this address.
             request.from = probe.address.to_string();
-            return Ok(Outcome::Checked(Box::new(self.check_here(world, request).await?)));
+            return Ok(Outcome::Checked(Box::new(
+                self.check_here(world, request).await?,
+            )));
         }
         let outcome = probe::run(self.0.host.netlink(), &world, probe.clone(), asker).await;
         if let Some((to, port)) = probe::destination(&probe.test) {
@@ -346,7 +385,12 @@ impl Inspector {
     }
 
     /// Returns whether the asker's scope, if it has one, includes the container with this address.
-    async fn is_in_scope(&self, asker: Asker, world: &World, address: IpAddr) -> Result<bool, RequestError> {
+    async fn is_in_scope(
+        &self,
+        asker: Asker,
+        world: &World,
+        address: IpAddr,
+    ) -> Result<bool, RequestError> {
         if asker == Asker::ThisHost {
             return Ok(true);
         }
@@ -382,7 +426,8 @@ impl Inspector {
         own.findings.clear();
         own.exported.clear();
         own.published.clear();
-        own.gaps.extend(wanted.doctor.then(|| OUT_OF_SCOPE.to_owned()));
+        own.gaps
+            .extend(wanted.doctor.then(|| OUT_OF_SCOPE.to_owned()));
         Ok(own)
     }
 
@@ -398,7 +443,10 @@ impl Inspector {
     }
 
     async fn state(&self) -> Result<(Report, World), RequestError> {
-        Ok(((self.0.report)(Detail::All).await?, world(&self.0.node).await?))
+        Ok((
+            (self.0.report)(Detail::All).await?,
+            world(&self.0.node).await?,
+        ))
     }
 
     fn add_networks(&self, containers: &mut [Container]) {
@@ -438,8 +486,7 @@ impl Inspector {
         }
         if !matches!(&report.fast_datapath, Some(fast) if fast.program.loaded && fast.open_vswitch.is_none())
         {
-            let why =
-                "it counts nothing without the BPF programs of the fast path; other hosts count their ends";
+            let why = "it counts nothing without the BPF programs of the fast path; other hosts count their ends";
             host.gaps.push(why.to_owned());
             return Ok(host);
         }
@@ -452,7 +499,9 @@ impl Inspector {
     /// Runs `weave doctor`, which looks at the host from outside the daemon.
     async fn doctor(&self) -> anyhow::Result<Vec<Finding>> {
         let mut command = tokio::process::Command::new("/proc/self/exe");
-        command.args(["--local", "doctor", "--json"]).kill_on_drop(true);
+        command
+            .args(["--local", "doctor", "--json"])
+            .kill_on_drop(true);
         let paths = &self.0.host.config().paths;
         command.envs([
             ("WEAVE_RUN_DIR", &paths.run_dir),
@@ -488,8 +537,9 @@ async fn world(node: &NodeHandle) -> Result<World, RequestError> {
 /// Drops the least used aggregates until the description fits a message.
 fn shortened(mut host: Host) -> Host {
     let all = host.aggregates.len();
-    host.aggregates
-        .sort_by_key(|aggregate| std::cmp::Reverse(aggregate.connections.saturating_add(aggregate.bytes)));
+    host.aggregates.sort_by_key(|aggregate| {
+        std::cmp::Reverse(aggregate.connections.saturating_add(aggregate.bytes))
+    });
     while !host.aggregates.is_empty()
         && serde_json::to_vec(&host).is_ok_and(|bytes| bytes.len() > MAX_MESSAGE - MAX_TEXT)
     {
@@ -507,7 +557,9 @@ fn shortened(mut host: Host) -> Host {
 fn defuse(value: &mut Value) {
     let safe = |text: &str| {
         text.chars()
-            .filter(|c| !c.is_control() && !matches!(c, '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}'))
+            .filter(|c| {
+                !c.is_control() && !matches!(c, '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
+            })
             .take(MAX_TEXT)
             .collect::<String>()
     };
@@ -551,7 +603,9 @@ mod tests {
     fn questions_and_answers_may_have_the_fields_of_later_versions() {
         let question = json!({"question": [1, {"cluster_query": {"doctor": true, "later": 1}}]});
         let question = serde_json::from_value(question);
-        assert!(matches!(question, Ok(Message::Question(1, Request::ClusterQuery(wanted))) if wanted.doctor));
+        assert!(
+            matches!(question, Ok(Message::Question(1, Request::ClusterQuery(wanted))) if wanted.doctor)
+        );
         let mut answer = json!(Host::default());
         answer["later"] = json!(1);
         assert!(serde_json::from_value::<Host>(answer).is_ok());

@@ -61,7 +61,12 @@ pub fn summed(
 pub fn some_of(names: impl IntoIterator<Item = impl AsRef<str>>) -> String {
     const SHOWN: usize = 10;
     let mut names = names.into_iter();
-    let shown = Vec::from_iter(names.by_ref().take(SHOWN).map(|name| name.as_ref().to_owned()));
+    let shown = Vec::from_iter(
+        names
+            .by_ref()
+            .take(SHOWN)
+            .map(|name| name.as_ref().to_owned()),
+    );
     match names.count() {
         0 => shown.join(", "),
         more => format!("{} and {more} more", shown.join(", ")),
@@ -115,7 +120,9 @@ impl ClusterView {
         let mut merged = summed(received, End::clone);
         // Without a new connection the roles are a guess, which a server could provoke.
         merged.retain(|key, aggregate| {
-            aggregate.connections > 0 || aggregate.from.kind != Kind::Container || sent.contains_key(key)
+            aggregate.connections > 0
+                || aggregate.from.kind != Kind::Container
+                || sent.contains_key(key)
         });
         for (key, mut sent) in sent {
             let is_forbidden = !sent.denied && sent.rule.is_some() && !sent.is_audit;
@@ -144,7 +151,13 @@ impl ClusterView {
                 }
                 None if is_refused => {}
                 None if is_forbidden && !sent.answered => {
-                    merged.insert(denied_key, FlowAggregate { denied: true, ..sent });
+                    merged.insert(
+                        denied_key,
+                        FlowAggregate {
+                            denied: true,
+                            ..sent
+                        },
+                    );
                 }
                 None => {
                     if is_forbidden {
@@ -169,7 +182,11 @@ impl ClusterView {
             known.extend(host.addresses.iter().map(|address| (*address, end.clone())));
         }
         for one in &self.elsewhere {
-            known.extend(one.addresses.iter().map(|address| (*address, one.end.folded())));
+            known.extend(
+                one.addresses
+                    .iter()
+                    .map(|address| (*address, one.end.folded())),
+            );
         }
         let node_at = |address| {
             let (node, _) = self.kubernetes.as_ref()?.node(address)?;
@@ -217,7 +234,10 @@ impl ClusterView {
     /// Returns the round trip to a peer in microseconds: as measured, or else the sum over all hops, if each is known.
     #[must_use]
     pub fn round_trip(&self, from: &Host, to: &str) -> Option<u64> {
-        let link = from.links.get(to).filter(|link| link.path != PathKind::Down);
+        let link = from
+            .links
+            .get(to)
+            .filter(|link| link.path != PathKind::Down);
         if let Some(measured) = link.and_then(|link| link.round_trip_micros) {
             return Some(measured);
         }
@@ -238,7 +258,9 @@ impl ClusterView {
             _ if from.peer == to => PathKind::SameHost,
             _ if from.relays.contains_key(to) => PathKind::Relayed,
             Some(link) => link.path,
-            None if from.has_idle_peers && self.hosts.iter().any(|host| host.peer == to) => PathKind::Idle,
+            None if from.has_idle_peers && self.hosts.iter().any(|host| host.peer == to) => {
+                PathKind::Idle
+            }
             None => PathKind::Down,
         }
     }
@@ -267,12 +289,15 @@ mod tests {
             hosts: hosts.into(),
             ..ClusterView::default()
         };
-        let found = view.folded(view.aggregates()).into_values().map(|aggregate| {
-            format!(
-                "{} {} {} {}",
-                aggregate.from, aggregate.to, aggregate.denied, aggregate.connections
-            )
-        });
+        let found = view
+            .folded(view.aggregates())
+            .into_values()
+            .map(|aggregate| {
+                format!(
+                    "{} {} {} {}",
+                    aggregate.from, aggregate.to, aggregate.denied, aggregate.connections
+                )
+            });
         assert_eq!(
             Vec::from_iter(found),
             [

@@ -172,7 +172,9 @@ pub struct Host {
 }
 
 /// How the packets of containers get from a host to a peer.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema, strum::Display)]
+#[derive(
+    Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema, strum::Display,
+)]
 #[serde(rename_all = "snake_case")]
 #[strum(serialize_all = "snake_case")]
 pub enum PathKind {
@@ -288,7 +290,9 @@ pub struct Membership {
 }
 
 /// State of a container.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema, strum::Display)]
+#[derive(
+    Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema, strum::Display,
+)]
 #[serde(rename_all = "snake_case")]
 #[strum(serialize_all = "snake_case")]
 pub enum ContainerState {
@@ -307,7 +311,9 @@ pub enum ContainerState {
 }
 
 /// End of an aggregate.
-#[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ToSchema)]
+#[derive(
+    Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ToSchema,
+)]
 #[serde(default)]
 pub struct End {
     pub kind: Kind,
@@ -331,7 +337,9 @@ pub struct End {
     pub address: Option<IpAddr>,
 }
 
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ToSchema)]
+#[derive(
+    Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ToSchema,
+)]
 #[serde(rename_all = "snake_case")]
 #[schema(as = EndKind)]
 pub enum Kind {
@@ -360,7 +368,9 @@ impl End {
         selector.retain(|_, value| !["", "*"].contains(&value.as_str()));
         selector.retain(|key, value| !names_one_run(key, value));
         let mut labels = selector.clone();
-        let naming = SERVICE_LABELS.into_iter().find(|key| selector.contains_key(*key));
+        let naming = SERVICE_LABELS
+            .into_iter()
+            .find(|key| selector.contains_key(*key));
         selector.retain(|key, _| match naming {
             Some(naming) => key == naming || key == COMPONENT_LABEL,
             None => !CHANGING_LABELS.iter().any(|part| key.contains(part)),
@@ -372,7 +382,10 @@ impl End {
                 .any(|part| key.contains(part))
         };
         labels.retain(|key, _| !selector.contains_key(key) && !is_incidental(key));
-        let name = workload.name.strip_prefix("netns:").unwrap_or(&workload.name);
+        let name = workload
+            .name
+            .strip_prefix("netns:")
+            .unwrap_or(&workload.name);
         let service = match (
             naming.and_then(|key| selector.get(key)),
             selector.get(COMPONENT_LABEL),

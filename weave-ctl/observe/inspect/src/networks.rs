@@ -15,7 +15,10 @@ impl Membership {
             && let Some(subnet) = self.subnet
         {
             let subnet = IpNetwork::from(subnet);
-            return other.addresses.iter().any(|address| subnet.contains(*address));
+            return other
+                .addresses
+                .iter()
+                .any(|address| subnet.contains(*address));
         }
         other
             .networks
@@ -35,11 +38,13 @@ impl Container {
             };
             found.entry(key).or_default().push(*address);
         }
-        let found = found.into_iter().map(|((name, subnet), addresses)| Membership {
-            name,
-            subnet,
-            addresses,
-        });
+        let found = found
+            .into_iter()
+            .map(|((name, subnet), addresses)| Membership {
+                name,
+                subnet,
+                addresses,
+            });
         self.networks = found.collect();
     }
 

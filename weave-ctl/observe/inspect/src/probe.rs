@@ -48,7 +48,11 @@ impl Resolver {
             Some(container) => container.read_etc(file),
             None => std::fs::read(format!("/etc/{file}")),
         };
-        let read_both = move || ["hosts", "resolv.conf"].map(read).map(Result::unwrap_or_default);
+        let read_both = move || {
+            ["hosts", "resolv.conf"]
+                .map(read)
+                .map(Result::unwrap_or_default)
+        };
         let files = tokio::task::spawn_blocking(read_both).await?;
         // Resolvers accept comments in any encoding.
         let [hosts, resolv_conf] = files.map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
@@ -68,7 +72,12 @@ impl Resolver {
                 .any(|word| word.eq_ignore_ascii_case(name))
                 .then_some(address)
         };
-        let mut all = Vec::from_iter(self.hosts.lines().filter_map(address_in).take(MAX_ADDRESSES));
+        let mut all = Vec::from_iter(
+            self.hosts
+                .lines()
+                .filter_map(address_in)
+                .take(MAX_ADDRESSES),
+        );
         if all.iter().any(IpAddr::is_ipv4) {
             all.retain(IpAddr::is_ipv4);
         }
@@ -89,14 +98,19 @@ impl Resolver {
         }
         let candidates = self.search.candidates(name);
         let search = move || async move {
-            let found = tokio::time::timeout(SEARCH, first_existing(&self.servers, candidates, mode)).await;
+            let found =
+                tokio::time::timeout(SEARCH, first_existing(&self.servers, candidates, mode)).await;
             found.unwrap_or_else(|_| Err(io::Error::other("its DNS servers do not answer")))
         };
         ns.run_future(search).await.map_err(io::Error::other)?
     }
 }
 
-async fn first_existing(servers: &[SocketAddr], names: Vec<String>, mode: Mode) -> io::Result<Found> {
+async fn first_existing(
+    servers: &[SocketAddr],
+    names: Vec<String>,
+    mode: Mode,
+) -> io::Result<Found> {
     let mut result = Ok(Found::default());
     for name in names {
         let parsed = name.parse().map_err(io::Error::other)?;
@@ -115,11 +129,16 @@ async fn first_existing(servers: &[SocketAddr], names: Vec<String>, mode: Mode) 
 }
 
 /// Opens the container of this host that has an address.
-pub(crate) async fn container_at(nl: &Netlink, world: &World, address: IpAddr) -> anyhow::Result<Container> {
+pub(crate) async fn container_at(
+    nl: &Netlink,
+    world: &World,
+    address: IpAddr,
+) -> anyhow::Result<Container> {
     let nsid = world
         .port_of(address)
         .and_then(|ifindex| world.ports.get(&ifindex)?.netns_id);
-    let nsid = nsid.with_context(|| format!("no container of this host has the address {address}"))?;
+    let nsid =
+        nsid.with_context(|| format!("no container of this host has the address {address}"))?;
     let found = namespaces::by_nsid(nl).await.open(Some(nsid)).await;
     found.context("cannot find the container's network namespace")
 }
@@ -130,13 +149,24 @@ pub(crate) fn destination(test: &Test) -> Option<(IpAddr, Port)> {
         Test::Send { to, port } if matches!(port.protocol, TCP | UDP) => Some((to, port)),
         Test::Send { to, .. } | Test::SendLarge(to) => {
             let protocol = if to.is_ipv4() { ICMP } else { ICMPV6 };
-            Some((to, Port { protocol, number: 0 }))
+            Some((
+                to,
+                Port {
+                    protocol,
+                    number: 0,
+                },
+            ))
         }
         _ => None,
     }
 }
 
-pub(crate) async fn run(nl: &Netlink, world: &World, probe: Probe, asker: Asker) -> anyhow::Result<Outcome> {
+pub(crate) async fn run(
+    nl: &Netlink,
+    world: &World,
+    probe: Probe,
+    asker: Asker,
+) -> anyhow::Result<Outcome> {
     let Probe { address, test } = probe;
     let ifindex = world.port_of(address);
     let container = if ifindex.is_none() && world.host.contains(&address) {
@@ -296,7 +326,8 @@ fn listeners(protocol: u8) -> Vec<SocketAddr> {
         TCP => ("tcp", "0A"),
         _ => ("udp", "07"),
     };
-    let files = ["", "6"].map(|family| std::fs::File::open(format!("/proc/thread-self/net/{name}{family}")));
+    let files = ["", "6"]
+        .map(|family| std::fs::File::open(format!("/proc/thread-self/net/{name}{family}")));
     let files = files.into_iter().flatten();
     let lines = files.flat_map(|file| io::BufReader::new(file).lines().map_while(Result::ok));
     let parse = |line: String| {

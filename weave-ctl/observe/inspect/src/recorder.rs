@@ -150,7 +150,9 @@ impl<'a> Recorder<'a> {
             };
             let at = Instant::now();
             match query {
-                Some(Query::Aggregates(Wanted { watch: true, .. }, ..)) => watched_until = at + WATCH,
+                Some(Query::Aggregates(Wanted { watch: true, .. }, ..)) => {
+                    watched_until = at + WATCH
+                }
                 Some(Query::Probed(sender, to, Port { protocol, number })) => {
                     let ifindex = match sender {
                         Sender::Port(ifindex) => ifindex,
@@ -184,11 +186,18 @@ impl<'a> Recorder<'a> {
         }
     }
 
-    async fn read(&mut self, aggregates: &mut Aggregates, watched_until: Instant) -> anyhow::Result<()> {
+    async fn read(
+        &mut self,
+        aggregates: &mut Aggregates,
+        watched_until: Instant,
+    ) -> anyhow::Result<()> {
         let is_watched = Instant::now() < watched_until;
         let latest_lookup = self.lookups().map_or(0, Lookups::serial);
         let reading = block_in_place(|| aggregates.read(is_watched))?;
-        let queries = self.lookups().map(Lookups::take_queries).unwrap_or_default();
+        let queries = self
+            .lookups()
+            .map(Lookups::take_queries)
+            .unwrap_or_default();
         let at = Instant::now();
         let now = (at - self.started).as_secs();
         let mut all = std::mem::take(&mut self.unnamed);
@@ -196,7 +205,11 @@ impl<'a> Recorder<'a> {
         let forwarded = (self.daemon.forwarded)();
         for (key, counts) in reading.counted {
             let counted = Counted::new(key, counts);
-            all.extend(forwarded.iter().filter_map(|service| behind(service, &counted)));
+            all.extend(
+                forwarded
+                    .iter()
+                    .filter_map(|service| behind(service, &counted)),
+            );
             all.push(counted);
         }
         if all.is_empty() && reading.lost.is_empty() && queries.is_empty() {
@@ -204,10 +217,9 @@ impl<'a> Recorder<'a> {
         }
         let mut world = with_ended(*self.daemon.node.policy_view().await?, &all, &queries);
         // The lookups have only outside names.
-        if all
-            .iter()
-            .any(|one| one.is_at_client() && one.is_denied() && world.workload(one.remote()).is_some())
-        {
+        if all.iter().any(|one| {
+            one.is_at_client() && one.is_denied() && world.workload(one.remote()).is_some()
+        }) {
             self.daemon.host.policy().add_resolutions(&mut world).await;
         }
         let mut earlier = match self.earlier.take() {
@@ -259,7 +271,8 @@ impl<'a> Recorder<'a> {
                 .ports
                 .get(&ifindex)
                 .and_then(|port| port.workload.as_deref());
-            let name = workload.map_or_else(|| "a container".to_owned(), |one| End::of(one).to_string());
+            let name =
+                workload.map_or_else(|| "a container".to_owned(), |one| End::of(one).to_string());
             self.history.add_lost(now, name, count);
         }
         self.earlier = Some((at, world));
@@ -295,7 +308,9 @@ impl<'a> Recorder<'a> {
                     .iter()
                     .all(|own| dns.would_forward(*own, server) && !has_rules(own));
             if counted.names.is_empty() {
-                counted.names = dns.lookups().names_of(&own, counted.remote(), self.lookups_read);
+                counted.names = dns
+                    .lookups()
+                    .names_of(&own, counted.remote(), self.lookups_read);
             }
             for resolution in &counted.names {
                 for address in &own {
@@ -308,7 +323,9 @@ impl<'a> Recorder<'a> {
 
 /// Returns the snapshot of a view, with those ended containers that have left counts or queries.
 fn with_ended(
-    PolicyView { mut world, ended, .. }: PolicyView,
+    PolicyView {
+        mut world, ended, ..
+    }: PolicyView,
     all: &[Counted],
     queries: &[Queries],
 ) -> World {

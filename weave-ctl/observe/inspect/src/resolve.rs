@@ -51,7 +51,9 @@ impl Container {
     }
 
     fn has_dns_name(&self, name: &str) -> bool {
-        self.dns_names.iter().any(|own| own.eq_ignore_ascii_case(name))
+        self.dns_names
+            .iter()
+            .any(|own| own.eq_ignore_ascii_case(name))
     }
 
     /// Returns whether this is the container's own name, as opposed to one that it shares with replicas.
@@ -88,7 +90,9 @@ impl ClusterView {
     /// Returns whether a name has several labels, and is not in the local domain.
     fn looks_outside(&self, text: &str) -> bool {
         let is_name = text.parse::<Hostname>().is_ok() && text.parse::<IpAddr>().is_err();
-        is_name && text.trim_end_matches('.').contains('.') && strip_domain(text, &self.domain).is_none()
+        is_name
+            && text.trim_end_matches('.').contains('.')
+            && strip_domain(text, &self.domain).is_none()
     }
 
     /// Returns the containers with the addresses that a client has got for a name, and their replicas of that name. DNS leaves out
@@ -111,7 +115,9 @@ impl ClusterView {
             }
         };
         let is_replica = |one: &Container| is_meant(one) && services.contains(&one.end.folded());
-        let all = self.containers().filter(|one| is_given(one) || is_replica(one));
+        let all = self
+            .containers()
+            .filter(|one| is_given(one) || is_replica(one));
         all.cloned().collect()
     }
 
@@ -125,7 +131,9 @@ impl ClusterView {
             let host = Container {
                 end: End::named(Kind::Host, &name),
                 host: name.to_owned(),
-                addresses: answer.map(|host| host.addresses.clone()).unwrap_or_default(),
+                addresses: answer
+                    .map(|host| host.addresses.clone())
+                    .unwrap_or_default(),
                 ..Container::default()
             };
             let has_address = text.parse().is_ok_and(|address| host.has_address(address));
@@ -165,7 +173,9 @@ impl ClusterView {
     #[must_use]
     pub fn containers_called(&self, text: &str) -> Vec<&Container> {
         let name = self.without_domain(text);
-        self.containers().filter(|one| one.is_called(name)).collect()
+        self.containers()
+            .filter(|one| one.is_called(name))
+            .collect()
     }
 
     /// Returns what a name means as one end of a connection: a container, all replicas of a service, or else a host.
@@ -238,7 +248,11 @@ mod tests {
                 name: "h1".to_owned(),
                 ..Host::default()
             }],
-            elsewhere: vec![container("shop", 1), container("shop", 2), container("blog", 3)],
+            elsewhere: vec![
+                container("shop", 1),
+                container("shop", 2),
+                container("blog", 3),
+            ],
             domain: "example.internal.".to_owned(),
             ..ClusterView::default()
         };
@@ -280,7 +294,8 @@ mod tests {
                 ..ClusterView::default()
             };
             assert_eq!(
-                view.containers_behind("web", &[[10, 32, 0, 1].into()]).len(),
+                view.containers_behind("web", &[[10, 32, 0, 1].into()])
+                    .len(),
                 expected
             );
         }

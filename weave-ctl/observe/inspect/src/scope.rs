@@ -29,7 +29,8 @@ impl<'a> HostScope<'a> {
     /// Takes the containers and flows of other projects out of a host's description.
     pub(crate) fn restrict(self, host: &mut Host) {
         let is_inside = |end: &End| end.kind == Kind::Container && self.has(&end.namespace);
-        host.containers.retain(|container| is_inside(&container.end));
+        host.containers
+            .retain(|container| is_inside(&container.end));
         host.aggregates
             .retain(|flow| is_inside(&flow.from) || is_inside(&flow.to));
     }

@@ -64,7 +64,9 @@ impl ClusterView {
             what: format!(
                 "the namespace {near} has no Service {text}; its pods must write {text}.{namespace}"
             ),
-            run: format!("kubectl get services --all-namespaces --field-selector metadata.name={text}"),
+            run: format!(
+                "kubectl get services --all-namespaces --field-selector metadata.name={text}"
+            ),
         })
     }
 
@@ -104,7 +106,9 @@ impl ClusterView {
                         "the Service {} has internalTrafficPolicy: Local, and no ready endpoint on {home}",
                         call.service
                     ),
-                    run: format!("kubectl get pods --all-namespaces --field-selector spec.nodeName={home}"),
+                    run: format!(
+                        "kubectl get pods --all-namespaces --field-selector spec.nodeName={home}"
+                    ),
                 });
             }
         }
@@ -123,7 +127,8 @@ impl ClusterView {
         let mut translated = BTreeMap::new();
         let merged = self.merged();
         for mut aggregate in merged.iter().cloned() {
-            if aggregate.from.kind == Kind::Outside || self.may_be_masqueraded(directory, &aggregate, &merged)
+            if aggregate.from.kind == Kind::Outside
+                || self.may_be_masqueraded(directory, &aggregate, &merged)
             {
                 aggregate.from = node_or_address(directory, aggregate.from);
             }
@@ -134,8 +139,9 @@ impl ClusterView {
                 continue;
             };
             if backends.is_empty() && aggregate.answered {
-                let warning =
-                    format!("{aggregate} may not be allowed: the Service has no ready endpoint now");
+                let warning = format!(
+                    "{aggregate} may not be allowed: the Service has no ready endpoint now"
+                );
                 warnings.insert((aggregate.from.clone(), warning));
             }
             for backend in backends {
@@ -193,7 +199,9 @@ impl ClusterView {
         let calls = all
             .iter()
             .filter(|call| call.answered && node_port(directory, call).is_some_and(leads_there));
-        let by_pods = calls.map(|call| call.connections).fold(0, u64::saturating_add);
+        let by_pods = calls
+            .map(|call| call.connections)
+            .fold(0, u64::saturating_add);
         aggregate.connections > by_pods
     }
 
@@ -231,9 +239,10 @@ impl ClusterView {
 
     /// Returns the end of an aggregate that has this address now.
     fn end_at(&self, directory: &Directory, address: IpAddr) -> End {
-        let end = self
-            .holder(address)
-            .map_or_else(|| End::named(Kind::Outside, &address), |pod| pod.end.clone());
+        let end = self.holder(address).map_or_else(
+            || End::named(Kind::Outside, &address),
+            |pod| pod.end.clone(),
+        );
         let address = end.selector.is_empty().then_some(address);
         node_or_address(directory, End { address, ..end })
     }
@@ -241,7 +250,9 @@ impl ClusterView {
 
 /// `address`: the ClusterIP, if the user has chosen one.
 fn call(service: &Service, address: Option<IpAddr>, port: Port) -> Result<Call, Broken> {
-    let Service { namespace, name, .. } = service;
+    let Service {
+        namespace, name, ..
+    } = service;
     let broken = |why: &str| Broken {
         what: format!("the Service {namespace}/{name} {why}"),
         run: format!("kubectl -n {namespace} describe service {name}"),
@@ -257,7 +268,10 @@ fn call(service: &Service, address: Option<IpAddr>, port: Port) -> Result<Call, 
             .collect(),
         None => {
             let ports = Vec::from_iter(service.ports.iter().map(|own| own.port.to_string()));
-            return Err(broken(&format!("has no port {port}, only {}", ports.join(", "))));
+            return Err(broken(&format!(
+                "has no port {port}, only {}",
+                ports.join(", ")
+            )));
         }
     };
     backends.retain(|backend| address.is_none_or(|address| address.is_ipv4() == backend.is_ipv4()));
@@ -286,7 +300,9 @@ fn is_own_backend(directory: &Directory, aggregate: &FlowAggregate, backend: &En
     let namespace = match node_port(directory, aggregate) {
         _ if to.kind == Kind::Service => Some(&to.namespace),
         Some(node_port) => Some(&node_port.namespace),
-        None => directory.resolve(&to.name, "").map(|service| &service.namespace),
+        None => directory
+            .resolve(&to.name, "")
+            .map(|service| &service.namespace),
     };
     backend.kind != Kind::Container || namespace == Some(&backend.namespace)
 }
@@ -331,7 +347,10 @@ mod tests {
     use crate::messages::Host;
 
     fn tcp(number: u16) -> Port {
-        Port { protocol: 6, number }
+        Port {
+            protocol: 6,
+            number,
+        }
     }
 
     /// Returns a cluster with the API server on the node h1, and with the pods `web-1` and `canary-1`.
@@ -396,7 +415,10 @@ mod tests {
                 "[10.32.0.1:8080, 10.32.0.2:8080]"
             );
         }
-        assert_eq!(backends("headless", "shop", tcp(5)).unwrap(), "[10.32.0.1:5]");
+        assert_eq!(
+            backends("headless", "shop", tcp(5)).unwrap(),
+            "[10.32.0.1:5]"
+        );
         assert!(
             backends("web", "shop", tcp(8080))
                 .unwrap()
@@ -431,7 +453,10 @@ mod tests {
         let mut view = cluster(vec![call_to("shop", "web", 80)]);
         view.hosts[0].containers[1].end.namespace = "vault".to_owned();
         let (judged, warnings) = view.judged();
-        assert_eq!(Vec::from_iter(judged.iter().map(|one| &one.to.name)), ["web-1"]);
+        assert_eq!(
+            Vec::from_iter(judged.iter().map(|one| &one.to.name)),
+            ["web-1"]
+        );
         assert_eq!(warnings.len(), 1);
     }
 
@@ -461,7 +486,10 @@ mod tests {
             "shop/client -> shop/web-1 8080/tcp",
             "shop/client -> node h1 6443/tcp",
         ];
-        assert_eq!(Vec::from_iter(judged.iter().map(ToString::to_string)), expected);
+        assert_eq!(
+            Vec::from_iter(judged.iter().map(ToString::to_string)),
+            expected
+        );
         assert_eq!(judged[0].from.address, Some([192, 0, 2, 1].into()));
         assert!(warnings.first().unwrap().1.contains("Service shop/idle"));
     }
@@ -505,7 +533,10 @@ mod tests {
                 namespace: "shop".to_owned(),
                 is_manual: false,
             });
-            view.judged().0.iter().any(|one| one.from.kind == Kind::Node)
+            view.judged()
+                .0
+                .iter()
+                .any(|one| one.from.kind == Kind::Node)
         };
         assert!(has_rule_for_node(vec![from_host(8080)]));
         assert!(!has_rule_for_node(vec![from_host(9090)]));

@@ -159,16 +159,16 @@ fn write(
                         .or_default()
                         .insert(aggregate.port);
                     is_covered = true;
-                    aggregate
-                        .rule
-                        .as_ref()
-                        .map(|_| format!("{what} is allowed, although a policy in audit mode would deny it"))
+                    aggregate.rule.as_ref().map(|_| {
+                        format!("{what} is allowed, although a policy in audit mode would deny it")
+                    })
                 }
                 Kind::Domain if other.address.is_none() => {
                     Some(format!("{what} is not allowed: a rule cannot name it"))
                 }
                 Kind::Host | Kind::Outside
-                    if direction == 0 && exported.contains(&(own.clone(), aggregate.port.number)) =>
+                    if direction == 0
+                        && exported.contains(&(own.clone(), aggregate.port.number)) =>
                 {
                     None
                 }
@@ -227,7 +227,9 @@ fn write(
     let peers = covered
         .iter()
         .flat_map(|aggregate| [&aggregate.from, &aggregate.to]);
-    result.warnings.extend(workloads.overlaps(peers.chain(subjects)));
+    result
+        .warnings
+        .extend(workloads.overlaps(peers.chain(subjects)));
     let mut taken = BTreeSet::new();
     for ((namespace, selector), (service, [ingress, egress])) in services {
         let name = service
@@ -235,7 +237,8 @@ fn write(
             .replace(|c: char| !c.is_ascii_alphanumeric(), "-");
         let name = format!("{name:.MAX_NAME$}");
         let name = format!("seen-{}", name.trim_matches('-'));
-        let mut names = std::iter::once(name.clone()).chain((2..).map(|number| format!("{name}-{number}")));
+        let mut names =
+            std::iter::once(name.clone()).chain((2..).map(|number| format!("{name}-{number}")));
         let name = names
             .find(|name| taken.insert((namespace, name.clone())))
             .unwrap_or_default();
@@ -314,7 +317,13 @@ fn peer(own: &End, other: &End) -> String {
 }
 
 fn namespace_selector(namespace: &str) -> String {
-    matching(&[("kubernetes.io/metadata.name".to_owned(), namespace.to_owned())].into())
+    matching(
+        &[(
+            "kubernetes.io/metadata.name".to_owned(),
+            namespace.to_owned(),
+        )]
+        .into(),
+    )
 }
 
 /// Returns one rule for each set of ports.
@@ -334,7 +343,10 @@ fn section(name: &str, field: &str, rules: &Rules) -> String {
     if rules.is_empty() {
         format!("  {name}: []\n")
     } else {
-        format!("  {name}:\n{}", String::from_iter(peers.into_iter().map(rule)))
+        format!(
+            "  {name}:\n{}",
+            String::from_iter(peers.into_iter().map(rule))
+        )
     }
 }
 
@@ -383,7 +395,11 @@ fn check(result: &mut Suggestion, aggregates: &[&FlowAggregate]) -> Result<(), P
             let known = addresses.get(end).copied().or(end.address);
             known.unwrap_or(Ipv6Addr::UNSPECIFIED.into())
         };
-        if world.allows(address(&aggregate.from), address(&aggregate.to), aggregate.port) {
+        if world.allows(
+            address(&aggregate.from),
+            address(&aggregate.to),
+            aggregate.port,
+        ) {
             result.checked += 1;
         } else {
             result.denied.push(aggregate.to_string())
@@ -449,7 +465,11 @@ mod tests {
             documents: result.documents,
             ..Suggestion::default()
         };
-        check(&mut strict, &[&aggregates[4], &aggregate("web-1", "db", 80)]).unwrap();
+        check(
+            &mut strict,
+            &[&aggregates[4], &aggregate("web-1", "db", 80)],
+        )
+        .unwrap();
         assert_eq!(strict.denied.len(), 2);
     }
 
@@ -470,7 +490,12 @@ mod tests {
         let web = |name, env, version| {
             labelled(
                 name,
-                &[("app", "web"), ("env", env), ("version", version), ("team", "a")],
+                &[
+                    ("app", "web"),
+                    ("env", env),
+                    ("version", version),
+                    ("team", "a"),
+                ],
             )
         };
         let [old, new, test] = [
@@ -510,7 +535,11 @@ mod tests {
                 .selector
                 .is_empty()
         );
-        assert!(!labelled("run", &[("job-name", "migrate-2")]).selector.is_empty());
+        assert!(
+            !labelled("run", &[("job-name", "migrate-2")])
+                .selector
+                .is_empty()
+        );
     }
 
     #[test]
@@ -527,7 +556,10 @@ mod tests {
     #[test]
     fn unanswered_datagrams_get_no_rule() {
         let seen = [(53, true), (161, false)].map(|(number, answered)| FlowAggregate {
-            port: Port { protocol: 17, number },
+            port: Port {
+                protocol: 17,
+                number,
+            },
             answered,
             ..aggregate("web", "db", 0)
         });

@@ -37,7 +37,11 @@ pub struct Config {
     /// Result of ADD, for CHECK and DEL. For ADD, the result of the plugins before this one.
     pub prev_result: Option<Value>,
     /// Attachments that exist, for GC; `None` if the runtime has sent no list.
-    #[serde(rename = "cni.dev/valid-attachments", default, deserialize_with = "list")]
+    #[serde(
+        rename = "cni.dev/valid-attachments",
+        default,
+        deserialize_with = "list"
+    )]
     pub(crate) valid_attachments: Option<Vec<ValidAttachment>>,
     /// The same list under the name that the specification had at first. libcni 1.2.3 and later send both.
     #[serde(rename = "cni.dev/attachments", default, deserialize_with = "list")]
@@ -57,9 +61,8 @@ impl Config {
     /// Returns the named network that containers join; `None` for the default network.
     pub(crate) fn network_spec(&self) -> Result<Option<NetworkSpec>, CniError> {
         match self.network.as_deref() {
-            None | Some(network::DEFAULT) if self.internal == Some(true) => {
-                Err(Code::Config.error("only a named network can be internal: add the option \"network\""))
-            }
+            None | Some(network::DEFAULT) if self.internal == Some(true) => Err(Code::Config
+                .error("only a named network can be internal: add the option \"network\"")),
             None | Some(network::DEFAULT) => Ok(None),
             Some(name) => Ok(Some(NetworkSpec {
                 name: name
@@ -84,7 +87,9 @@ impl Config {
     /// Returns the attachments that GC must keep; `None` if the runtime has sent no list.
     #[must_use]
     pub fn valid_attachments(&self) -> Option<&[ValidAttachment]> {
-        self.valid_attachments.as_deref().or(self.attachments.as_deref())
+        self.valid_attachments
+            .as_deref()
+            .or(self.attachments.as_deref())
     }
 
     /// Returns a configuration that has only these labels.
@@ -168,7 +173,9 @@ impl Config {
     #[must_use]
     pub fn bandwidth(&self) -> [(u64, u64); 2] {
         let runtime = self.runtime_config.as_ref();
-        let given = runtime.and_then(|runtime| runtime.bandwidth).unwrap_or_default();
+        let given = runtime
+            .and_then(|runtime| runtime.bandwidth)
+            .unwrap_or_default();
         // Kubernetes has no setting for bursts. Its runtimes pass a huge placeholder, with which hundreds of megabytes
         // would escape the limit.
         let is_chosen = |bits: &u64| *bits < i32::MAX as u64;

@@ -35,7 +35,8 @@ fn lacks_portmap(root: &str) -> bool {
         .into_iter()
         .flatten()
         .flatten();
-    let plugins = Vec::from_iter(plugins.map(|entry| entry.file_name().to_string_lossy().into_owned()));
+    let plugins =
+        Vec::from_iter(plugins.map(|entry| entry.file_name().to_string_lossy().into_owned()));
     let has = |name: &str| plugins.iter().any(|plugin| plugin == name);
 
     // Weave Net writes its files unasked, and podman 5 needs only a copy of the program. A runtime that uses the configuration has

@@ -68,7 +68,11 @@ impl From<weave_endpoints::Error> for CniError {
     fn from(error: weave_endpoints::Error) -> Self {
         use weave_endpoints::Error::{Address, NoAddress};
         let is_temporary = error.is_temporary();
-        let code = if is_temporary { Code::TryAgain } else { Code::Other };
+        let code = if is_temporary {
+            Code::TryAgain
+        } else {
+            Code::Other
+        };
         code.error(match error {
             NoAddress { reason, .. } => format!("no address is available yet: {reason}"),
             Address { source, .. } => format!("unable to allocate IP address: {source}"),

@@ -69,7 +69,10 @@ impl Cni {
     pub async fn run(&self, call: &[u8], process: Option<u32>) -> Result<String, Refusal> {
         self.clone().detach_pending().await;
         // The runtime may be in a container, where paths refer to another file system.
-        let root = process.map_or_else(|| "/".into(), |pid| PathBuf::from(format!("/proc/{pid}/root")));
+        let root = process.map_or_else(
+            || "/".into(),
+            |pid| PathBuf::from(format!("/proc/{pid}/root")),
+        );
         self.execute(call, &root).await
     }
 
@@ -77,13 +80,19 @@ impl Cni {
     /// again. A request stays saved if a later attempt may succeed.
     pub async fn detach_pending(self) {
         let directory = self.saved.lock().await;
-        let entries = std::fs::read_dir(&*directory).into_iter().flatten().flatten();
+        let entries = std::fs::read_dir(&*directory)
+            .into_iter()
+            .flatten()
+            .flatten();
         let files = entries.map(|entry| entry.path());
-        let files =
-            Vec::from_iter(files.filter(|file| file.extension().is_some_and(|end| end == SAVED_EXTENSION)));
+        let files = Vec::from_iter(
+            files.filter(|file| file.extension().is_some_and(|end| end == SAVED_EXTENSION)),
+        );
         let cni = &self;
         let execute = |file: PathBuf| async move {
-            let Ok(body) = std::fs::read(&file) else { return };
+            let Ok(body) = std::fs::read(&file) else {
+                return;
+            };
             if let Err(Refusal { json, code }) = cni.execute(&body, Path::new("/")).await {
                 let why = json.split_whitespace().collect::<Vec<_>>().join(" ");
                 tracing::warn!(
@@ -119,13 +128,16 @@ impl Cni {
             Some(NetavarkCall::Answer(text)) => return Ok(text),
             Some(NetavarkCall::Request(request)) => {
                 let result = self.dispatch(&request, root).await.map_err(for_netavark)?;
-                let status = result.map(|result| netavark::status_block(&result, self.nameserver(&result)));
+                let status =
+                    result.map(|result| netavark::status_block(&result, self.nameserver(&result)));
                 return Ok(status.unwrap_or_default());
             }
             None => {}
         }
         let request = match Request::parse(&call) {
-            Err((error, _)) if error.code == Code::Decode && call.variable("CNI_COMMAND") == "DEL" => {
+            Err((error, _))
+                if error.code == Code::Decode && call.variable("CNI_COMMAND") == "DEL" =>
+            {
                 // The configuration is unreadable, so the network to release from is unknown.
                 tracing::warn!(%error, "ignored a CNI request to detach a container");
                 return Ok(String::new());
@@ -138,7 +150,11 @@ impl Cni {
     }
 
     #[tracing::instrument(name = "cni", skip_all, fields(interface = %request.attachment))]
-    async fn dispatch(&self, request: &Request, root: &Path) -> Result<Option<AddResult>, CniError> {
+    async fn dispatch(
+        &self,
+        request: &Request,
+        root: &Path,
+    ) -> Result<Option<AddResult>, CniError> {
         match request.command {
             Command::Add => return self.add(request, root).await.map(Some),
             Command::Del => self.del(request, root).await,
@@ -151,8 +167,9 @@ impl Cni {
 
     fn open_namespace(&self, root: &Path, path: &str) -> Result<Netns, CniError> {
         let ns = Netns::open_below(root, path);
-        let ns =
-            ns.map_err(|error| Code::Other.error(format!("error accessing namespace {path:?}: {error}")))?;
+        let ns = ns.map_err(|error| {
+            Code::Other.error(format!("error accessing namespace {path:?}: {error}"))
+        })?;
         if ns.id() == self.endpoints.netlink().ns().id() {
             let text = "can not specify host network namespace as network namespace to which container should be added";
             return Err(Code::Other.error(text));
@@ -220,21 +237,32 @@ impl Cni {
             None => None,
         };
         let Some(found) = found.filter(|found| found.ifname == *ifname) else {
-            return differs(format!("container {container} has lost its interface {ifname}"));
+            return differs(format!(
+                "container {container} has lost its interface {ifname}"
+            ));
         };
         let subject = format!("{ifname} of container {container}");
-        if expected.mac.is_some_and(|mac| parse_mac(&mac) != Some(found.mac)) {
+        if expected
+            .mac
+            .is_some_and(|mac| parse_mac(&mac) != Some(found.mac))
+        {
             return differs(format!("{subject} has another MAC address"));
         }
         let addresses = found.addresses();
-        if let Some(lost) = expected.addresses.iter().find(|one| !addresses.contains(one)) {
+        if let Some(lost) = expected
+            .addresses
+            .iter()
+            .find(|one| !addresses.contains(one))
+        {
             return differs(format!("{subject} has lost its address {lost}"));
         }
         let present = routes::list(&self.open_namespace(root, &request.netns)?, None).await?;
         let present = Vec::from_iter(present.iter().map(|route| route.destination));
         let mut routes = expected.routes.iter();
         match routes.find(|route| !present.contains(&(route.network(), route.prefix()))) {
-            Some(lost) => differs(format!("container {container} has lost its route to {lost}")),
+            Some(lost) => differs(format!(
+                "container {container} has lost its route to {lost}"
+            )),
             None => Ok(()),
         }
     }
@@ -258,8 +286,8 @@ impl Cni {
             }
             Ok(())
         };
-        let left_over =
-            owners.filter(|id| id.is_left_over(&request.attachment.network, valid.unwrap_or_default()));
+        let left_over = owners
+            .filter(|id| id.is_left_over(&request.attachment.network, valid.unwrap_or_default()));
         let released = join_all(Vec::from_iter(left_over.map(release))).await;
         released.into_iter().collect()
     }
@@ -273,7 +301,9 @@ impl Cni {
             Some(_) => match tokio::time::timeout(STATUS_TIMEOUT, primed).await {
                 Ok(Ok(())) => return Ok(()),
                 Ok(Err(error)) => error.to_string(),
-                Err(_) => "the address range is not divided yet; see 'weave status ipam'".to_owned(),
+                Err(_) => {
+                    "the address range is not divided yet; see 'weave status ipam'".to_owned()
+                }
             },
         };
         Err(Code::NotAvailable.error(why))

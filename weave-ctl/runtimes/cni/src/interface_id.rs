@@ -56,7 +56,10 @@ impl InterfaceId {
     /// letter, so that the ID cannot equal a process ID, which other interface names contain.
     fn port_id(&self) -> String {
         let digest = Sha256::digest(self.to_string());
-        let mut number = digest.iter().take(8).fold(0, |n, byte| n << 8 | u64::from(*byte));
+        let mut number = digest
+            .iter()
+            .take(8)
+            .fold(0, |n, byte| n << 8 | u64::from(*byte));
         let mut id = String::new();
         for first in [10_u64, 0, 0, 0, 0, 0, 0] {
             let count = DIGITS.len() as u64 - first;
@@ -71,15 +74,20 @@ impl InterfaceId {
     /// runtime still knows.
     #[must_use]
     pub(crate) fn is_left_over(&self, network: &str, valid: &[ValidAttachment]) -> bool {
-        let is_match =
-            |valid: &ValidAttachment| valid.container == self.container && valid.ifname == self.ifname;
+        let is_match = |valid: &ValidAttachment| {
+            valid.container == self.container && valid.ifname == self.ifname
+        };
         self.network == network && !valid.iter().any(is_match)
     }
 }
 
 impl fmt::Display for InterfaceId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{PREFIX}:{}:{}:{}", self.network, self.container, self.ifname)
+        write!(
+            f,
+            "{PREFIX}:{}:{}:{}",
+            self.network, self.container, self.ifname
+        )
     }
 }
 
@@ -93,7 +101,13 @@ mod tests {
         let text = "cni:weave:0123abcd:eth0";
         let attachment = InterfaceId::from_owner(text).unwrap();
         assert_eq!(attachment.to_string(), text);
-        for other in ["netns:a", "weave:expose", "cni:a:b", "cni:a:b:c:d", "0123abcd"] {
+        for other in [
+            "netns:a",
+            "weave:expose",
+            "cni:a:b",
+            "cni:a:b:c:d",
+            "0123abcd",
+        ] {
             assert_eq!(InterfaceId::from_owner(other), None, "{other}");
         }
     }

@@ -92,13 +92,17 @@ fn decode_error(error: &serde_json::Error) -> CniError {
 /// Checks the configuration of a new network, and returns it with podman's own address allocation and DNS turned off.
 /// Podman stores the result.
 fn create(input: &[u8]) -> Result<String, CniError> {
-    let mut network: Map<String, Value> = serde_json::from_slice(input).map_err(|e| decode_error(&e))?;
+    let mut network: Map<String, Value> =
+        serde_json::from_slice(input).map_err(|e| decode_error(&e))?;
     let subnets = network.get("subnets").and_then(Value::as_array);
     let subnets = subnets.map_or(&[][..], Vec::as_slice);
-    let is_ipv6 = |subnet: &Value| subnet["subnet"].as_str().is_some_and(|text| text.contains(':'));
+    let is_ipv6 = |subnet: &Value| {
+        subnet["subnet"]
+            .as_str()
+            .is_some_and(|text| text.contains(':'))
+    };
     if subnets.len() > 1 || subnets.iter().any(is_ipv6) {
-        let text =
-            "a network of weave has one subnet at most, of IPv4; containers get IPv6 addresses with it";
+        let text = "a network of weave has one subnet at most, of IPv4; containers get IPv6 addresses with it";
         return Err(Code::Config.error(text));
     }
     let options = complete_options(serde_json::from_slice(input).map_err(|e| decode_error(&e))?)?;
@@ -132,7 +136,10 @@ fn request(call: &Call<'_>, command: Command) -> Result<Request, CniError> {
     let input: Input = serde_json::from_slice(call.input).map_err(|e| decode_error(&e))?;
     let is_internal = input.network.internal == Some(true);
     // Netavark passes the ports to all networks of a container. Internal ones ignore them.
-    if command == Command::Add && !is_internal && input.port_mappings.is_some_and(|ports| !ports.is_empty()) {
+    if command == Command::Add
+        && !is_internal
+        && input.port_mappings.is_some_and(|ports| !ports.is_empty())
+    {
         let text = "ports of containers in networks of weave cannot be published; create the network with \
                     --internal, and connect the container to a network of podman as well";
         return Err(Code::Unsupported.error(text));
@@ -182,7 +189,8 @@ fn request(call: &Call<'_>, command: Command) -> Result<Request, CniError> {
 pub fn status_block(result: &AddResult, dns: Option<(IpAddr, &str)>) -> String {
     let mut interfaces = Map::new();
     if let Some(interface) = &result.interface {
-        let subnet = |found: &Address| json!({"ipnet": found.address.to_string(), "gateway": found.gateway});
+        let subnet =
+            |found: &Address| json!({"ipnet": found.address.to_string(), "gateway": found.gateway});
         let subnets: Vec<Value> = result.addresses.iter().map(subnet).collect();
         let status = json!({"mac_address": interface.mac, "subnets": subnets});
         interfaces.insert(interface.name.clone(), status);
@@ -259,17 +267,26 @@ mod tests {
             ("weave", json!(null), None),
             ("more", json!({"network": "weave"}), None),
             ("db", json!({"label.app": "db"}), None),
-            ("db", json!({"label.app": "db", "network": "shop"}), Some("shop")),
+            (
+                "db",
+                json!({"label.app": "db", "network": "shop"}),
+                Some("shop"),
+            ),
         ] {
             let given = json!({"name": name, "internal": true, "options": options});
             let created = create(given.to_string().as_bytes()).unwrap();
             let mut input: Value = serde_json::from_str(SETUP).unwrap();
             input["network"] = serde_json::from_str(&created).unwrap();
-            let Ok(NetavarkCall::Request(request)) = parse_command("setup", &input.to_string()) else {
+            let Ok(NetavarkCall::Request(request)) = parse_command("setup", &input.to_string())
+            else {
                 unreachable!("no request")
             };
             let spec = request.config.network_spec().unwrap();
-            assert_eq!(spec.as_ref().map(|spec| spec.name.as_str()), expected, "{given}");
+            assert_eq!(
+                spec.as_ref().map(|spec| spec.name.as_str()),
+                expected,
+                "{given}"
+            );
             assert!(spec.is_none_or(|spec| spec.internal == Some(true)));
         }
     }

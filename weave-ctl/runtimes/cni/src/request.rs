@@ -76,7 +76,12 @@ impl Request {
         Self::new(call, command, config, version).map_err(|error| (error, version))
     }
 
-    fn new(call: &Call<'_>, command: Command, config: Config, version: Version) -> Result<Self, CniError> {
+    fn new(
+        call: &Call<'_>,
+        command: Command,
+        config: Config,
+        version: Version,
+    ) -> Result<Self, CniError> {
         let only_address = call.variable("WEAVE_PROGRAM").ends_with("weave-ipam");
         // `weave-ipam` receives the options of the plugin that calls it, which weave need not support.
         if !only_address {
@@ -130,9 +135,15 @@ fn read_config(command: Command, input: &[u8]) -> serde_json::Result<Config> {
 /// Returns the command of a call, after a check that all its variables are set.
 fn command(call: &Call<'_>) -> Result<Command, CniError> {
     let (command, needed): (_, &[&str]) = match call.variable("CNI_COMMAND") {
-        "ADD" => (Command::Add, &["CNI_CONTAINERID", "CNI_NETNS", "CNI_IFNAME"]),
+        "ADD" => (
+            Command::Add,
+            &["CNI_CONTAINERID", "CNI_NETNS", "CNI_IFNAME"],
+        ),
         "DEL" => (Command::Del, &["CNI_CONTAINERID", "CNI_IFNAME"]),
-        "CHECK" => (Command::Check, &["CNI_CONTAINERID", "CNI_NETNS", "CNI_IFNAME"]),
+        "CHECK" => (
+            Command::Check,
+            &["CNI_CONTAINERID", "CNI_NETNS", "CNI_IFNAME"],
+        ),
         "GC" => (Command::Gc, &[]),
         "STATUS" => (Command::Status, &[]),
         other => return Err(Code::Environment.error(format!("unknown CNI_COMMAND: {other}"))),
@@ -151,7 +162,10 @@ fn incompatible_version_error(version: &str) -> CniError {
     CniError {
         code: Code::IncompatibleVersion,
         msg: "incompatible CNI versions".to_owned(),
-        details: format!("config is {version:?}, plugin supports [{}]", supported.join(" ")),
+        details: format!(
+            "config is {version:?}, plugin supports [{}]",
+            supported.join(" ")
+        ),
     }
 }
 
@@ -240,7 +254,11 @@ mod tests {
 
     #[test]
     fn a_minimal_request() {
-        let request = parse(ADD, r#"{"name": "weave", "type": "weave-net", "ipam": null}"#).unwrap();
+        let request = parse(
+            ADD,
+            r#"{"name": "weave", "type": "weave-net", "ipam": null}"#,
+        )
+        .unwrap();
         assert_eq!(request.attachment.to_string(), "cni:weave:abc:eth0");
         assert_eq!(
             (request.version, request.netns.as_str()),
@@ -276,7 +294,12 @@ mod tests {
                 Code::Unsupported,
                 "Gateway functionality not supported",
             ),
-            (ADD, r#"{"name": "a:b"}"#, Code::Config, "invalid network name"),
+            (
+                ADD,
+                r#"{"name": "a:b"}"#,
+                Code::Config,
+                "invalid network name",
+            ),
             (ADD, "{", Code::Decode, "failed to load netconf"),
             (
                 ADD,
@@ -292,7 +315,10 @@ mod tests {
             ),
         ] {
             let error = parse(variables, config).unwrap_err();
-            assert!(error.code == code && error.msg.starts_with(text), "{error:?}");
+            assert!(
+                error.code == code && error.msg.starts_with(text),
+                "{error:?}"
+            );
         }
     }
 
@@ -307,8 +333,7 @@ mod tests {
             request.addresses.iter().map(text).collect()
         };
         let args = format!("{ADD} CNI_ARGS=IgnoreUnknown=1;IP=10.32.0.9;MAC=02:00:00:00:00:01");
-        let capability =
-            r#"{"runtimeConfig": {"ips": ["10.32.0.7/12", "fd00::7"], "mac": "02:00:00:00:00:02"}}"#;
+        let capability = r#"{"runtimeConfig": {"ips": ["10.32.0.7/12", "fd00::7"], "mac": "02:00:00:00:00:02"}}"#;
         let annotation = r#"{"runtimeConfig": {"ips": [], "io.kubernetes.cri.pod-annotations": {"weave.works/ip": "10.32.0.8"}}}"#;
         assert_eq!(ips(&args, capability), ["10.32.0.7/12", "fd00::7"]);
         assert_eq!(ips(&args, "{}"), ["10.32.0.9"]);

@@ -68,7 +68,10 @@ impl AddResult {
                 continue;
             };
             object[key] = address("ip", found);
-            let routes = self.routes.iter().filter(|route| route.dst.is_ipv4() == is_ipv4);
+            let routes = self
+                .routes
+                .iter()
+                .filter(|route| route.dst.is_ipv4() == is_ipv4);
             let routes: Vec<Value> = routes.map(route).collect();
             if !routes.is_empty() {
                 object[key]["routes"] = routes.into();
@@ -135,7 +138,8 @@ fn route(route: &Route) -> Value {
 /// Formats JSON like the plugins of the CNI project: with four spaces and a final newline.
 pub(crate) fn to_pretty_json(value: &Value) -> String {
     let mut text = Vec::new();
-    let mut serializer = Serializer::with_formatter(&mut text, PrettyFormatter::with_indent(b"    "));
+    let mut serializer =
+        Serializer::with_formatter(&mut text, PrettyFormatter::with_indent(b"    "));
     // Writing to memory does not fail.
     let _ = value.serialize(&mut serializer);
     text.push(b'\n');
@@ -157,7 +161,8 @@ impl Expected {
     #[must_use]
     pub fn from_result(result: &Value, ifname: &str) -> Self {
         let interfaces = list(result, "interfaces");
-        let is_inside = |interface: &Value| interface["sandbox"].as_str().is_some_and(|s| !s.is_empty());
+        let is_inside =
+            |interface: &Value| interface["sandbox"].as_str().is_some_and(|s| !s.is_empty());
         let own = interfaces
             .iter()
             .position(|one| one["name"] == ifname && is_inside(one));
@@ -197,7 +202,10 @@ mod tests {
                 mac: "02:00:00:00:00:01".to_owned(),
                 netns: "/run/netns/a".to_owned(),
             }),
-            addresses: vec![address("10.32.0.5/12", gateway), address("fd00::5/64", None)],
+            addresses: vec![
+                address("10.32.0.5/12", gateway),
+                address("fd00::5/64", None),
+            ],
             routes: vec![Route {
                 dst: "0.0.0.0/0".parse().unwrap(),
                 gw: gateway,
@@ -264,6 +272,9 @@ mod tests {
         assert_eq!(expected.mac.as_deref(), Some("02:00:00:00:00:01"));
         result["ips"][0]["interface"] = 0.into();
         assert_eq!(Expected::from_result(&result, "eth0").addresses.len(), 1);
-        assert_eq!(Expected::from_result(&json!([1]), "eth0"), Expected::default());
+        assert_eq!(
+            Expected::from_result(&json!([1]), "eth0"),
+            Expected::default()
+        );
     }
 }

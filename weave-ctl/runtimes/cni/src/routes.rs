@@ -9,7 +9,11 @@ use super::config::{Ipam, Route};
 /// Returns whether the bridge must be the gateway, because the configuration has neither a gateway nor any routes.
 #[must_use]
 pub fn needs_gateway(ipam: Option<&Ipam>) -> bool {
-    let lists_routes = |ipam: &Ipam| ipam.routes.as_ref().is_some_and(|routes| !routes.is_empty());
+    let lists_routes = |ipam: &Ipam| {
+        ipam.routes
+            .as_ref()
+            .is_some_and(|routes| !routes.is_empty())
+    };
     ipam.is_none_or(|ipam| ipam.gateway.is_none() && !lists_routes(ipam))
 }
 
@@ -26,7 +30,9 @@ pub fn plan(ipam: Option<&Ipam>, address: IpNetwork, gateway: Option<IpAddr>) ->
         }
         return routes;
     }
-    let Some(gateway) = gateway else { return Vec::new() };
+    let Some(gateway) = gateway else {
+        return Vec::new();
+    };
     let direct = (!address.contains(gateway)).then(|| Route {
         dst: gateway.into(),
         gw: None,
@@ -70,7 +76,10 @@ mod tests {
 
     #[test]
     fn the_default_route_needs_a_gateway_that_is_reachable() {
-        assert_eq!(planned_routes("null", "10.32.0.1"), ["0.0.0.0/0 via 10.32.0.1"]);
+        assert_eq!(
+            planned_routes("null", "10.32.0.1"),
+            ["0.0.0.0/0 via 10.32.0.1"]
+        );
         assert_eq!(
             planned_routes("{}", "10.50.0.1"),
             ["10.50.0.1/32", "0.0.0.0/0 via 10.50.0.1"]

@@ -32,7 +32,9 @@ pub(crate) async fn during_call<T>(
         match tokio::time::timeout(SILENCE_LIMIT, &mut requests).await {
             Ok(result) => return result,
             Err(_) if is_serving() => {}
-            Err(_) => return Err(TransportError::Request("Docker does not answer yet".to_owned()).into()),
+            Err(_) => {
+                return Err(TransportError::Request("Docker does not answer yet".to_owned()).into());
+            }
         }
     }
 }

@@ -96,7 +96,10 @@ pub(crate) async fn send(
 
 /// Sends a GET request whose response body does not end. Returns once the response has started; the body lasts as long
 /// as the connection task.
-pub(super) async fn follow(host: &str, path: &str) -> Result<(Incoming, ConnectionTask), DockerError> {
+pub(super) async fn follow(
+    host: &str,
+    path: &str,
+) -> Result<(Incoming, ConnectionTask), DockerError> {
     let (response, connection) = in_time(request(host, Method::GET, path, None, None)).await?;
     Ok((response.into_body(), connection))
 }
@@ -105,7 +108,10 @@ pub(super) async fn follow(host: &str, path: &str) -> Result<(Incoming, Connecti
 ///
 /// # Errors
 /// If there is no such container, or the engine is unreachable.
-pub async fn inspect_container<T: DeserializeOwned>(host: &str, name: &str) -> Result<T, DockerError> {
+pub async fn inspect_container<T: DeserializeOwned>(
+    host: &str,
+    name: &str,
+) -> Result<T, DockerError> {
     get(host, &format!("/containers/{name}/json")).await
 }
 
@@ -159,7 +165,8 @@ pub async fn copy_into(
     let mode = 0o600;
     let zero = 0;
     let size = content.len();
-    let start = format!("{name:\0<100}{mode:07o}\0{zero:07o}\0{zero:07o}\0{size:011o}\0{zero:011o}\0");
+    let start =
+        format!("{name:\0<100}{mode:07o}\0{zero:07o}\0{zero:07o}\0{size:011o}\0{zero:011o}\0");
     let sum: u32 = start.bytes().chain(*b"        0").map(u32::from).sum();
     let mut archive = format!("{start}{sum:06o}\0 0").into_bytes();
     archive.resize(BLOCK, 0);
@@ -178,7 +185,8 @@ async fn request(
     body: Option<&serde_json::Value>,
     archive: Option<Vec<u8>>,
 ) -> Result<(Response<Incoming>, ConnectionTask), DockerError> {
-    let invalid = || TransportError::Connect("the address must begin with unix:// or tcp://".to_owned());
+    let invalid =
+        || TransportError::Connect("the address must begin with unix:// or tcp://".to_owned());
     let engine = Engine::parse(host).ok_or_else(invalid)?;
     let stream = engine.connect().await;
     let stream = stream.map_err(|e| TransportError::Connect(e.to_string()))?;
@@ -206,13 +214,18 @@ pub(crate) fn json_request(
         .uri(path)
         .header(HOST, HeaderValue::from_static("docker"))
         .header(CONTENT_TYPE, HeaderValue::from_static("application/json"));
-    let request = request.body(Full::from(body.map(ToString::to_string).unwrap_or_default()));
+    let request = request.body(Full::from(
+        body.map(ToString::to_string).unwrap_or_default(),
+    ));
     request.map_err(|e| TransportError::Request(e.to_string()))
 }
 
 /// Reads the API version from the response to `/_ping`.
 async fn read_version(ping: Response<Incoming>) -> Result<String, TransportError> {
-    let version = ping.headers().get("Api-Version").and_then(|v| v.to_str().ok());
+    let version = ping
+        .headers()
+        .get("Api-Version")
+        .and_then(|v| v.to_str().ok());
     let version = version.filter(|v| v.bytes().all(|b| b.is_ascii_digit() || b == b'.'));
     let version = version.unwrap_or(OLDEST_VERSION).to_owned();
     read_body(ping.into_body(), MAX_RESPONSE).await?;
@@ -223,7 +236,9 @@ async fn read_version(ping: Response<Incoming>) -> Result<String, TransportError
 ///
 /// # Errors
 /// The engine's message, for every other status.
-pub(crate) async fn check_status(response: Response<Incoming>) -> Result<Response<Incoming>, DockerError> {
+pub(crate) async fn check_status(
+    response: Response<Incoming>,
+) -> Result<Response<Incoming>, DockerError> {
     let status = response.status();
     if status.is_success() {
         return Ok(response);
@@ -238,7 +253,9 @@ pub(crate) async fn check_status(response: Response<Incoming>) -> Result<Respons
 }
 
 /// Parses the JSON body of a response.
-pub(crate) async fn parse<T: DeserializeOwned>(response: Response<Incoming>) -> Result<T, TransportError> {
+pub(crate) async fn parse<T: DeserializeOwned>(
+    response: Response<Incoming>,
+) -> Result<T, TransportError> {
     // An image can make each description of its containers huge. Only one of those is in memory at a time.
     static LARGE_RESPONSE: Mutex<()> = Mutex::const_new(());
 

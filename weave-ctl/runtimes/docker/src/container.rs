@@ -23,7 +23,9 @@ pub fn is_part_of_host(source: &str) -> bool {
         "/etc/timezone",
     ];
     let path = std::path::Path::new(source);
-    source == "/" || path.ends_with("docker.sock") || trees.iter().any(|tree| path.starts_with(tree))
+    source == "/"
+        || path.ends_with("docker.sock")
+        || trees.iter().any(|tree| path.starts_with(tree))
 }
 
 /// Returns the link by which `weave compose setup` says that the links to this name mean a service of the same project.
@@ -63,7 +65,9 @@ impl DockerContainer {
     /// image must not choose the name by which the operator's commands find a container.
     #[must_use]
     pub fn is_service(&self, name: &str) -> bool {
-        self.labels.get(COMPOSE_SERVICE).is_some_and(|own| own == name)
+        self.labels
+            .get(COMPOSE_SERVICE)
+            .is_some_and(|own| own == name)
             && !self.inherited_labels().contains(COMPOSE_SERVICE)
     }
 
@@ -90,7 +94,10 @@ impl DockerContainer {
     }
 
     /// Describes the container to WeaveDNS. `is_ours` tells the endpoints on networks of weave's drivers.
-    pub(crate) fn as_client(&self, is_ours: impl Fn(&NetworkEndpoint) -> bool) -> containers::Container {
+    pub(crate) fn as_client(
+        &self,
+        is_ours: impl Fn(&NetworkEndpoint) -> bool,
+    ) -> containers::Container {
         let mut described = Record::default();
         // A container with invalid labels is not attached, and has no project.
         let _ = self.label(&mut described.container);
@@ -111,7 +118,10 @@ impl DockerContainer {
                 addresses: addresses(one),
                 links: links(one.links.as_deref().unwrap_or_default()),
                 is_weave: is_ours(one),
-                has_gateway: one.gateway.as_ref().is_some_and(|gateway| !gateway.is_empty()),
+                has_gateway: one
+                    .gateway
+                    .as_ref()
+                    .is_some_and(|gateway| !gateway.is_empty()),
                 priority: one.gw_priority.unwrap_or_default(),
             }
         };
@@ -148,7 +158,10 @@ impl DockerContainer {
         let service = self.labels.get(COMPOSE_SERVICE);
         container.aliases = Vec::from_iter(service.filter(|name| self.is_service(name)).cloned());
         self.label(container)?;
-        let hostname = self.hostname.as_deref().and_then(|name| name.split('.').next());
+        let hostname = self
+            .hostname
+            .as_deref()
+            .and_then(|name| name.split('.').next());
         container.dns_names.extend(self.fqdn());
         container.files = Files {
             hosts: self.hosts_file.clone(),

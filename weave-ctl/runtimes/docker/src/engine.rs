@@ -23,7 +23,9 @@ impl Engine {
     pub fn parse(text: &str) -> Option<Self> {
         match text.split_once("://") {
             Some(("unix", path)) => Some(Self::Unix(path.into())),
-            Some(("tcp" | "http", address)) => Some(Self::Tcp(address.trim_end_matches('/').to_owned())),
+            Some(("tcp" | "http", address)) => {
+                Some(Self::Tcp(address.trim_end_matches('/').to_owned()))
+            }
             Some(_) => None,
             None => Some(Self::Tcp(text.to_owned())),
         }
@@ -54,7 +56,10 @@ mod tests {
     fn addresses_with_and_without_a_scheme_are_parsed() {
         for (text, engine) in [
             ("unix:///a/b.sock", Some(Engine::Unix("/a/b.sock".into()))),
-            ("tcp://1.2.3.4:5/", Some(Engine::Tcp("1.2.3.4:5".to_owned()))),
+            (
+                "tcp://1.2.3.4:5/",
+                Some(Engine::Tcp("1.2.3.4:5".to_owned())),
+            ),
             ("host:2375", Some(Engine::Tcp("host:2375".to_owned()))),
             ("ssh://host", None),
         ] {

@@ -40,7 +40,10 @@ const LONGEST_PAUSE: Duration = Duration::from_secs(20);
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum EngineEvent {
     /// A connection has begun, and the containers with these IDs run.
-    Connected { running: Vec<String>, is_first: bool },
+    Connected {
+        running: Vec<String>,
+        is_first: bool,
+    },
     Container {
         id: ContainerId,
         change: ContainerChange,
@@ -126,8 +129,12 @@ async fn follow_once<F: Future<Output = ()>>(
         connected: true,
         reason,
     };
-    let filters = serde_json::json!({"type": ["container", "network"], "event": ACTIONS}).to_string();
-    let path = format!("/events?filters={}", crate::http::percent_encode(&filters, b""));
+    let filters =
+        serde_json::json!({"type": ["container", "network"], "event": ACTIONS}).to_string();
+    let path = format!(
+        "/events?filters={}",
+        crate::http::percent_encode(&filters, b"")
+    );
     // Subscribe before listing, so that changes during the listing arrive as events.
     let (mut body, _connection) = match follow(host, &path).await {
         Ok(followed) => followed,
@@ -205,7 +212,9 @@ fn convert(event: RawEvent) -> Option<EngineEvent> {
         ("container", "destroy") => ContainerChange::Removed,
         ("container", "rename") => ContainerChange::Reconfigured,
         ("container", "health_status" | "pause" | "unpause") => ContainerChange::StatusChanged,
-        ("container", "kill") => ContainerChange::Signalled(attributes.get("signal")?.parse().ok()?),
+        ("container", "kill") => {
+            ContainerChange::Signalled(attributes.get("signal")?.parse().ok()?)
+        }
         ("network", "connect") if !is_built_in => ContainerChange::Reconfigured,
         ("network", "connect" | "disconnect") => ContainerChange::StatusChanged,
         ("network", "create") => return Some(EngineEvent::NetworkCreated),
@@ -310,7 +319,10 @@ mod tests {
                     is_first: first
                 })
             );
-            assert_eq!(receiver.recv().await, Some(changed("a", ContainerChange::Died)));
+            assert_eq!(
+                receiver.recv().await,
+                Some(changed("a", ContainerChange::Died))
+            );
             assert_eq!(receiver.recv().await, Some(EngineEvent::Disconnected));
         }
         watching.abort();

@@ -77,7 +77,9 @@ impl DockerContainer {
     fn own_label(&self, key: &str) -> Option<&String> {
         let labels = self.image.as_ref()?.labels.as_ref();
         let of_image = labels.and_then(|labels| labels.get(key));
-        self.labels.get(key).filter(|value| Some(*value) != of_image)
+        self.labels
+            .get(key)
+            .filter(|value| Some(*value) != of_image)
     }
 
     /// Returns the keys of the labels that may come from the image: all of them if the image is unknown.
@@ -126,7 +128,9 @@ impl DockerContainer {
         };
         let inherited = self.inherited_labels();
         let mut limits = Limits::parse(rate, self.labels.get(BURST).map(String::as_str));
-        if inherited.contains(BURST) && !limits.as_ref().is_ok_and(|limits| limits.has_short_burst()) {
+        if inherited.contains(BURST)
+            && !limits.as_ref().is_ok_and(|limits| limits.has_short_burst())
+        {
             limits = Limits::parse(rate, None);
         }
         if inherited.contains(RATE) {
@@ -146,7 +150,9 @@ mod tests {
     /// Returns a container that was created with the labels `given` from an image with the labels `of_image`.
     fn container(of_image: &str, given: &str) -> DockerContainer {
         let labels = |text: &str| -> BTreeMap<String, String> {
-            let pairs = text.split_whitespace().map(|pair| pair.split_once('=').unwrap());
+            let pairs = text
+                .split_whitespace()
+                .map(|pair| pair.split_once('=').unwrap());
             pairs
                 .map(|(key, value)| (key.replace("c.", COMPOSE_PREFIX), value.to_owned()))
                 .collect()

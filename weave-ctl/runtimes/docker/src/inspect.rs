@@ -190,7 +190,10 @@ impl DockerContainer {
     ///
     /// # Errors
     /// The reason why the container is not to be attached.
-    pub(crate) fn requested_addresses(&self, default_ipalloc: bool) -> Result<WeaveCidr, NotAttached> {
+    pub(crate) fn requested_addresses(
+        &self,
+        default_ipalloc: bool,
+    ) -> Result<WeaveCidr, NotAttached> {
         rules::requested_addresses(&self.network_mode, &self.env, default_ipalloc)
     }
 }
@@ -355,13 +358,21 @@ impl From<InspectResponse> for DockerContainer {
         let text = |t: String| Some(t).filter(|t| !t.is_empty());
         let path = |t: String| Some(PathBuf::from(t)).filter(|p| p.is_absolute());
         let mut mounts = wire.mounts.iter().flatten();
-        let mounted = mounts
-            .any(|mount| mount.destination == WAIT_MOUNT && !(mount.r#type == "volume" && mount.is_writable));
+        let mounted = mounts.any(|mount| {
+            mount.destination == WAIT_MOUNT && !(mount.r#type == "volume" && mount.is_writable)
+        });
         let networks = wire.network_settings.networks.into_iter().flatten();
         let endpoints: Vec<NetworkEndpoint> = networks
-            .filter_map(|(network, endpoint)| Some(NetworkEndpoint { network, ..endpoint? }))
+            .filter_map(|(network, endpoint)| {
+                Some(NetworkEndpoint {
+                    network,
+                    ..endpoint?
+                })
+            })
             .collect();
-        let desired_macs = endpoints.iter().map(|endpoint| &endpoint.desired_mac_address);
+        let desired_macs = endpoints
+            .iter()
+            .map(|endpoint| &endpoint.desired_mac_address);
         let has_chosen_mac = desired_macs
             .chain([&wire.config.mac_address])
             .any(|mac| mac.as_ref().is_some_and(|mac| !mac.is_empty()));
@@ -458,11 +469,13 @@ mod tests {
             container.requested_addresses(true).unwrap_err(),
             NotAttached::Disabled
         );
-        let old =
-            r#"{"Id":"a","Config":{"Entrypoint":null,"Env":null},"HostConfig":{},"Volumes":{"/w":"/x"}}"#;
+        let old = r#"{"Id":"a","Config":{"Entrypoint":null,"Env":null},"HostConfig":{},"Volumes":{"/w":"/x"}}"#;
         let old: DockerContainer = serde_json::from_str(old).unwrap();
-        assert!(!old.uses_wait_program() && old.has_wait_mount && old.requested_addresses(true).is_ok());
-        let none: DockerContainer = serde_json::from_str(r#"{"Id":"a","Volumes":null,"Mounts":[]}"#).unwrap();
+        assert!(
+            !old.uses_wait_program() && old.has_wait_mount && old.requested_addresses(true).is_ok()
+        );
+        let none: DockerContainer =
+            serde_json::from_str(r#"{"Id":"a","Volumes":null,"Mounts":[]}"#).unwrap();
         assert!(!none.has_wait_mount && none.requested_addresses(false).is_err());
     }
 

@@ -23,10 +23,13 @@ pub mod tls;
 pub mod wait_directories;
 
 pub use client::{
-    Action, DEFAULT_HOST, DockerError, act_on_container, copy_into, has_container, inspect_container,
+    Action, DEFAULT_HOST, DockerError, act_on_container, copy_into, has_container,
+    inspect_container,
 };
 pub use inspect::DockerContainer;
-pub use lookup::{delete_from_default_host, get_from_default_host, has_ended, post_to_default_host};
+pub use lookup::{
+    delete_from_default_host, get_from_default_host, has_ended, post_to_default_host,
+};
 
 /// Returns the text of an error that Docker's client will print as it is. An image chooses parts of some.
 fn printable(error: &impl std::fmt::Display) -> String {

@@ -59,7 +59,9 @@ pub async fn resolve(name_or_id: &str) -> Result<DockerContainer, NetError> {
 ///
 /// # Errors
 /// The engine's message, or the reason why there is no answer.
-pub async fn get_from_default_host<T: serde::de::DeserializeOwned>(path: &str) -> Result<T, DockerError> {
+pub async fn get_from_default_host<T: serde::de::DeserializeOwned>(
+    path: &str,
+) -> Result<T, DockerError> {
     client::get(&default_host(), path).await
 }
 
@@ -90,7 +92,8 @@ pub async fn ids_matching(host: &str, key: &str, value: &str) -> Result<Vec<Stri
         id: String,
     }
     let filters = crate::http::percent_encode(&serde_json::json!({key: [value]}).to_string(), b"");
-    let listed: Vec<Listed> = client::get(host, &format!("/containers/json?filters={filters}")).await?;
+    let listed: Vec<Listed> =
+        client::get(host, &format!("/containers/json?filters={filters}")).await?;
     Ok(listed.into_iter().map(|one| one.id).collect())
 }
 
@@ -171,7 +174,10 @@ pub(crate) async fn with_image(
 }
 
 /// Inspects a container. The name becomes part of a URL, so characters that Docker does not allow in names are refused.
-pub(crate) async fn inspect_alone(host: &str, name_or_id: &str) -> Result<DockerContainer, DockerError> {
+pub(crate) async fn inspect_alone(
+    host: &str,
+    name_or_id: &str,
+) -> Result<DockerContainer, DockerError> {
     let plain = |b: u8| b.is_ascii_alphanumeric() || b"-_.".contains(&b);
     if name_or_id.bytes().all(|b| b == b'.') || !name_or_id.bytes().all(plain) {
         return Err(DockerError::NotFound("no such container".to_owned()));
@@ -219,7 +225,8 @@ pub(crate) enum Selection {
 /// Returns the full IDs of the selected containers at the engine `host`.
 pub(crate) async fn list(host: &str, selection: Selection) -> Result<Vec<String>, DockerError> {
     let all = matches!(selection, Selection::All);
-    let found: Vec<ContainerSummary> = client::get(host, &format!("/containers/json?all={all}")).await?;
+    let found: Vec<ContainerSummary> =
+        client::get(host, &format!("/containers/json?all={all}")).await?;
     Ok(found.into_iter().map(|one| one.id).collect())
 }
 
@@ -288,7 +295,9 @@ mod tests {
                         "Entrypoint": ["/w/w", "sh"], "Labels": {"app": "web"}},
                     "HostConfig": {"NetworkMode": "bridge", "ExtraHosts": ["db:10.0.0.1"], "Dns": null},
                     "HostsPath": "/d/hosts", "ResolvConfPath": ""}),
-                "again" => json!({"Id": id, "State": {"Running": true, "Restarting": true, "Pid": 0}}),
+                "again" => {
+                    json!({"Id": id, "State": {"Running": true, "Restarting": true, "Pid": 0}})
+                }
                 "done" => json!({"Id": id, "State": {"Running": false, "Pid": 0},
                     "Config": {"Hostname": "done", "Domainname": "", "Env": null, "Entrypoint": "sh"}}),
                 _ => {
@@ -325,7 +334,10 @@ mod tests {
         assert_eq!(web.hostname.as_deref(), Some("web"));
         assert_eq!(web.domain.as_deref(), Some("weave.local"));
         assert_eq!(web.fqdn().as_deref(), Some("web.weave.local"));
-        assert_eq!((web.hosts_file, web.resolv_conf), (Some("/d/hosts".into()), None));
+        assert_eq!(
+            (web.hosts_file, web.resolv_conf),
+            (Some("/d/hosts".into()), None)
+        );
         assert_eq!(
             (web.network_mode.as_str(), web.env),
             ("bridge", vec!["WEAVE_CIDR=none".to_owned()])
@@ -355,7 +367,10 @@ mod tests {
                 "nope",
                 "unable to inspect container nope: No such container: nope",
             ),
-            ("a/../b", "unable to inspect container a/../b: no such container"),
+            (
+                "a/../b",
+                "unable to inspect container a/../b: no such container",
+            ),
         ] {
             assert_eq!(resolve_at(&host, name).await.unwrap_err().to_string(), text);
         }
@@ -371,6 +386,9 @@ mod tests {
             error.starts_with(&format!("cannot reach Docker at {host}: ")),
             "{error}"
         );
-        assert!(error.ends_with("netns:NAME, netns:/path or pid:N"), "{error}");
+        assert!(
+            error.ends_with("netns:NAME, netns:/path or pid:N"),
+            "{error}"
+        );
     }
 }

@@ -29,7 +29,8 @@ impl Privileges {
             return !is_dropped;
         }
 
-        lists(&self.cap_add, capability) || (is_default && !is_dropped && !lists(&self.cap_drop, "ALL"))
+        lists(&self.cap_add, capability)
+            || (is_default && !is_dropped && !lists(&self.cap_drop, "ALL"))
     }
 
     /// Returns why a sandbox with these privileges must not run.
@@ -38,7 +39,11 @@ impl Privileges {
             return Some(SandboxObstacle::Privileged);
         }
 
-        if self.pid_mode.as_deref().is_some_and(|mode| !mode.is_empty()) {
+        if self
+            .pid_mode
+            .as_deref()
+            .is_some_and(|mode| !mode.is_empty())
+        {
             return Some(SandboxObstacle::SharedProcesses);
         }
 
@@ -76,8 +81,12 @@ impl DockerContainer {
         }
 
         // `--net` may also name the network `host` by its ID.
-        let is_on_host = self.endpoints.iter().any(|endpoint| endpoint.network == "host");
-        if is_on_host || self.network_mode == "host" || self.network_mode.starts_with("container:") {
+        let is_on_host = self
+            .endpoints
+            .iter()
+            .any(|endpoint| endpoint.network == "host");
+        if is_on_host || self.network_mode == "host" || self.network_mode.starts_with("container:")
+        {
             return Some(SandboxObstacle::SharedNetwork);
         }
 
@@ -106,7 +115,10 @@ mod tests {
         for (host_config, expected) in [
             (r#""CapDrop":["net_raw"],"Runtime":"runc""#, "none"),
             (r#""CapDrop":["ALL"],"CapAdd":["CAP_CHOWN"]"#, "none"),
-            (r#""CapDrop":["NET_RAW","NET_ADMIN"],"CapAdd":["ALL"]"#, "none"),
+            (
+                r#""CapDrop":["NET_RAW","NET_ADMIN"],"CapAdd":["ALL"]"#,
+                "none",
+            ),
             (r#""CapDrop":null"#, "with --cap-drop=NET_RAW,"),
             (
                 r#""CapDrop":["ALL"],"CapAdd":["cap_net_raw"]"#,
@@ -124,11 +136,20 @@ mod tests {
                 r#""CapDrop":["ALL"],"CapAdd":["ALL"]"#,
                 "--cap-drop=NET_RAW --cap-drop=NET_ADMIN",
             ),
-            (r#""CapDrop":["ALL"],"Privileged":true"#, "without --privileged"),
+            (
+                r#""CapDrop":["ALL"],"Privileged":true"#,
+                "without --privileged",
+            ),
             (r#""CapDrop":["ALL"],"PidMode":"host""#, "without --pid"),
-            (r#""CapDrop":["ALL"],"PidMode":"container:db""#, "without --pid"),
+            (
+                r#""CapDrop":["ALL"],"PidMode":"container:db""#,
+                "without --pid",
+            ),
             (r#""CapDrop":["ALL"],"NetworkMode":"host""#, "--net=weave"),
-            (r#""CapDrop":["ALL"],"NetworkMode":"container:db""#, "--net=weave"),
+            (
+                r#""CapDrop":["ALL"],"NetworkMode":"container:db""#,
+                "--net=weave",
+            ),
             (r#""CapDrop":["ALL"],"Runtime":"runsc""#, "--runtime=runc"),
         ] {
             let advice = advice(host_config);

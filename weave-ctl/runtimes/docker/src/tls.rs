@@ -11,7 +11,9 @@ use tokio_rustls::rustls::pki_types::pem::PemObject as _;
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use tokio_rustls::rustls::server::WebPkiClientVerifier;
 use tokio_rustls::rustls::sign::{CertifiedKey, SingleCertAndKey};
-use tokio_rustls::rustls::{ClientConfig, RootCertStore, ServerConfig, SupportedProtocolVersion, version};
+use tokio_rustls::rustls::{
+    ClientConfig, RootCertStore, ServerConfig, SupportedProtocolVersion, version,
+};
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 use weave_types::stream::Stream;
 
@@ -69,8 +71,8 @@ pub fn acceptor(options: &TlsOptions) -> Result<TlsAcceptor, TlsError> {
         builder.with_no_client_auth()
     };
     let (chain, key) = load_key_pair(&options.cert, &options.key)?;
-    let certified =
-        CertifiedKey::from_der(chain, key, &provider).map_err(|e| key_mismatch(&options.key, &e))?;
+    let certified = CertifiedKey::from_der(chain, key, &provider)
+        .map_err(|e| key_mismatch(&options.key, &e))?;
     let mut config = builder.with_cert_resolver(Arc::new(SingleCertAndKey::from(certified)));
     config.alpn_protocols = vec![PROTOCOL.to_vec()];
     Ok(TlsAcceptor::from(Arc::new(config)))
@@ -79,7 +81,9 @@ pub fn acceptor(options: &TlsOptions) -> Result<TlsAcceptor, TlsError> {
 fn load_ca(path: &Path) -> Result<RootCertStore, TlsError> {
     let unreadable = |error: &dyn std::fmt::Display| {
         let path = path.display();
-        TlsError(format!("Couldn't read CA certificate: open {path}: {error}"))
+        TlsError(format!(
+            "Couldn't read CA certificate: open {path}: {error}"
+        ))
     };
     let pem = fs::read(path).map_err(|e| unreadable(&e))?;
     let mut roots = RootCertStore::empty();
@@ -155,8 +159,12 @@ pub(super) async fn connect(
     Ok(Box::new(connector.connect(name, stream).await?))
 }
 
-fn connector(directory: &Path, address: &str) -> Result<(TlsConnector, ServerName<'static>), TlsError> {
-    let failed = |error: &dyn std::fmt::Display| TlsError(format!("TLS, for DOCKER_TLS_VERIFY: {error}"));
+fn connector(
+    directory: &Path,
+    address: &str,
+) -> Result<(TlsConnector, ServerName<'static>), TlsError> {
+    let failed =
+        |error: &dyn std::fmt::Display| TlsError(format!("TLS, for DOCKER_TLS_VERIFY: {error}"));
     let roots = load_ca(&directory.join(CA)).map_err(|e| failed(&e.0))?;
     let builder = ClientConfig::builder_with_provider(Arc::new(provider()))
         .with_protocol_versions(&VERSIONS)
@@ -174,7 +182,8 @@ fn connector(directory: &Path, address: &str) -> Result<(TlsConnector, ServerNam
     };
     config.alpn_protocols = vec![PROTOCOL.to_vec()];
     let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
-    let name = ServerName::try_from(host.trim_matches(['[', ']']).to_owned()).map_err(|e| failed(&e))?;
+    let name =
+        ServerName::try_from(host.trim_matches(['[', ']']).to_owned()).map_err(|e| failed(&e))?;
     Ok((TlsConnector::from(Arc::new(config)), name))
 }
 
@@ -205,13 +214,19 @@ mod tests {
         );
         let text = error(true);
         assert!(
-            text.starts_with("Could not configure tls for proxy: Couldn't read CA certificate: open "),
+            text.starts_with(
+                "Could not configure tls for proxy: Couldn't read CA certificate: open "
+            ),
             "{text}"
         );
         fs::write(dir.path().join(CA), "nothing").unwrap();
         assert!(error(true).ends_with("no certificate in it"));
         fs::write(dir.path().join(CERT), "nothing").unwrap();
-        assert!(error(false).contains("key.pem: No such file"), "{}", error(false));
+        assert!(
+            error(false).contains("key.pem: No such file"),
+            "{}",
+            error(false)
+        );
         fs::write(dir.path().join(KEY), "nothing").unwrap();
         assert!(error(false).contains("cert.pem"));
     }
@@ -223,6 +238,10 @@ mod tests {
             let created = connector(dir.path(), "127.0.0.1:2376").map(drop);
             created.map_err(|e| e.0).err().unwrap_or_default()
         };
-        assert!(error().contains("Couldn't read CA certificate"), "{}", error());
+        assert!(
+            error().contains("Couldn't read CA certificate"),
+            "{}",
+            error()
+        );
     }
 }

@@ -49,7 +49,9 @@ impl WaitDirectories {
     /// # Errors
     /// Fails if the program lacks the wait helper, or a file cannot be written; the text names the file.
     pub fn prepare(data_dir: &Path, multicast: bool) -> io::Result<Self> {
-        let helper = weave_embedded::WAIT_HELPER.bytes().map_err(io::Error::other)?;
+        let helper = weave_embedded::WAIT_HELPER
+            .bytes()
+            .map_err(io::Error::other)?;
         Self::prepare_from(&helper, data_dir, multicast)
     }
 
@@ -61,12 +63,17 @@ impl WaitDirectories {
             (&directories.noop, Some("noop")),
         ];
         for (directory, mode_file) in modes {
-            let created = DirBuilder::new().recursive(true).mode(0o755).create(directory);
+            let created = DirBuilder::new()
+                .recursive(true)
+                .mode(0o755)
+                .create(directory);
             // The umask does not apply to an explicit chmod.
             let opened = created.and_then(|()| set_mode(directory, 0o755));
             opened.map_err(|e| with_path(directory, &e))?;
             match mode_file {
-                Some(mode_file) => replace(&directory.join(MODE_FILE), mode_file.as_bytes(), 0o444)?,
+                Some(mode_file) => {
+                    replace(&directory.join(MODE_FILE), mode_file.as_bytes(), 0o444)?
+                }
                 None => remove(&directory.join(MODE_FILE))?,
             }
             replace(&directory.join(PROGRAM), program, 0o555)?;
@@ -165,7 +172,10 @@ mod tests {
                 mode_file
             );
             let mode = |path: &Path| fs::metadata(path).unwrap().permissions().mode() & 0o777;
-            assert_eq!((mode(directory), mode(&directory.join("w"))), (0o755, 0o555));
+            assert_eq!(
+                (mode(directory), mode(&directory.join("w"))),
+                (0o755, 0o555)
+            );
             assert_eq!(mode(&data), 0o711, "others get through, and see nothing");
             let files = fs::read_dir(directory).unwrap().count();
             assert_eq!(

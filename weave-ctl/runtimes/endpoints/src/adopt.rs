@@ -11,7 +11,9 @@ use weave_linux::identity::Identity;
 use weave_linux::link::Link;
 use weave_linux::marks::Mark;
 use weave_linux::routes::{self, Route};
-use weave_linux::{NetError, Netns, attach, container, former_addresses, namespaces, plugin_pair, ps};
+use weave_linux::{
+    NetError, Netns, attach, container, former_addresses, namespaces, plugin_pair, ps,
+};
 use weave_policy::records::Endpoint;
 use weave_types::address::{Cidr, IpNetwork, ipv4};
 use weave_types::sources::Sources;
@@ -37,7 +39,9 @@ impl Endpoints {
             let record = match record_of(port) {
                 Some(record) => Some(record.clone()),
                 None => {
-                    let containers = containers.get_or_init(|| namespaces::by_nsid(&state.nl)).await;
+                    let containers = containers
+                        .get_or_init(|| namespaces::by_nsid(&state.nl))
+                        .await;
                     let container = containers.open(port.peer_nsid).await;
                     state.identify(port, container.as_ref(), &owners).await?
                 }
@@ -68,7 +72,8 @@ impl Endpoints {
         let container = &mut record.container;
         if in_force.is_none() && settings.is_kubernetes && record.runtime == Runtime::Cni {
             // A pod that was attached while policies were ignored has been taken for a container without labels.
-            let is_bare = |labels: &mut Endpoint| labels.pod.is_none() && labels.workload.labels.is_empty();
+            let is_bare =
+                |labels: &mut Endpoint| labels.pod.is_none() && labels.workload.labels.is_empty();
             container.labels.take_if(is_bare);
         }
         let awaits_docker = match record.runtime {
@@ -84,7 +89,9 @@ impl Endpoints {
                 container.labels = Some(labels.clone());
             }
             (None, None)
-                if !awaits_docker && !settings.is_kubernetes && !port.marks.contains(&Mark::Labelled) =>
+                if !awaits_docker
+                    && !settings.is_kubernetes
+                    && !port.marks.contains(&Mark::Labelled) =>
             {
                 container.set_no_labels();
             }
@@ -107,7 +114,8 @@ impl Endpoints {
     /// # Errors
     /// If the kernel refuses, or the daemon stops.
     pub async fn limit_inherited(&self, address: IpAddr, limits: Limits) -> Result<(), Error> {
-        let has_address = |record: &Record| record.addresses.iter().any(|own| own.cidr.ip() == address);
+        let has_address =
+            |record: &Record| record.addresses.iter().any(|own| own.cidr.ip() == address);
 
         for found in self.records(has_address).await {
             let slot = self.lock(found.key()).await;
@@ -131,7 +139,9 @@ impl Endpoints {
         let is_removed = |id: &str| ids.iter().all(|known| known != id);
         self.0.forget_choices(is_removed).await;
         let is_absent = |record: &Record| {
-            !record.runtime.owns_interface() && is_runtime_id(&record.owner) && !ids.contains(&record.owner)
+            !record.runtime.owns_interface()
+                && is_runtime_id(&record.owner)
+                && !ids.contains(&record.owner)
         };
         for found in self.records(is_absent).await {
             let slot = self.lock(found.key()).await;
@@ -218,7 +228,9 @@ impl State {
         // A container may have added a neighbour's address to its own, so the name of its port decides between two owners.
         let candidates = owners.iter().filter(|(_, owned)| has_any(owned));
         let port_id = port.name.trim_start_matches(HOST_END);
-        if let Some((owner, owned)) = candidates.min_by_key(|(owner, _)| !owner.starts_with(port_id)) {
+        if let Some((owner, owned)) =
+            candidates.min_by_key(|(owner, _)| !owner.starts_with(port_id))
+        {
             record.owner.clone_from(owner);
             for address in &mut record.addresses {
                 address.allocated = owned.iter().any(|cidr| cidr.ip() == address.cidr.ip());
@@ -233,7 +245,8 @@ impl State {
             record.container.id = id.to_owned();
         }
         // The saved record has the options of `weave attach`.
-        let is_saved = |saved: &Record| saved.key() == record.owner && saved.runtime == Runtime::Docker;
+        let is_saved =
+            |saved: &Record| saved.key() == record.owner && saved.runtime == Runtime::Docker;
         if let Some(saved) = self.select(is_saved).pop() {
             for address in &mut record.addresses {
                 address.allocated &= !saved.addresses.contains(&Assigned::given(address.cidr));
@@ -259,7 +272,9 @@ impl State {
         interface.substitute_mac = identity(port).and_then(|identity| identity.substitute);
         interface.hairpin = port.port.is_none_or(|port| port.hairpin);
         let Some(inside) = inside else { return Ok(()) };
-        let implied = self.complete(&Vec::from_iter(inside.cidrs.iter().copied().map(IpNetwork::from)));
+        let implied = self.complete(&Vec::from_iter(
+            inside.cidrs.iter().copied().map(IpNetwork::from),
+        ));
         let is_given = |cidr: &IpNetwork| cidr.is_ipv4() || !implied.contains(cidr);
         let given = inside.addresses().into_iter().filter(is_given);
         record.addresses = given.map(Assigned::given).collect();

@@ -18,7 +18,9 @@ use weave_linux::link::{Link, check_name};
 use weave_linux::marks::Mark;
 use weave_linux::named_bridge::veth;
 use weave_linux::routes::Route;
-use weave_linux::{NetError, Netns, bandwidth, former_addresses, hosts_file, plugin_pair, underlay};
+use weave_linux::{
+    NetError, Netns, bandwidth, former_addresses, hosts_file, plugin_pair, underlay,
+};
 use weave_node_handle::IfRemoved;
 use weave_policy::records::Endpoint;
 use weave_types::address::{self, Address, Cidr, CidrError, IpNetwork, ipv4};
@@ -29,17 +31,17 @@ use weave_types::usable;
 
 use crate::control::{Pending, Preference};
 use crate::degraded::{self, FORMER_ADDRESS, NAMES};
-use crate::{Assigned, Choices, Endpoints, Error, Record, Runtime, Slot, State, check_network, locked};
+use crate::{
+    Assigned, Choices, Endpoints, Error, Record, Runtime, Slot, State, check_network, locked,
+};
 use weave_node::RequestError;
 use weave_node::policy::Labelling;
 
 /// Maximum number of records.
 const MAX_RECORDS: usize = 65_536;
 /// Reasons why the labels of a container are unknown.
-const LABELS_LOST: &str =
-    "they were lost with the data directory; attach the container again with its --label and --namespace";
-const NOT_DESCRIBED: &str =
-    "Docker has not described its container; if it is not one of Docker's, attach it again with its --label";
+const LABELS_LOST: &str = "they were lost with the data directory; attach the container again with its --label and --namespace";
+const NOT_DESCRIBED: &str = "Docker has not described its container; if it is not one of Docker's, attach it again with its --label";
 
 /// Request for one address.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
@@ -192,7 +194,8 @@ impl Slot {
         let span = tracing::info_span!("attach", container = %request.record.container.name);
         tokio::spawn(async move {
             let result = async {
-                let attaching = Attaching::validate(self, &mut request.record, request.ns.take()).await?;
+                let attaching =
+                    Attaching::validate(self, &mut request.record, request.ns.take()).await?;
                 let attached = attaching.act(request, answer.closed()).await;
                 if let (Ok(attached), Some(ns)) = (&attached, &attaching.ns) {
                     attaching
@@ -254,7 +257,11 @@ impl Attaching {
         if let Some(same) = same {
             record.port = same.port.clone();
             record.interface = same.interface.clone();
-            record.container.labels = record.container.labels.take().or(same.container.labels.clone());
+            record.container.labels = record
+                .container
+                .labels
+                .take()
+                .or(same.container.labels.clone());
             record.container.limits = record.container.limits.or(same.container.limits);
             record.options.bandwidth = record.options.bandwidth.or(same.options.bandwidth);
             record.addresses.clone_from(&same.addresses);
@@ -263,8 +270,12 @@ impl Attaching {
         } else {
             port = None;
             // What the user has chosen for a Docker container holds for its next run.
-            let chosen = before.as_ref().filter(|before| before.runtime == Runtime::Docker);
-            record.addresses = chosen.map(|chosen| chosen.addresses.clone()).unwrap_or_default();
+            let chosen = before
+                .as_ref()
+                .filter(|before| before.runtime == Runtime::Docker);
+            record.addresses = chosen
+                .map(|chosen| chosen.addresses.clone())
+                .unwrap_or_default();
             let bandwidth = chosen.and_then(|chosen| chosen.options.bandwidth);
             record.options.bandwidth = record.options.bandwidth.or(bandwidth);
             if record.container.labels.is_none() && record.runtime != Runtime::Plugin {
@@ -294,7 +305,10 @@ impl Attaching {
             record.interface.substitute_mac = Some(local_unicast(rand::random()));
         }
         // The address is chosen here, so that the record can be saved while the interface is made.
-        record.interface.mac.get_or_insert(local_unicast(rand::random()));
+        record
+            .interface
+            .mac
+            .get_or_insert(local_unicast(rand::random()));
         if let (Runtime::Plugin, Some(port), Some(ns)) = (record.runtime, &port, &ns) {
             state.read_interface(record, port, Some(ns)).await?;
         }
@@ -344,7 +358,8 @@ impl Attaching {
         let mut notes = plugged?;
         let unsaved = std::mem::take(&mut *locked(&self.unsaved));
         try_join_all(unsaved).await?;
-        let unsaved = |why| format!("this host may forget the container when weave restarts: {why}");
+        let unsaved =
+            |why| format!("this host may forget the container when weave restarts: {why}");
         notes.extend(saved.err().map(unsaved));
         state.succeed(&record).await;
         if self.port.is_none() || request.is_explicit {
@@ -370,7 +385,11 @@ impl Attaching {
     }
 
     /// Gets the wanted addresses, and those that a new interface inherits. Returns the former.
-    async fn take_all(&self, record: &mut Record, request: &Request) -> Result<Vec<IpNetwork>, Error> {
+    async fn take_all(
+        &self,
+        record: &mut Record,
+        request: &Request,
+    ) -> Result<Vec<IpNetwork>, Error> {
         let inherited = match self.port {
             None => std::mem::take(&mut record.addresses),
             Some(_) => Vec::new(),
@@ -399,7 +418,10 @@ impl Attaching {
             .before
             .as_ref()
             .is_none_or(|before| before.container.id.is_empty());
-        if record.runtime == Runtime::Plugin && is_described_now && !record.container.has_fixed_address {
+        if record.runtime == Runtime::Plugin
+            && is_described_now
+            && !record.container.has_fixed_address
+        {
             self.inherit_second(record).await?;
         }
         if record.addresses.is_empty() && self.port.is_none() && record.runtime != Runtime::Plugin {
@@ -435,7 +457,9 @@ impl Attaching {
             }
         }
         self.slot.unplug(before, None).await?;
-        self.slot.release(Some(before), Some(outdated.clone())).await?;
+        self.slot
+            .release(Some(before), Some(outdated.clone()))
+            .await?;
         Ok(outdated)
     }
 
@@ -469,7 +493,9 @@ impl Attaching {
         };
         let meant = match earlier {
             // A running container stays where it is.
-            Some(own) if self.port.is_some() && record.is_outdated(own.cidr, &networks) => return Ok(own),
+            Some(own) if self.port.is_some() && record.is_outdated(own.cidr, &networks) => {
+                return Ok(own);
+            }
             Some(own) => self.earlier_network(own.cidr),
             None if request.is_from_image && wanted.may_be_named(&networks) => {
                 return Err(Error::NetworkOfImage);
@@ -510,7 +536,11 @@ impl Attaching {
     async fn inherited(&self, record: &Record, subnet: Cidr) -> Result<Vec<Address>, Error> {
         let endpoints = Endpoints(self.slot.state.clone());
         match &record.container.labels {
-            Some(labels) => endpoints.inherited_addresses(&labels.workload, subnet).await,
+            Some(labels) => {
+                endpoints
+                    .inherited_addresses(&labels.workload, subnet)
+                    .await
+            }
             None => Ok(Vec::new()),
         }
     }
@@ -544,15 +574,27 @@ impl Attaching {
             wanted.check()?;
         }
         let subnet = match wanted {
-            Wanted::Exact(cidr) => return self.claim(record, *cidr).await.map(|()| Assigned::given(*cidr)),
+            Wanted::Exact(cidr) => {
+                return self
+                    .claim(record, *cidr)
+                    .await
+                    .map(|()| Assigned::given(*cidr));
+            }
             Wanted::Network(name) => self.slot.state.control.subnet_of(name).await?,
             Wanted::Any(subnet) => {
                 let default = state.settings.default_subnet.ok_or(Error::NoAllocation)?;
                 subnet.unwrap_or(default)
             }
         };
-        let earlier = self.before.as_ref().map(Record::networks).unwrap_or_default();
-        let is_owner = self.owned.iter().any(|own| subnet.range().contains(own.addr));
+        let earlier = self
+            .before
+            .as_ref()
+            .map(Record::networks)
+            .unwrap_or_default();
+        let is_owner = self
+            .owned
+            .iter()
+            .any(|own| subnet.range().contains(own.addr));
         let earlier = ipv4(&earlier)
             .find(|earlier| !is_owner && earlier.network() == subnet)
             .map(IpNetwork::from);
@@ -618,7 +660,8 @@ impl Attaching {
                     // Docker has set the interface up in its own way.
                     request.interface.multicast_filter = false;
                     request.multicast_route = false;
-                    reconfigure(nl, &request, |port| state.admit(record, port).map_ok(drop)).await?;
+                    reconfigure(nl, &request, |port| state.admit(record, port).map_ok(drop))
+                        .await?;
                 }
 
                 let former: Vec<IpAddr> = record.inherited.iter().map(IpNetwork::ip).collect();
@@ -691,11 +734,15 @@ impl Attaching {
         let before = self
             .changed()
             .filter(|before| before.container.namespace.is_some());
-        let old = before.map(|before| self.dns_entries(before)).unwrap_or_default();
+        let old = before
+            .map(|before| self.dns_entries(before))
+            .unwrap_or_default();
         let new = self.dns_entries(record);
-        let removals = old
-            .difference(&new)
-            .map(|(ip, name)| control.remove_names(&record.owner, Some(*ip), Some(name)).boxed());
+        let removals = old.difference(&new).map(|(ip, name)| {
+            control
+                .remove_names(&record.owner, Some(*ip), Some(name))
+                .boxed()
+        });
         let scope = record.scope();
         let if_removed = if before.is_some() && !is_explicit {
             IfRemoved::Skip
@@ -737,7 +784,8 @@ impl Attaching {
 
 /// Returns a warning if a container loses labels, as that may take it out of policies.
 fn lost_labels(before: &Record, after: &Record) -> Option<String> {
-    let [old, new] = [before, after].map(|record| Some(&record.container.labels.as_ref()?.workload.labels));
+    let [old, new] =
+        [before, after].map(|record| Some(&record.container.labels.as_ref()?.workload.labels));
     let (old, new) = old.zip(new)?;
     let lost = old.iter().filter(|(key, _)| !new.contains_key(*key));
     let lost = Vec::from_iter(lost.map(|(key, value)| format!("{key}={value}"))).join(", ");
@@ -766,7 +814,14 @@ impl State {
         let identity = Identity::new(mac, addresses.iter().map(IpNetwork::ip))
             .seen_as(record.interface.substitute_mac)
             .allowing(record.sources().clone());
-        veth::adopt(&self.nl, veth, &self.settings.bridge, &record.port, &identity).await?;
+        veth::adopt(
+            &self.nl,
+            veth,
+            &self.settings.bridge,
+            &record.port,
+            &identity,
+        )
+        .await?;
 
         let warnings = self.enforce(record).await?;
         veth::open(&self.nl, &record.port).await?;
@@ -788,9 +843,13 @@ impl State {
         let labelling = match record.container.labels.clone() {
             Some(labels) => {
                 // If the records are lost, the container must not pass for one without labels, which no policy selects.
-                let has_labels = !labels.workload.labels.is_empty() || labels.workload.egress.is_some();
+                let has_labels =
+                    !labels.workload.labels.is_empty() || labels.workload.egress.is_some();
                 Mark::Labelled.set(&self.nl, &port, has_labels).await?;
-                Labelling::Known(Endpoint { addresses, ..labels })
+                Labelling::Known(Endpoint {
+                    addresses,
+                    ..labels
+                })
             }
             None if port.marks.contains(&Mark::Labelled) => {
                 warnings.push(format!("the container's labels are unknown: {LABELS_LOST}"));

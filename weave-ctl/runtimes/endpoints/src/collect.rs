@@ -30,7 +30,11 @@ struct Missing {
 impl Missing {
     /// Records that a container is missing. Returns whether all checks have found that for `limit`.
     fn has_lasted(&mut self, name: String, limit: Duration) -> bool {
-        let since = self.earlier.get(&name).copied().unwrap_or_else(Instant::now);
+        let since = self
+            .earlier
+            .get(&name)
+            .copied()
+            .unwrap_or_else(Instant::now);
         self.current.insert(name, since);
         since.elapsed() >= limit
     }
@@ -69,14 +73,18 @@ impl Endpoints {
     /// Finds new paths for namespaces: a runtime with its own mounts starts their processes after the attachment, and the
     /// process of `pid:N` may end before the others.
     async fn find_hidden(&self) {
-        let may_hide = |record: &Record| matches!(record.runtime, Runtime::Cni | Runtime::Namespace);
+        let may_hide =
+            |record: &Record| matches!(record.runtime, Runtime::Cni | Runtime::Namespace);
         let mut hidden = self.0.select(may_hide);
         hidden.retain(|record| record.container.is_lost());
         if hidden.is_empty() {
             return;
         }
         let all = namespaces::all().await;
-        for slot in hidden.iter().filter_map(|record| self.try_lock(record.key())) {
+        for slot in hidden
+            .iter()
+            .filter_map(|record| self.try_lock(record.key()))
+        {
             if let Some(mut record) = slot.record()
                 && let Some(own) = &mut record.container.namespace
                 && own.find_among(&all)
@@ -102,7 +110,9 @@ impl Endpoints {
             if slot.port().await?.is_some() {
                 continue;
             }
-            let Some(record) = slot.record() else { continue };
+            let Some(record) = slot.record() else {
+                continue;
+            };
             if let Some(namespace) = &record.container.namespace
                 && namespace.open().await.is_some()
             {
@@ -131,10 +141,13 @@ impl Endpoints {
         for (owner, _) in self.control().owners().await? {
             let is_gone = match owner.as_str() {
                 _ if recorded.contains(&owner) => false,
-                name if name.starts_with("netns:") => matches!(container::resolve(name), Some(Err(_))),
+                name if name.starts_with("netns:") => {
+                    matches!(container::resolve(name), Some(Err(_)))
+                }
                 name if name.starts_with("netns-") => {
                     let all = listed.get_or_init(namespaces::all).await;
-                    all.iter().all(|found| container::anonymous_id(found.id) != name)
+                    all.iter()
+                        .all(|found| container::anonymous_id(found.id) != name)
                 }
                 _ => false,
             };
@@ -177,8 +190,8 @@ impl Slot {
             return;
         }
         // Docker may start the container again, which then gets the same addresses if they are still free.
-        let mut stopped =
-            record.filter(|record| record.runtime.follows_docker() && self.state.settings.follows_docker);
+        let mut stopped = record
+            .filter(|record| record.runtime.follows_docker() && self.state.settings.follows_docker);
         if let Some(record) = &mut stopped {
             record.port.clear();
             record.container.namespace = None;

@@ -122,7 +122,9 @@ impl Endpoints {
             Target::Running(running) => return self.find_running(running).await,
             Target::Named(name) => name,
         };
-        let mut found = self.records(|record| record.container.is_called(name)).await;
+        let mut found = self
+            .records(|record| record.container.is_called(name))
+            .await;
         // A container's own name counts for more than another one's alias, and a running container for more than one
         // that has ended.
         let is_named: &dyn Fn(&Record) -> bool = &|record| record.container.name == *name;
@@ -131,7 +133,8 @@ impl Endpoints {
                 found.retain(is_preferred);
             }
         }
-        let containers = BTreeSet::from_iter(found.iter().map(|record| record.container.name.clone()));
+        let containers =
+            BTreeSet::from_iter(found.iter().map(|record| record.container.name.clone()));
         match containers.len() {
             0 | 1 => Ok(found),
             _ => Err(Error::Ambiguous(name.clone(), Vec::from_iter(containers))),
@@ -140,8 +143,9 @@ impl Endpoints {
 
     async fn find_running(&self, running: &Record) -> Result<Vec<Record>, Error> {
         // Docker does not tell its plugin the namespace, so the kernel is asked.
-        let is_unplaced =
-            |record: &Record| record.runtime == Runtime::Plugin && record.container.namespace.is_none();
+        let is_unplaced = |record: &Record| {
+            record.runtime == Runtime::Plugin && record.container.namespace.is_none()
+        };
         let ports = match running.container.namespace.clone() {
             Some(mut namespace) if !self.records(is_unplaced).await.is_empty() => {
                 ps::host_ends(&self.0.nl, &namespace.locate().await?).await?
@@ -149,7 +153,8 @@ impl Endpoints {
             _ => Vec::new(),
         };
         let is_inside = |record: &Record| {
-            record.container.shares_namespace(&running.container) || ports.iter().any(|port| record.has(port))
+            record.container.shares_namespace(&running.container)
+                || ports.iter().any(|port| record.has(port))
         };
         let is_meant = |record: &Record| is_inside(record) || record.key() == running.owner;
         Ok(self.records(is_meant).await)
@@ -186,7 +191,10 @@ impl Endpoints {
             record.container.labels = other.container.labels.clone().or(record.container.labels);
             record.container.limits = record.container.limits.or(Some(other.limits()));
         }
-        if let Some(sources) = labels.as_ref().and_then(|labels| labels.get(sources::LABEL)) {
+        if let Some(sources) = labels
+            .as_ref()
+            .and_then(|labels| labels.get(sources::LABEL))
+        {
             record.chosen.sources.get_or_insert(sources.parse()?);
         }
         // A container that is attached to other subnets must not join the default one by a change of its settings.
@@ -209,7 +217,10 @@ impl Endpoints {
                 },
                 _ => record.clone(),
             };
-            requests.push(Request { wanted, ..own.into() });
+            requests.push(Request {
+                wanted,
+                ..own.into()
+            });
         }
         for mut other in present {
             if other.container.namespace.is_none() && record.runtime == Runtime::Docker {
@@ -221,14 +232,20 @@ impl Endpoints {
         }
         for request in &mut requests {
             request.is_explicit = true;
-            request.record.chosen.sources.clone_from(&record.chosen.sources);
+            request
+                .record
+                .chosen
+                .sources
+                .clone_from(&record.chosen.sources);
             if let Some(labels) = &labels {
                 let container = &mut request.record.container;
                 container.set_labels(labels.clone(), &BTreeSet::new())?;
             }
         }
         let mut changed = self.attach_all(requests).await?;
-        changed.notes.extend(is_temporary.then(|| TEMPORARY.to_owned()));
+        changed
+            .notes
+            .extend(is_temporary.then(|| TEMPORARY.to_owned()));
         Ok(changed)
     }
 
@@ -282,8 +299,11 @@ impl Endpoints {
             return Vec::new();
         }
         let detached = self.lock(record.key()).await.detach(Some(outdated)).await;
-        detached
-            .unwrap_or_else(|error| vec![format!("cannot remove the container's earlier address: {error}")])
+        detached.unwrap_or_else(|error| {
+            vec![format!(
+                "cannot remove the container's earlier address: {error}"
+            )]
+        })
     }
 
     /// Executes `weave dns-add`, or takes added names out of the records for `weave dns-remove`. Returns whether the
@@ -299,13 +319,19 @@ impl Endpoints {
         let own = Vec::from_iter(records.iter().flat_map(Record::networks));
         // An address of the container may be another one in its next run.
         let subnet = |ip: IpAddr| own.iter().copied().find(|own| own.ip() == ip);
-        let mut places = Vec::from_iter(addresses.iter().map(|ip| subnet(*ip).or(Some((*ip).into()))));
+        let mut places = Vec::from_iter(
+            addresses
+                .iter()
+                .map(|ip| subnet(*ip).or(Some((*ip).into()))),
+        );
         if addresses.is_empty() {
             places.push(None);
         }
         for found in &records {
             let slot = self.lock(found.key()).await;
-            let Some(mut record) = slot.record() else { continue };
+            let Some(mut record) = slot.record() else {
+                continue;
+            };
             let mut names = std::mem::take(&mut record.chosen.names);
             match &name {
                 Some(_) if !is_removal && names.len() >= MAX_ADDED_NAMES => {
@@ -318,23 +344,34 @@ impl Endpoints {
                     let ips = places.iter().flat_map(|place| record.addresses_at(*place));
                     if !record.owner.is_empty() {
                         for ip in ips {
-                            node.add_name((&record.owner, Some(&scope)), ip, name, IfRemoved::Restore)
-                                .await?;
+                            node.add_name(
+                                (&record.owner, Some(&scope)),
+                                ip,
+                                name,
+                                IfRemoved::Restore,
+                            )
+                            .await?;
                         }
                     }
                     names.extend(places.iter().map(|place| (name.clone(), *place)));
                 }
                 _ => names.retain(|(added, place)| {
                     let there = record.addresses_at(*place);
-                    let is_there = addresses.is_empty() || there.iter().any(|ip| addresses.contains(ip));
-                    !(is_there && name.as_ref().is_none_or(|name| name.eq_ignore_ascii_case(added)))
+                    let is_there =
+                        addresses.is_empty() || there.iter().any(|ip| addresses.contains(ip));
+                    !(is_there
+                        && name
+                            .as_ref()
+                            .is_none_or(|name| name.eq_ignore_ascii_case(added)))
                 }),
             }
             record.chosen.names = names;
             slot.store(Some(record)).await?;
         }
         if is_removal && let Target::Named(container) = &request.target {
-            return Ok(self.0.remove_past_names(container, name.as_deref()).await || !records.is_empty());
+            return Ok(
+                self.0.remove_past_names(container, name.as_deref()).await || !records.is_empty()
+            );
         }
         Ok(!records.is_empty())
     }
@@ -371,7 +408,9 @@ impl Endpoints {
         mut wanted: Vec<Wanted>,
     ) -> Result<Changed, Error> {
         let control = self.control();
-        let own = records.iter().find(|record| !record.runtime.owns_interface());
+        let own = records
+            .iter()
+            .find(|record| !record.runtime.owns_interface());
         if let (None, Some(other)) = (own, records.first()) {
             return Err(Error::OwnedByRuntime(other.container.name.clone()));
         }
@@ -380,8 +419,9 @@ impl Endpoints {
             (None, Target::Running(running)) => running.owner.clone(),
             (None, Target::Named(name)) => {
                 let mut owners = control.owners().await?.into_iter().map(|(owner, _)| owner);
-                let is_meant =
-                    |owner: &String| name.len() >= 12 && is_runtime_id(owner) && owner.starts_with(name);
+                let is_meant = |owner: &String| {
+                    name.len() >= 12 && is_runtime_id(owner) && owner.starts_with(name)
+                };
                 if name.starts_with("netns:") {
                     name.clone()
                 } else {

@@ -61,7 +61,12 @@ impl ControlPlane {
     /// # Errors
     /// If the address belongs to another owner or host, the claim cannot be saved or is cancelled, or the daemon is
     /// stopping.
-    pub async fn claim(&self, owner: &str, cidr: Cidr, lifetime: Lifetime) -> Result<(), RequestError> {
+    pub async fn claim(
+        &self,
+        owner: &str,
+        cidr: Cidr,
+        lifetime: Lifetime,
+    ) -> Result<(), RequestError> {
         let options = ClaimOptions {
             is_container: lifetime == Lifetime::UntilContainerEnds,
             no_error_on_unknown: false,
@@ -111,7 +116,12 @@ impl ControlPlane {
         if let Some(active) = active.filter(|active| !networks.is_external(active.network.subnet)) {
             return Ok(active.network.subnet);
         }
-        let known = active.or_else(|| networks.all().iter().find(|entry| entry.network.name == *name));
+        let known = active.or_else(|| {
+            networks
+                .all()
+                .iter()
+                .find(|entry| entry.network.name == *name)
+        });
         let known = known.ok_or_else(|| Error::NoNetwork(name.clone()))?;
         let spec = NetworkSpec {
             internal: Some(known.network.internal),
@@ -204,7 +214,11 @@ impl ControlPlane {
 
     /// Waits until source validation by the port's alias and network policy apply to a port, and other hosts know its
     /// container. Returns warnings.
-    pub(crate) async fn admit(&self, port: Link, labels: Labelling) -> Result<Vec<String>, RequestError> {
+    pub(crate) async fn admit(
+        &self,
+        port: Link,
+        labels: Labelling,
+    ) -> Result<Vec<String>, RequestError> {
         let ifindex = port.index;
         let _stays_down = self.host.admit(port).await?;
         self.node.admit_port(ifindex, labels).await

@@ -73,7 +73,8 @@ impl Endpoints {
 
     /// Returns the name of the container behind a port of any kind, or else that of the port.
     fn name_behind(&self, port: &Link, links: &[Link]) -> String {
-        let is_sibling = |link: &&Link| link.peer_nsid.is_some() && link.peer_nsid == port.peer_nsid;
+        let is_sibling =
+            |link: &&Link| link.peer_nsid.is_some() && link.peer_nsid == port.peer_nsid;
         let ports = Vec::from_iter(links.iter().filter(is_sibling).map(|link| &link.name));
         let mut records = self
             .0

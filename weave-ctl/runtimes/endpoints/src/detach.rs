@@ -27,10 +27,11 @@ impl Slot {
             return self.release(None, gone).await.map(|()| Vec::new());
         };
         let mut after = before.clone();
-        let stays =
-            |own: IpNetwork| matches!(&gone, Some(gone) if gone.iter().all(|one| one.ip() != own.ip()));
+        let stays = |own: IpNetwork| matches!(&gone, Some(gone) if gone.iter().all(|one| one.ip() != own.ip()));
         after.addresses.retain(|own| stays(own.cidr));
-        after.network_names.retain(|ip, _| stays(IpNetwork::from(*ip)));
+        after
+            .network_names
+            .retain(|ip, _| stays(IpNetwork::from(*ip)));
         let after = Some(after).filter(|after| !after.addresses.is_empty());
         self.unplug(&before, after.as_ref()).await?;
         if after.is_none() && before.runtime.owns_interface() {
@@ -55,13 +56,19 @@ impl Slot {
     }
 
     /// Changes the interface of `before` to that of `after`, which has no further addresses; `None` deletes it.
-    pub(crate) async fn unplug(&self, before: &Record, after: Option<&Record>) -> Result<(), Error> {
+    pub(crate) async fn unplug(
+        &self,
+        before: &Record,
+        after: Option<&Record>,
+    ) -> Result<(), Error> {
         let state = &self.state;
         let Some(port) = self.port().await? else {
             return Ok(());
         };
         let ns = match &before.container.namespace {
-            Some(namespace) if after.is_some() || before.interface.multicast_filter => namespace.open().await,
+            Some(namespace) if after.is_some() || before.interface.multicast_filter => {
+                namespace.open().await
+            }
             _ => None,
         };
         let Some(after) = after else {
@@ -111,8 +118,16 @@ impl Slot {
             ),
             (None, None) => (vec![None], vec![None]),
         };
-        let names = join_all(named.into_iter().map(|ip| control.remove_names(owner, ip, None)));
-        let addresses = try_join_all(addresses.into_iter().map(|addr| control.release(owner, addr)));
+        let names = join_all(
+            named
+                .into_iter()
+                .map(|ip| control.remove_names(owner, ip, None)),
+        );
+        let addresses = try_join_all(
+            addresses
+                .into_iter()
+                .map(|addr| control.release(owner, addr)),
+        );
         for second in ipv4(record.map_or(&[][..], |record| &record.inherited)).collect::<Vec<_>>() {
             control.release_anonymous(second.addr).await?;
         }

@@ -38,7 +38,9 @@ pub enum Error {
     #[error(transparent)]
     Unusable(#[from] weave_types::usable::Unusable),
     /// An image has chosen an address that this user has.
-    #[error("the image asks for an address that {0} has: choose another one with '-e WEAVE_CIDR=…'")]
+    #[error(
+        "the image asks for an address that {0} has: choose another one with '-e WEAVE_CIDR=…'"
+    )]
     InUse(&'static str),
     /// An image has asked for a named network, or for addresses of their pool.
     #[error(

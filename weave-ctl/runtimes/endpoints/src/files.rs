@@ -44,7 +44,11 @@ pub fn on_host(path: &Path) -> PathBuf {
 impl Files {
     /// Rewrites the hosts file with the container's addresses. The lines `given` replace those of the runtime for the
     /// same name.
-    pub(crate) fn rewrite_hosts(&self, addresses: &[IpNetwork], given: &[String]) -> Result<(), NetError> {
+    pub(crate) fn rewrite_hosts(
+        &self,
+        addresses: &[IpNetwork],
+        given: &[String],
+    ) -> Result<(), NetError> {
         let Some(path) = self.hosts.as_deref().map(on_host) else {
             return Ok(());
         };

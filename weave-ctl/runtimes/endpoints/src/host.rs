@@ -76,7 +76,13 @@ impl Endpoints {
         limit: Option<Duration>,
     ) -> Result<HostAddresses, Error> {
         let control = self.control();
-        let owned = Vec::from_iter(control.lookup(OWNER).await?.into_iter().map(IpNetwork::from));
+        let owned = Vec::from_iter(
+            control
+                .lookup(OWNER)
+                .await?
+                .into_iter()
+                .map(IpNetwork::from),
+        );
         let mut addresses = Vec::new();
         let Err(error) = self.take_and_expose(&request, limit, &mut addresses).await else {
             if request.with_dns {
@@ -86,9 +92,14 @@ impl Endpoints {
         };
         // The first error is reported.
         let exposed = control.host.addresses(Use::Service);
-        for address in addresses.into_iter().filter(|address| !has(&exposed, *address)) {
+        for address in addresses
+            .into_iter()
+            .filter(|address| !has(&exposed, *address))
+        {
             if let Some(name) = &request.name {
-                let _ = control.remove_names(OWNER, Some(address.ip()), Some(name)).await;
+                let _ = control
+                    .remove_names(OWNER, Some(address.ip()), Some(name))
+                    .await;
             }
             if !has(&owned, address) {
                 let _ = self.release_host_address(address).await;
@@ -142,7 +153,9 @@ impl Endpoints {
         wanted.check()?;
         let subnet = match wanted {
             Wanted::Exact(address) => {
-                self.0.claim(OWNER, *address, Lifetime::UntilReleased).await?;
+                self.0
+                    .claim(OWNER, *address, Lifetime::UntilReleased)
+                    .await?;
                 return Ok(*address);
             }
             Wanted::Network(name) => Some(self.control().subnet_of(name).await?),
@@ -153,12 +166,19 @@ impl Endpoints {
             subnet,
             ..Allocation::default()
         };
-        Ok(self.control().node.allocate(OWNER, allocation).await?.into())
+        Ok(self
+            .control()
+            .node
+            .allocate(OWNER, allocation)
+            .await?
+            .into())
     }
 
     async fn release_host_address(&self, address: IpNetwork) -> Result<(), Error> {
         if let IpNetwork::V4(address) = address {
-            self.control().release(OWNER, Some(address.ip().into())).await?;
+            self.control()
+                .release(OWNER, Some(address.ip().into()))
+                .await?;
         }
         Ok(())
     }
@@ -167,7 +187,10 @@ impl Endpoints {
     ///
     /// # Errors
     /// If a network is unknown, or the kernel or the disk refuses.
-    pub async fn remove_host_addresses(&self, request: RemoveHostAddresses) -> Result<HostAddresses, Error> {
+    pub async fn remove_host_addresses(
+        &self,
+        request: RemoveHostAddresses,
+    ) -> Result<HostAddresses, Error> {
         let control = self.control();
         let mut addresses = Vec::new();
         for wanted in &request.wanted {
@@ -178,12 +201,17 @@ impl Endpoints {
         let mut exposed = self.addresses_of_bridge().await?;
         exposed.retain(|found| has(&addresses, *found));
         if !exposed.is_empty() {
-            control.host.hide(&exposed, request.purpose.map(use_of)).await?;
+            control
+                .host
+                .hide(&exposed, request.purpose.map(use_of))
+                .await?;
         }
         let left = self.addresses_of_bridge().await?;
         for &address in addresses.iter().filter(|address| !has(&left, **address)) {
             if self.settings().domain.is_some() {
-                control.remove_names(OWNER, Some(address.ip()), None).await?;
+                control
+                    .remove_names(OWNER, Some(address.ip()), None)
+                    .await?;
             }
             // Containers go on sending to their gateway, so no other container may get its address.
             if !has(&gateways, address) {
@@ -205,7 +233,10 @@ impl Endpoints {
             Wanted::Network(name) => {
                 // A partition can leave several networks with one name.
                 let networks = node.networks();
-                let named = networks.all().iter().filter(|entry| entry.network.name == *name);
+                let named = networks
+                    .all()
+                    .iter()
+                    .filter(|entry| entry.network.name == *name);
                 let subnets = Vec::from_iter(named.map(|entry| Some(entry.network.subnet)));
                 if subnets.is_empty() {
                     return Err(Error::NoNetwork(name.clone()));
@@ -216,7 +247,12 @@ impl Endpoints {
         self.settings().default_subnet.ok_or(Error::NoAllocation)?;
         let mut found = Vec::new();
         for subnet in subnets {
-            found.extend(node.lookup(OWNER, subnet).await?.into_iter().map(IpNetwork::from));
+            found.extend(
+                node.lookup(OWNER, subnet)
+                    .await?
+                    .into_iter()
+                    .map(IpNetwork::from),
+            );
         }
         Ok(found)
     }

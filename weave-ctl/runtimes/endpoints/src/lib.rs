@@ -124,7 +124,11 @@ pub struct Slot {
 impl Endpoints {
     /// Starts with the records that an earlier daemon has saved. Requests wait until [`Self::run`] has begun.
     #[must_use]
-    pub fn new(settings: Settings, control: ControlPlane, mut saved: BTreeMap<String, Value>) -> Self {
+    pub fn new(
+        settings: Settings,
+        control: ControlPlane,
+        mut saved: BTreeMap<String, Value>,
+    ) -> Self {
         let past = saved.extract_if(.., |key, _| key.starts_with(past::PREFIX));
         let past = past.filter_map(|(key, value)| {
             let entry = serde_json::from_value(value).ok()?;
@@ -189,7 +193,8 @@ impl Endpoints {
     /// Returns the addresses of the attached containers that are called `name`.
     #[must_use]
     pub fn addresses_of(&self, name: &str) -> Vec<IpAddr> {
-        let is_called = |record: &Record| record.container.is_called(name) && record.container.may_run();
+        let is_called =
+            |record: &Record| record.container.is_called(name) && record.container.may_run();
         let records = self.0.select(is_called).into_iter();
         let addresses = records.flat_map(|record| self.0.complete(&record.networks()));
         addresses.map(|address| address.ip()).collect()
@@ -249,7 +254,10 @@ impl Endpoints {
 impl State {
     fn select(&self, is_wanted: impl Fn(&Record) -> bool) -> Vec<Record> {
         let all = locked(&self.records);
-        all.values().filter(|record| is_wanted(record)).cloned().collect()
+        all.values()
+            .filter(|record| is_wanted(record))
+            .cloned()
+            .collect()
     }
 
     fn not_isolated(&self, addresses: &[IpNetwork]) -> BTreeSet<String> {
@@ -326,7 +334,8 @@ fn await_description(settings: &Settings, control: &ControlPlane, record: &Recor
         && settings.follows_docker
     {
         let mut zone = control.node.zone().write();
-        zone.containers.await_description(record.key(), address.cidr.ip());
+        zone.containers
+            .await_description(record.key(), address.cidr.ip());
     }
 }
 

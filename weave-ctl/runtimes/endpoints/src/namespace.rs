@@ -70,7 +70,11 @@ impl Namespace {
 
     pub(crate) fn at_path(&self) -> Option<Netns> {
         let is_same = |ns: &Netns| ns.id().ino == self.inode;
-        let below = |root: &str| Netns::open_below(root.as_ref(), &self.path).ok().filter(is_same);
+        let below = |root: &str| {
+            Netns::open_below(root.as_ref(), &self.path)
+                .ok()
+                .filter(is_same)
+        };
         let own = Netns::open(Path::new(&self.path)).ok().filter(is_same);
         own.or_else(|| below(HOST_ROOT))
             .or_else(|| below(&format!("/proc/{}/root", self.seen_by)))

@@ -20,12 +20,19 @@ pub(crate) fn name_at(networks: &Networks, ip: IpAddr) -> Option<&NetworkName> {
 ///
 /// # Errors
 /// [`Error::OtherNetwork`], which names both.
-pub fn check_network(networks: &Networks, ip: IpAddr, meant: Option<&NetworkName>) -> Result<(), Error> {
+pub fn check_network(
+    networks: &Networks,
+    ip: IpAddr,
+    meant: Option<&NetworkName>,
+) -> Result<(), Error> {
     let found = name_at(networks, ip);
     if found == meant {
         return Ok(());
     }
-    let text = |name: Option<&NetworkName>| name.map_or(network::DEFAULT, NetworkName::as_str).to_owned();
+    let text = |name: Option<&NetworkName>| {
+        name.map_or(network::DEFAULT, NetworkName::as_str)
+            .to_owned()
+    };
     Err(Error::OtherNetwork {
         ip,
         found: text(found),
@@ -55,7 +62,9 @@ impl Wanted {
             .map(IpNetwork::from)
             .is_some_and(|pool| match self {
                 Self::Exact(address) => pool.contains(address.ip()),
-                Self::Any(Some(subnet)) => pool.contains(subnet.ip()) && pool.prefix() <= subnet.prefix_len,
+                Self::Any(Some(subnet)) => {
+                    pool.contains(subnet.ip()) && pool.prefix() <= subnet.prefix_len
+                }
                 Self::Any(None) | Self::Network(_) => false,
             });
         is_in_pool || self.network(networks).is_some()
@@ -88,7 +97,8 @@ impl Record {
 
     /// Records the networks that the addresses are on now.
     pub(crate) fn note_networks(&mut self, networks: &Networks) {
-        let named = |own: &Assigned| Some((own.cidr.ip(), name_at(networks, own.cidr.ip())?.clone()));
+        let named =
+            |own: &Assigned| Some((own.cidr.ip(), name_at(networks, own.cidr.ip())?.clone()));
         self.network_names = self.addresses.iter().filter_map(named).collect();
     }
 }

@@ -53,8 +53,9 @@ impl Past {
         // Pods are found through Services, and a container without a name has no successor.
         let is_named = labels.pod.is_none()
             && !(record.runtime == Runtime::Cni && container.id.starts_with(&container.name));
-        let is_chosen_by_weave =
-            |allocated| allocated || record.runtime == Runtime::Plugin && !container.has_fixed_address;
+        let is_chosen_by_weave = |allocated| {
+            allocated || record.runtime == Runtime::Plugin && !container.has_fixed_address
+        };
         let named = record.named_addresses();
         let addresses = named.filter(|one| is_named && is_chosen_by_weave(one.allocated));
         // Of the inherited addresses only the oldest is passed on, so that they do not pile up.
@@ -101,7 +102,10 @@ impl State {
     async fn save_past(&self, key: &str, entry: Option<Past>) {
         let value = entry.and_then(|entry| serde_json::to_value(entry).ok());
         let key = weave_store::attached_key(&format!("{PREFIX}{key}"));
-        self.control.node.tell(weave_node::Input::Save(key, value)).await;
+        self.control
+            .node
+            .tell(weave_node::Input::Save(key, value))
+            .await;
     }
 
     async fn spare(&self, entry: &Past) {
@@ -121,7 +125,9 @@ impl State {
 
     /// Makes the entry of an interface whose container has ended, unless it has one.
     pub(crate) async fn remember(&self, record: &Record) {
-        let Some(entry) = Past::of(record).filter(|entry| entry.is_useful() && !entry.port.is_empty()) else {
+        let Some(entry) =
+            Past::of(record).filter(|entry| entry.is_useful() && !entry.port.is_empty())
+        else {
             return;
         };
         let evicted = {
@@ -132,7 +138,9 @@ impl State {
             all.insert(record.key().to_owned(), entry.clone());
             let mut evicted = None;
             if all.len() > MAX_ENTRIES {
-                let least = all.iter().min_by_key(|(_, one)| (one.has_choices(), one.ended));
+                let least = all
+                    .iter()
+                    .min_by_key(|(_, one)| (one.has_choices(), one.ended));
                 evicted = least.map(|(key, _)| key.clone());
             }
             if let Some(key) = &evicted {
@@ -170,14 +178,16 @@ impl State {
 
     /// Drops the choices for the containers that Docker has removed.
     pub(crate) async fn forget_choices(&self, is_removed: impl Fn(&str) -> bool) {
-        let is_meant = |entry: &Past| entry.is_of_docker && entry.has_choices() && is_removed(&entry.id);
+        let is_meant =
+            |entry: &Past| entry.is_of_docker && entry.has_choices() && is_removed(&entry.id);
         self.change_past(is_meant, |entry| entry.chosen = Choices::default())
             .await;
     }
 
     /// Takes one added name, or all, from a stopped container that has this name or ID. Returns whether there is one.
     pub(crate) async fn remove_past_names(&self, container: &str, name: Option<&str>) -> bool {
-        let is_kept = |(added, _): &(String, _)| name.is_some_and(|name| !name.eq_ignore_ascii_case(added));
+        let is_kept =
+            |(added, _): &(String, _)| name.is_some_and(|name| !name.eq_ignore_ascii_case(added));
         let is_meant = |entry: &Past| entry.name.0 == container || entry.id == container;
         let is_known = locked(&self.past).values().any(is_meant);
         self.change_past(is_meant, |entry| entry.chosen.names.retain(is_kept))
@@ -187,10 +197,13 @@ impl State {
 
     /// Returns the choices for a container that has this ID, from its other interfaces or from its previous run.
     pub(crate) fn choices_for(&self, id: &str) -> Choices {
-        let is_sibling = |other: &Record| other.container.id == id && other.chosen != Choices::default();
+        let is_sibling =
+            |other: &Record| other.container.id == id && other.chosen != Choices::default();
         let earlier = || {
             let all = locked(&self.past);
-            let own = all.values().filter(|entry| entry.id == id && entry.has_choices());
+            let own = all
+                .values()
+                .filter(|entry| entry.id == id && entry.has_choices());
             own.max_by_key(|entry| entry.ended)
                 .map(|entry| entry.chosen.clone())
         };

@@ -214,7 +214,11 @@ impl Container {
     ///
     /// # Errors
     /// If network policy cannot use them.
-    pub fn set_labels(&mut self, labels: Labels, inherited: &BTreeSet<String>) -> Result<(), Error> {
+    pub fn set_labels(
+        &mut self,
+        labels: Labels,
+        inherited: &BTreeSet<String>,
+    ) -> Result<(), Error> {
         let workload = Workload::of_docker(&self.name, labels, inherited).map_err(Error::Labels)?;
         self.labels = Some(Endpoint::of_container(workload));
         Ok(())
@@ -298,7 +302,10 @@ impl Record {
     /// Returns the additional source addresses in force.
     #[must_use]
     pub fn sources(&self) -> &Sources {
-        self.chosen.sources.as_ref().unwrap_or(&self.container.sources)
+        self.chosen
+            .sources
+            .as_ref()
+            .unwrap_or(&self.container.sources)
     }
 
     /// Returns the scope of the container's names.
@@ -321,12 +328,17 @@ impl Record {
 
     /// Returns whether a link is the port of this record under a name that weave has not given.
     pub(crate) fn had_as_port(&self, link: &Link) -> bool {
-        !is_port(&link.name) && identity(link).is_some_and(|found| Some(found.mac) == self.interface.mac)
+        !is_port(&link.name)
+            && identity(link).is_some_and(|found| Some(found.mac) == self.interface.mac)
     }
 
     /// Adds an address, unless the record has it.
     pub(crate) fn assign(&mut self, new: Assigned) {
-        if self.addresses.iter().all(|own| own.cidr.ip() != new.cidr.ip()) {
+        if self
+            .addresses
+            .iter()
+            .all(|own| own.cidr.ip() != new.cidr.ip())
+        {
             self.addresses.push(new);
         }
     }
@@ -375,7 +387,11 @@ impl Record {
         let added = self.chosen.names.iter().map(|(name, place)| (name, *place));
         let mut entries = BTreeSet::new();
         for (name, place) in own.iter().map(|name| (name, None)).chain(added) {
-            entries.extend(self.addresses_at(place).into_iter().map(|ip| (ip, name.as_str())));
+            entries.extend(
+                self.addresses_at(place)
+                    .into_iter()
+                    .map(|ip| (ip, name.as_str())),
+            );
         }
         entries
     }

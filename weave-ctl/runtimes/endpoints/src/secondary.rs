@@ -89,7 +89,10 @@ impl State {
     pub(crate) async fn release_secondary_ports(&self, links: &[Link]) -> Result<(), Error> {
         for port in secondary::orphans(links) {
             if !port.marks.contains(&Mark::Restricted) && !self.has_record_for(port).await? {
-                self.control.host.release_secondary_port(port.clone()).await?;
+                self.control
+                    .host
+                    .release_secondary_port(port.clone())
+                    .await?;
             }
         }
         Ok(())

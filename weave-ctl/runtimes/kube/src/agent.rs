@@ -162,7 +162,11 @@ struct Agent<'a> {
 
 impl Agent<'_> {
     /// Does the work that the current state needs. `own` and `list` are `None` until they have been received.
-    async fn step(&mut self, own: Option<NodeIdentity>, list: Option<PeerList>) -> Result<Progress> {
+    async fn step(
+        &mut self,
+        own: Option<NodeIdentity>,
+        list: Option<PeerList>,
+    ) -> Result<Progress> {
         let node = &self.settings.node;
         let Some((identity, mut list)) = own.zip(list) else {
             return Ok(Progress::Done);
@@ -187,7 +191,8 @@ impl Agent<'_> {
         if self.peer.is_none() {
             let report = self.daemon.report(Detail::Metrics).await?.report;
             if let Some(ipam) = report.ipam.filter(|ipam| ipam.entries.is_empty()) {
-                let waits = self.settings.init.is_none() && ipam.paxos.is_some_and(|paxos| !paxos.elector);
+                let waits =
+                    self.settings.init.is_none() && ipam.paxos.is_some_and(|paxos| !paxos.elector);
                 let is_lost = waits && list.members(&self.nodes).all(|entry| entry.node == *node);
                 return if is_lost {
                     Ok(Progress::RingIsLost)
@@ -219,7 +224,13 @@ impl Agent<'_> {
 
     /// Takes over the addresses of one peer whose node was deleted, if that is safe.
     async fn reclaim(&mut self, mut list: PeerList, own: &str) -> Result<()> {
-        let peers = self.daemon.report(Detail::Metrics).await?.report.router.peers;
+        let peers = self
+            .daemon
+            .report(Detail::Metrics)
+            .await?
+            .report
+            .router
+            .peers;
         let reachable = peers.into_iter().map(|peer| peer.name).collect();
         let found = list.reclaimable(own, &self.nodes, &reachable);
         // Waiting for one step lets the latest changes of the ring arrive, also over new connections.

@@ -100,12 +100,17 @@ impl Api {
 
     /// Returns the path of the ConfigMaps in the namespace of this pod.
     pub(crate) fn config_maps(&self) -> String {
-        format!("/api/v1/namespaces/{}/configmaps", self.0.default_namespace())
+        format!(
+            "/api/v1/namespaces/{}/configmaps",
+            self.0.default_namespace()
+        )
     }
 
     /// Reads the current peer list.
     pub(crate) async fn peer_list(&self) -> Result<PeerList> {
-        Ok(PeerList::new(self.get(&self.config_maps(), CONFIG_MAP).await?))
+        Ok(PeerList::new(
+            self.get(&self.config_maps(), CONFIG_MAP).await?,
+        ))
     }
 
     /// Writes the peer list. Fails with [`CONFLICT`] if another node has changed the list since it was read.
@@ -138,7 +143,10 @@ impl Api {
     /// If the API server does not answer.
     pub async fn other_ready_node(&self, own: &str) -> Result<Option<String>> {
         let is_ready = |object: &Value| {
-            let mut conditions = object["status"]["conditions"].as_array().into_iter().flatten();
+            let mut conditions = object["status"]["conditions"]
+                .as_array()
+                .into_iter()
+                .flatten();
             conditions.any(|one| one["type"] == "Ready" && one["status"] == "True")
         };
         let pods = Request::new(self.own_pods());
@@ -162,7 +170,10 @@ impl Api {
     pub async fn warn(&self, node: &str, subject: &Subject, id: &str, text: &str) -> Result<()> {
         let (namespace, object) = match subject {
             // As the kubelet does, so that `kubectl describe node` finds the Event.
-            Subject::Node => ("default", json!({"kind": "Node", "name": node, "uid": node})),
+            Subject::Node => (
+                "default",
+                json!({"kind": "Node", "name": node, "uid": node}),
+            ),
             Subject::Pod([namespace, name, uid]) => (
                 namespace.as_str(),
                 json!({"kind": "Pod", "namespace": namespace, "name": name, "uid": uid}),
@@ -193,7 +204,8 @@ impl Api {
 
     /// Publishes the peer name and the key of a node, without which the others refuse it.
     pub(crate) async fn set_identity(&self, node: &str, identity: NodeIdentity) -> Result<()> {
-        let patch = json!({"metadata": {"annotations": {IDENTITY_ANNOTATION: identity.to_string()}}});
+        let patch =
+            json!({"metadata": {"annotations": {IDENTITY_ANNOTATION: identity.to_string()}}});
         self.patch_node(node, patch).await
     }
 
@@ -250,8 +262,12 @@ impl Api {
     /// Changes the status or the annotations of a node.
     async fn patch_node(&self, node: &str, patch: Value) -> Result<()> {
         let patch = Patch::Strategic(patch);
-        let request =
-            Request::new(NODES).patch_subresource("status", node, &PatchParams::default(), &patch)?;
+        let request = Request::new(NODES).patch_subresource(
+            "status",
+            node,
+            &PatchParams::default(),
+            &patch,
+        )?;
         with_timeout(self.0.request(request)).await.map(drop)
     }
 }

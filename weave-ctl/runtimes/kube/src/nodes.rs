@@ -80,20 +80,25 @@ fn parse(object: &Value) -> (String, Node) {
         let all = object["status"][list].as_array().into_iter().flatten();
         all.filter(move |item| item["type"] == kind)
     };
-    let addresses =
-        |kind| items("addresses", kind).filter_map(|item| item["address"].as_str()?.parse::<IpAddr>().ok());
+    let addresses = |kind| {
+        items("addresses", kind).filter_map(|item| item["address"].as_str()?.parse::<IpAddr>().ok())
+    };
     // IPv4 is preferred, because Weave Net peers do not support IPv6.
     let address = |kind| addresses(kind).min_by_key(IpAddr::is_ipv6);
     let is_windows = object["metadata"]["labels"]["kubernetes.io/os"] == "windows";
-    let is_available = items("conditions", "NetworkUnavailable").any(|item| item["status"] == "False");
+    let is_available =
+        items("conditions", "NetworkUnavailable").any(|item| item["status"] == "False");
     let bridge = object["metadata"]["annotations"][BRIDGE_ANNOTATION].as_str();
     let identity = object["metadata"]["annotations"][IDENTITY_ANNOTATION].as_str();
     // The address of a node that has never run a peer must be no way in.
-    let has_peer = items("conditions", "NetworkUnavailable").any(|item| item["reason"] == WEAVE_IS_UP);
+    let has_peer =
+        items("conditions", "NetworkUnavailable").any(|item| item["reason"] == WEAVE_IS_UP);
     let node = Node {
         identity: identity.and_then(NodeIdentity::parse),
         keyless: if has_peer && identity.is_none() {
-            addresses("InternalIP").chain(addresses("ExternalIP")).collect()
+            addresses("InternalIP")
+                .chain(addresses("ExternalIP"))
+                .collect()
         } else {
             Vec::new()
         },
@@ -136,11 +141,18 @@ pub(crate) mod tests {
         let mut objects =
             [1, 2, 3].map(|n| node(&format!("n{n}"), &[("InternalIP", &format!("192.0.2.{n}"))]));
         for object in &mut objects[..2] {
-            object["status"]["conditions"] = json!([{"type": "NetworkUnavailable", "reason": WEAVE_IS_UP}]);
+            object["status"]["conditions"] =
+                json!([{"type": "NetworkUnavailable", "reason": WEAVE_IS_UP}]);
         }
         objects[0]["metadata"]["annotations"] = json!({IDENTITY_ANNOTATION: identity});
         let members = Nodes::new(&objects).members(&[]);
-        assert!(members.identities.iter().map(ToString::to_string).eq([identity]));
+        assert!(
+            members
+                .identities
+                .iter()
+                .map(ToString::to_string)
+                .eq([identity])
+        );
         assert!(
             members
                 .keyless

@@ -211,7 +211,8 @@ fn is_ready(conditions: &[Condition]) -> bool {
 /// Parses a quantity such as `10M`, `1.5Gi` or `1e6`, and rounds it up as Kubernetes does.
 fn parse_quantity(text: &str) -> Option<u64> {
     let mut suffixes = QUANTITY_SUFFIXES.iter();
-    let with_suffix = suffixes.find_map(|(suffix, factor)| Some((text.strip_suffix(suffix)?, *factor)));
+    let with_suffix =
+        suffixes.find_map(|(suffix, factor)| Some((text.strip_suffix(suffix)?, *factor)));
     let (number, factor) = with_suffix.unwrap_or((text, 1));
 
     let number: f64 = number.parse().ok()?;
@@ -255,8 +256,12 @@ impl Pod {
     #[must_use]
     pub fn bandwidth_limits(&self) -> Limits {
         Limits {
-            ingress: self.limit("kubernetes.io/ingress-bandwidth").unwrap_or_default(),
-            egress: self.limit("kubernetes.io/egress-bandwidth").unwrap_or_default(),
+            ingress: self
+                .limit("kubernetes.io/ingress-bandwidth")
+                .unwrap_or_default(),
+            egress: self
+                .limit("kubernetes.io/egress-bandwidth")
+                .unwrap_or_default(),
         }
     }
 
@@ -270,14 +275,21 @@ impl PodSpec {
     /// Returns the container with this name.
     #[must_use]
     pub fn container(&self, name: &str) -> Option<&Container> {
-        self.containers.iter().find(|container| container.name == name)
+        self.containers
+            .iter()
+            .find(|container| container.name == name)
     }
 
     /// Returns whether a pod of [`DAEMON_SET`] runs Weave Net, as opposed to weave.
     #[must_use]
     pub fn runs_weave_net(&self) -> bool {
         let daemon = self.container(DAEMON_CONTAINER);
-        daemon.is_some_and(|daemon| daemon.command.first().is_none_or(|program| program != PROGRAM))
+        daemon.is_some_and(|daemon| {
+            daemon
+                .command
+                .first()
+                .is_none_or(|program| program != PROGRAM)
+        })
     }
 
     /// Returns whether a pod of [`DAEMON_SET`] has yet to be migrated. `kubectl apply` can leave `weave-npc` beside weave,
@@ -299,7 +311,10 @@ impl Container {
     /// Returns the options in `EXTRA_ARGS`, followed by the arguments. Weave Net's start scripts pass on both.
     #[must_use]
     pub fn options(&self) -> Vec<String> {
-        let extra = self.variable("EXTRA_ARGS").unwrap_or_default().split_whitespace();
+        let extra = self
+            .variable("EXTRA_ARGS")
+            .unwrap_or_default()
+            .split_whitespace();
         extra.map(str::to_owned).chain(self.arguments()).collect()
     }
 
@@ -310,7 +325,12 @@ impl Container {
             return Vec::new();
         }
 
-        self.command.iter().skip(1).chain(&self.args).cloned().collect()
+        self.command
+            .iter()
+            .skip(1)
+            .chain(&self.args)
+            .cloned()
+            .collect()
     }
 
     /// Returns whether the command has the form `sh -c SCRIPT`.

@@ -36,15 +36,19 @@ pub(crate) struct PeerList {
 impl PeerList {
     /// Parses the ConfigMap. A missing or malformed list counts as empty: running peers add themselves again.
     pub(crate) fn new(config_map: Option<Value>) -> Self {
-        let empty = || json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": CONFIG_MAP}});
+        let empty =
+            || json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": CONFIG_MAP}});
         let object = config_map
             .filter(|object| object["metadata"].is_object())
             .unwrap_or_else(empty);
         let annotations: BTreeMap<String, String> =
             Deserialize::deserialize(&object["metadata"]["annotations"]).unwrap_or_default();
-        let list = annotations.get(PEERS).and_then(|text| text.parse::<Value>().ok());
+        let list = annotations
+            .get(PEERS)
+            .and_then(|text| text.parse::<Value>().ok());
         Self {
-            entries: Deserialize::deserialize(&list.unwrap_or_default()["Peers"]).unwrap_or_default(),
+            entries: Deserialize::deserialize(&list.unwrap_or_default()["Peers"])
+                .unwrap_or_default(),
             annotations,
             object,
         }
@@ -70,12 +74,16 @@ impl PeerList {
 
     /// Returns the peers whose node exists.
     pub(crate) fn members<'a>(&'a self, nodes: &'a Nodes) -> impl Iterator<Item = &'a Entry> {
-        self.entries.iter().filter(|entry| nodes.contains(&entry.node))
+        self.entries
+            .iter()
+            .filter(|entry| nodes.contains(&entry.node))
     }
 
     /// Returns the peers whose node does not exist.
     pub(crate) fn orphans<'a>(&'a self, nodes: &'a Nodes) -> impl Iterator<Item = &'a Entry> {
-        self.entries.iter().filter(|entry| !nodes.contains(&entry.node))
+        self.entries
+            .iter()
+            .filter(|entry| !nodes.contains(&entry.node))
     }
 
     /// Adds a peer as the only one of its node: earlier peers of that node lose their node name, and a lock on the peer
@@ -94,7 +102,11 @@ impl PeerList {
 
     /// Separates peers from the selected nodes, so that their addresses are reclaimed even if the nodes exist.
     pub(crate) fn make_orphans(&mut self, is_selected: impl Fn(&str) -> bool) {
-        for entry in self.entries.iter_mut().filter(|entry| is_selected(&entry.node)) {
+        for entry in self
+            .entries
+            .iter_mut()
+            .filter(|entry| is_selected(&entry.node))
+        {
             entry.node.clear();
         }
     }
@@ -109,7 +121,12 @@ impl PeerList {
     ) -> Option<Entry> {
         let members: BTreeSet<&String> = self.members(nodes).map(|entry| &entry.peer).collect();
         // The ring of a minority may be outdated.
-        if 2 * members.iter().filter(|peer| reachable.contains(**peer)).count() <= members.len() {
+        if 2 * members
+            .iter()
+            .filter(|peer| reachable.contains(**peer))
+            .count()
+            <= members.len()
+        {
             return None;
         }
         let is_free = |entry: &&Entry| {

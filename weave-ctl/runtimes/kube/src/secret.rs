@@ -79,7 +79,10 @@ impl Api {
     ///
     /// # Errors
     /// If the API server does not answer, or another node was faster.
-    pub async fn share(&self, update: impl FnOnce(Option<&Shared>) -> Option<Shared>) -> Result<Found> {
+    pub async fn share(
+        &self,
+        update: impl FnOnce(Option<&Shared>) -> Option<Shared>,
+    ) -> Result<Found> {
         let object = match self.get(&self.secrets(), SECRET).await {
             Err(error) if status(&error) == Some(FORBIDDEN) => return Ok(Found::Forbidden),
             found => found?,

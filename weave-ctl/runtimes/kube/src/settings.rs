@@ -46,14 +46,17 @@ impl Settings {
 
     pub(crate) fn from_lookup(lookup: impl Fn(&str) -> Option<String>) -> Result<Self> {
         let set = |name: &str| lookup(name).filter(|value| !value.trim().is_empty());
-        let split_args = |name: &str| Some(set(name)?.split_whitespace().map(str::to_owned).collect());
+        let split_args =
+            |name: &str| Some(set(name)?.split_whitespace().map(str::to_owned).collect());
         let switch = |name: &str| set(name).map(|value| !["0", "false"].contains(&value.trim()));
         // Weave Net turns these off only with `0`. A cluster that has `EXPECT_NPC=false` therefore enforces its policies.
         let is_on = |name: &str| lookup(name).is_none_or(|value| value != "0");
         let node = set("HOSTNAME").context("set the variable HOSTNAME to the name of this node")?;
         let policies = is_on("EXPECT_NPC");
         let mut flags: Vec<String> = split_args("EXTRA_ARGS").unwrap_or_default();
-        flags.extend(["--foreground", "--kubernetes", "--no-dns", "--docker-api="].map(str::to_owned));
+        flags.extend(
+            ["--foreground", "--kubernetes", "--no-dns", "--docker-api="].map(str::to_owned),
+        );
         flags.push(format!("--nickname={node}"));
         flags.push(format!("--no-masq-local={}", is_on("NO_MASQ_LOCAL")));
         flags.extend(switch("WEAVE_IP_ANNOTATION").map(|on| format!("--ip-annotation={on}")));
@@ -71,7 +74,9 @@ impl Settings {
         let directory = |prefix: String| Some(Path::new(&prefix).parent()?.display().to_string());
         let network = |word: &str| {
             let parsed = word.parse::<IpNetwork>();
-            parsed.with_context(|| format!("WEAVE_EXTERNAL_PEERS takes addresses and subnets, not '{word}'"))
+            parsed.with_context(|| {
+                format!("WEAVE_EXTERNAL_PEERS takes addresses and subnets, not '{word}'")
+            })
         };
         let external_peers = set("WEAVE_EXTERNAL_PEERS").unwrap_or_default();
         Ok(Self {
@@ -102,7 +107,8 @@ pub(crate) mod tests {
     /// Returns the settings of the node `n1`.
     pub(crate) fn settings(variables: &[(&str, &str)]) -> Settings {
         let all = [variables, &[("HOSTNAME", "n1")]].concat();
-        Settings::from_lookup(|name| Some(all.iter().find(|(key, _)| *key == name)?.1.to_owned())).unwrap()
+        Settings::from_lookup(|name| Some(all.iter().find(|(key, _)| *key == name)?.1.to_owned()))
+            .unwrap()
     }
 
     #[test]

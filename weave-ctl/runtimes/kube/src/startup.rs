@@ -84,7 +84,12 @@ pub async fn prepare(
     }
 }
 
-async fn attempt(api: &Api, settings: &Settings, local: LocalState, password: &Source) -> Result<Start> {
+async fn attempt(
+    api: &Api,
+    settings: &Settings,
+    local: LocalState,
+    password: &Source,
+) -> Result<Start> {
     // The peer list is read before the nodes, so a listed peer's node is missing only if it was really deleted.
     let before = api.peer_list().await?;
     let nodes = Nodes::new(&api.list(NODES, "").await?.0);
@@ -157,7 +162,10 @@ fn decide(list: &mut PeerList, nodes: &Nodes, settings: &Settings, local: LocalS
     Start {
         discard: is_new && local.has_data,
         flags: vec![init_flag(settings, mode)],
-        peers: settings.peers.clone().unwrap_or_else(|| nodes.peers_of(own)),
+        peers: settings
+            .peers
+            .clone()
+            .unwrap_or_else(|| nodes.peers_of(own)),
         shared: None,
     }
 }
@@ -178,7 +186,12 @@ mod tests {
     use crate::settings::tests::settings;
 
     /// Returns whether `n1` discards its data, whether it may vote, and the nodes that remain listed.
-    fn start(listed: &[u8], existing: &[u8], has_data: bool, has_pods: bool) -> (bool, bool, Vec<u8>) {
+    fn start(
+        listed: &[u8],
+        existing: &[u8],
+        has_data: bool,
+        has_pods: bool,
+    ) -> (bool, bool, Vec<u8>) {
         let mut list = list(listed);
         let start = decide(
             &mut list,
@@ -197,7 +210,10 @@ mod tests {
     #[test]
     fn new_nodes_cannot_outvote_a_node_with_the_ring() {
         assert_eq!(start(&[], &[1, 2, 3], false, false), (false, true, vec![]));
-        assert_eq!(start(&[3], &[1, 2, 3], false, false), (false, false, vec![3]));
+        assert_eq!(
+            start(&[3], &[1, 2, 3], false, false),
+            (false, false, vec![3])
+        );
     }
 
     #[test]
@@ -215,6 +231,9 @@ mod tests {
 
     #[test]
     fn a_reinstalled_node_does_not_count_as_having_the_ring() {
-        assert_eq!(start(&[1, 2], &[1, 2], false, false), (false, false, vec![2]));
+        assert_eq!(
+            start(&[1, 2], &[1, 2], false, false),
+            (false, false, vec![2])
+        );
     }
 }

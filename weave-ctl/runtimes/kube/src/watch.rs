@@ -63,7 +63,10 @@ impl Api {
             next_request: Instant::now(),
             has_listed: false,
         };
-        stream::unfold(watch, |mut watch| async { Some((watch.next().await, watch)) }).boxed()
+        stream::unfold(watch, |mut watch| async {
+            Some((watch.next().await, watch))
+        })
+        .boxed()
     }
 }
 
@@ -145,12 +148,14 @@ impl Watch {
     }
 
     async fn list(&mut self) -> Result<Vec<Value>> {
-        let mut is_confirmed = self.resource.optional && !self.has_listed && self.api.has_started().await;
+        let mut is_confirmed =
+            self.resource.optional && !self.has_listed && self.api.has_started().await;
         loop {
             for path in &self.resource.paths {
                 match self.api.list(path, &self.resource.fields).await {
                     Err(error) if status(&error) == Some(NOT_FOUND) => {}
-                    Err(error) if status(&error) == Some(FORBIDDEN) && self.resource.may_be_forbidden => {}
+                    Err(error)
+                        if status(&error) == Some(FORBIDDEN) && self.resource.may_be_forbidden => {}
                     listed => {
                         let (objects, version) = listed?;
                         self.position = Some((path.clone(), version));
@@ -158,7 +163,10 @@ impl Watch {
                     }
                 }
             }
-            anyhow::ensure!(self.resource.optional, "the API server does not know this kind");
+            anyhow::ensure!(
+                self.resource.optional,
+                "the API server does not know this kind"
+            );
             // A starting API server briefly answers 404 for custom kinds. So that no objects are dropped by mistake, a kind
             // counts as missing only at the second 404, except in the first list of a server that has started.
             if is_confirmed {

@@ -27,7 +27,8 @@ pub(crate) fn directory(variable: &str, default: &str) -> PathBuf {
 /// # Errors
 /// If the daemon does not run, ends before its response is complete, or (`WouldBlock`) does not respond in time.
 pub(crate) fn request(body: &[u8]) -> io::Result<Response> {
-    let mut stream = UnixStream::connect(directory("WEAVE_RUN_DIR", "/run/weave").join("control.sock"))?;
+    let mut stream =
+        UnixStream::connect(directory("WEAVE_RUN_DIR", "/run/weave").join("control.sock"))?;
     stream.set_read_timeout(Some(TIMEOUT))?;
     let length = body.len();
     let head = format!(
@@ -36,7 +37,8 @@ pub(crate) fn request(body: &[u8]) -> io::Result<Response> {
     stream.write_all(&[head.as_bytes(), body].concat())?;
     let mut response = String::new();
     stream.read_to_string(&mut response)?;
-    parse(&response).ok_or_else(|| io::Error::new(io::ErrorKind::UnexpectedEof, "the response is incomplete"))
+    parse(&response)
+        .ok_or_else(|| io::Error::new(io::ErrorKind::UnexpectedEof, "the response is incomplete"))
 }
 
 fn parse(response: &str) -> Option<Response> {

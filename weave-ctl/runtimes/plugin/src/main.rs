@@ -16,8 +16,7 @@ use std::process::ExitCode;
 use daemon::Response;
 
 /// Response to VERSION, which needs no daemon.
-const VERSION: &str =
-    r#"{"cniVersion":"1.1.0","supportedVersions":["0.1.0","0.2.0","0.3.0","0.3.1","0.4.0","1.0.0","1.1.0"]}"#;
+const VERSION: &str = r#"{"cniVersion":"1.1.0","supportedVersions":["0.1.0","0.2.0","0.3.0","0.3.1","0.4.0","1.0.0","1.1.0"]}"#;
 /// Variables of CNI that the daemon needs.
 const VARIABLES: [&str; 5] = [
     "CNI_COMMAND",
@@ -79,7 +78,10 @@ impl Call {
             variables.extend(given);
             command
         } else {
-            let Some(command) = args.get(1).filter(|arg| !os_str_bytes(arg).starts_with(b"-")) else {
+            let Some(command) = args
+                .get(1)
+                .filter(|arg| !os_str_bytes(arg).starts_with(b"-"))
+            else {
                 return Ok(None);
             };
             variables.push(("NETAVARK_COMMAND", command.clone()));
@@ -112,7 +114,8 @@ impl Call {
     /// podman never repeats a failed DEL.
     fn request(&self) -> io::Result<Response> {
         let response = daemon::request(&self.body)?;
-        let is_postponed = self.is_detach() && response.body.contains(&format!("\"code\": {TRY_AGAIN}"));
+        let is_postponed =
+            self.is_detach() && response.body.contains(&format!("\"code\": {TRY_AGAIN}"));
         if response.status == 503 || is_postponed {
             return Err(io::Error::other(response.body));
         }

@@ -10,7 +10,10 @@ use super::daemon::directory;
 /// Saves a request durably. The same request has the same file, so that repetitions take no space.
 pub(crate) fn save(body: &[u8]) -> io::Result<()> {
     let directory = directory("WEAVE_DATA_DIR", "/var/lib/weave").join("cni");
-    DirBuilder::new().recursive(true).mode(0o700).create(&directory)?;
+    DirBuilder::new()
+        .recursive(true)
+        .mode(0o700)
+        .create(&directory)?;
     let mut hasher = DefaultHasher::new();
     body.hash(&mut hasher);
     let file = directory.join(format!("{:016x}.detach", hasher.finish()));

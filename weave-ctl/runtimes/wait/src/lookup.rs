@@ -31,7 +31,11 @@ pub(crate) fn find_program(name: &[u8]) -> Result<CString, String> {
         return Err(failed(NOT_FOUND));
     }
     for directory in path.as_bytes().split(|b| *b == b':') {
-        let directory = if directory.is_empty() { b"." } else { directory };
+        let directory = if directory.is_empty() {
+            b"."
+        } else {
+            directory
+        };
         let file = [directory, b"/", name].concat();
         if check(&file).is_ok()
             && let Ok(file) = CString::new(file)
@@ -58,9 +62,9 @@ pub(crate) fn format_error(error: &io::Error) -> String {
     // Go omits the error number and starts with a lower-case letter.
     let text = text.split(" (os error").next().unwrap_or_default();
     let mut letters = text.chars();
-    letters
-        .next()
-        .map_or_else(String::new, |first| first.to_lowercase().chain(letters).collect())
+    letters.next().map_or_else(String::new, |first| {
+        first.to_lowercase().chain(letters).collect()
+    })
 }
 
 /// Quotes a name and escapes special characters.

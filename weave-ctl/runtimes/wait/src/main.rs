@@ -82,8 +82,8 @@ fn wait(condition: &Condition) -> Result<(), String> {
     // Subscribes before the first check, so that no change is missed.
     let network = Network::subscribe().map_err(|e| format!("cannot watch the network: {e}"))?;
     loop {
-        let is_ready =
-            network::is_up() && (*condition == Condition::InterfaceOnly || network.has_multicast_route()?);
+        let is_ready = network::is_up()
+            && (*condition == Condition::InterfaceOnly || network.has_multicast_route()?);
         if is_ready {
             return Ok(());
         }

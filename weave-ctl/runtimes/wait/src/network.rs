@@ -84,7 +84,14 @@ fn netlink(groups: u32) -> io::Result<OwnedFd> {
 
 fn receive(socket: &OwnedFd, buffer: &mut [u8]) -> io::Result<usize> {
     // SAFETY: the buffer has the given length and outlives the call.
-    let got = unsafe { libc::recv(socket.as_raw_fd(), buffer.as_mut_ptr().cast(), buffer.len(), 0) };
+    let got = unsafe {
+        libc::recv(
+            socket.as_raw_fd(),
+            buffer.as_mut_ptr().cast(),
+            buffer.len(),
+            0,
+        )
+    };
     usize::try_from(got).map_err(|_| io::Error::last_os_error())
 }
 
@@ -99,7 +106,14 @@ fn multicast_route() -> io::Result<bool> {
     put(&mut request, 6, &flags.to_ne_bytes());
     put(&mut request, 16, &[libc::AF_INET as u8]);
     // SAFETY: the request has the given length and outlives the call.
-    let sent = unsafe { libc::send(socket.as_raw_fd(), request.as_ptr().cast(), request.len(), 0) };
+    let sent = unsafe {
+        libc::send(
+            socket.as_raw_fd(),
+            request.as_ptr().cast(),
+            request.len(),
+            0,
+        )
+    };
     if sent < 0 {
         return Err(io::Error::last_os_error());
     }

@@ -56,9 +56,11 @@ impl Fault {
     }
 
     pub(super) fn of_denial(side: &Side) -> Self {
-        let near_miss = side.near_miss.as_ref().map(|miss| format!("near miss: {miss}"));
-        let advice =
-            "change the policy or the label that blocks it; 'weave policy show CONTAINER' lists all rules";
+        let near_miss = side
+            .near_miss
+            .as_ref()
+            .map(|miss| format!("near miss: {miss}"));
+        let advice = "change the policy or the label that blocks it; 'weave policy show CONTAINER' lists all rules";
         Self::new(
             Cause::of_denial(side),
             side.summary(),

@@ -4,7 +4,9 @@ use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
 use std::time::{Duration, Instant};
 
-use weave_inspect::messages::{ClusterView, Host, Outcome, PathKind, Probe, RunProbe, Test, Wanted};
+use weave_inspect::messages::{
+    ClusterView, Host, Outcome, PathKind, Probe, RunProbe, Test, Wanted,
+};
 
 use super::trace::Pair;
 use crate::Failure;
@@ -45,7 +47,9 @@ pub(super) async fn open_paths(
 ) -> Result<ClusterView, Failure> {
     let mut opening = Vec::new();
     for hosts in BTreeSet::from_iter(pairs.iter().filter_map(Pair::hosts)) {
-        if path(&view, hosts) == Some(PathKind::Idle) && request(client, &view, hosts).await.is_some() {
+        if path(&view, hosts) == Some(PathKind::Idle)
+            && request(client, &view, hosts).await.is_some()
+        {
             opening.push(hosts);
             opening.push([hosts[1], hosts[0]]);
         }

@@ -11,8 +11,8 @@ use std::time::Instant;
 use tokio::sync::Mutex;
 use weave_doctor::Code;
 use weave_inspect::messages::{
-    ClusterView, Container, ContainerState, Host, Kind, Outcome as Probed, Probe, RunProbe, Silence, Test,
-    Wanted,
+    ClusterView, Container, ContainerState, Host, Kind, Outcome as Probed, Probe, RunProbe,
+    Silence, Test, Wanted,
 };
 use weave_inspect::resolve::Unresolved;
 use weave_inspect::services::Call;
@@ -52,7 +52,12 @@ impl Pair {
     }
 
     /// Puts the addresses on a shared network first.
-    fn new(client: &Container, server: Option<&Container>, mut targets: Vec<IpAddr>, port: Port) -> Self {
+    fn new(
+        client: &Container,
+        server: Option<&Container>,
+        mut targets: Vec<IpAddr>,
+        port: Port,
+    ) -> Self {
         let Some(server) = server else {
             return Self {
                 client: client.clone(),
@@ -89,7 +94,11 @@ pub(super) struct LaterView(Mutex<Option<(Instant, Arc<ClusterView>)>>);
 
 impl LaterView {
     /// Runs `query` unless another has started since `lost_at`. An older one may know nothing of the loss.
-    async fn since(&self, lost_at: Instant, query: impl Future<Output = ClusterView>) -> Arc<ClusterView> {
+    async fn since(
+        &self,
+        lost_at: Instant,
+        query: impl Future<Output = ClusterView>,
+    ) -> Arc<ClusterView> {
         let mut latest = self.0.lock().await;
         if let Some((started, view)) = &*latest
             && *started >= lost_at
@@ -143,7 +152,12 @@ impl<'a> Trace<'a> {
     }
 
     /// As [`Self::pairs`], for clients to which the destination means the same.
-    fn pairs_to(&self, clients: &[Container], meaning: &Meaning, port: Port) -> Result<Vec<Pair>, Fault> {
+    fn pairs_to(
+        &self,
+        clients: &[Container],
+        meaning: &Meaning,
+        port: Port,
+    ) -> Result<Vec<Pair>, Fault> {
         let near = clients.first().map(|one| one.end.namespace.as_str());
         let to = meaning.text.as_str();
         let found = match meaning.servers.as_slice() {
@@ -172,7 +186,8 @@ impl<'a> Trace<'a> {
     }
 
     fn is_outside_name(&self, text: &str) -> bool {
-        text.parse::<Hostname>().is_ok() && matches!(self.view.resolve(text, None), Err(Unresolved::Unknown))
+        text.parse::<Hostname>().is_ok()
+            && matches!(self.view.resolve(text, None), Err(Unresolved::Unknown))
     }
 
     /// Has the client look up a name, which also lets its egress rules for that name take effect.
@@ -180,7 +195,10 @@ impl<'a> Trace<'a> {
         let (Some(host), Some(own)) = (self.host_of(client)?, client.addresses.first()) else {
             return Ok(Vec::new());
         };
-        match self.probe(host, *own, Test::Resolve(name.to_owned())).await? {
+        match self
+            .probe(host, *own, Test::Resolve(name.to_owned()))
+            .await?
+        {
             Probed::Resolved(addresses) => Ok(addresses),
             Probed::Unreachable(why) => {
                 let what = format!("{} cannot look up {name}: {why}", client.end);
@@ -250,7 +268,9 @@ impl<'a> Trace<'a> {
 
     pub(super) async fn attempt(mut self, pair: Pair) -> Attempt {
         let result = match &pair.call {
-            None if pair.server.is_none() && pair.targets.is_empty() => self.follow_name(pair).await,
+            None if pair.server.is_none() && pair.targets.is_empty() => {
+                self.follow_name(pair).await
+            }
             Some((call, port)) => self.follow_call(&pair, call, *port).await,
             None => self.follow(&pair).await,
         };
@@ -306,7 +326,8 @@ impl<'a> Trace<'a> {
         }
         // The kernel of a host forwards without its daemon, so only lost packets show that it is down.
         let last = server.map(|one| self.host_of(one)).transpose();
-        let (last, down) = last.map_or_else(|fault| (None, Some(fault)), |host| (host.flatten(), None));
+        let (last, down) =
+            last.map_or_else(|fault| (None, Some(fault)), |host| (host.flatten(), None));
         let (source, target) = self.route((first, client), targets, server).await?;
         self.policy(first, pair, source, target).await?;
         let peer = server.and_then(|one| self.view.names().find(|(_, name)| *name == one.host));
@@ -317,7 +338,9 @@ impl<'a> Trace<'a> {
         }
 
         let name = server.map_or_else(|| target.to_string(), |one| one.end.to_string());
-        let sent = self.probe(first, source, Test::Send { to: target, port }).await?;
+        let sent = self
+            .probe(first, source, Test::Send { to: target, port })
+            .await?;
         if let Some(down) = down
             && !matches!(sent, Probed::Answered { .. } | Probed::Refused)
         {
@@ -326,12 +349,15 @@ impl<'a> Trace<'a> {
         let mut listeners = None;
         if let Some(host) = last
             && has_ports(port.protocol)
-            && let Ok(Probed::Listeners(all)) = self.probe(host, target, Test::Listeners(port.protocol)).await
+            && let Ok(Probed::Listeners(all)) = self
+                .probe(host, target, Test::Listeners(port.protocol))
+                .await
         {
             listeners = Some(all);
         }
-        let serves =
-            |one: &SocketAddr| one.port() == port.number && (one.ip().is_unspecified() || one.ip() == target);
+        let serves = |one: &SocketAddr| {
+            one.port() == port.number && (one.ip().is_unspecified() || one.ip() == target)
+        };
         let listens = listeners.as_ref().map(|all| all.iter().any(serves));
         // Policy has allowed `port` above.
         let may_echo = port == ECHO
@@ -349,7 +375,9 @@ impl<'a> Trace<'a> {
         };
         let lost = async |what| Err(self.silence(what, [Some(first), last]).await);
         let summary = match sent {
-            Probed::Answered { micros, .. } => format!("{name} answers on {port} in {}", latency(micros)),
+            Probed::Answered { micros, .. } => {
+                format!("{name} answers on {port} in {}", latency(micros))
+            }
             Probed::Refused if listens == Some(true) => {
                 let what = format!("{name} listens on {port}, but refuses the connection");
                 let run = "check the firewall inside that container, and whether the server listens for this version of IP";
@@ -360,15 +388,23 @@ impl<'a> Trace<'a> {
                 return Err(nothing_listens(&name, port, listeners));
             }
             Probed::Silence { .. } if port.protocol == UDP && listens == Some(true) => {
-                if may_echo && matches!(echo().await?, Probed::Silence { .. } | Probed::Unreachable(_)) {
-                    let what = format!("{name} listens on {port}, but answers neither that nor ICMP");
+                if may_echo
+                    && matches!(
+                        echo().await?,
+                        Probed::Silence { .. } | Probed::Unreachable(_)
+                    )
+                {
+                    let what =
+                        format!("{name} listens on {port}, but answers neither that nor ICMP");
                     return lost(what).await;
                 }
                 format!(
                     "{name} listens on {port}, and weave lets it pass; whether the datagram has arrived is unknown, as it got no answer"
                 )
             }
-            Probed::Unreachable(why) => return lost(format!("{name} cannot be reached: {why}")).await,
+            Probed::Unreachable(why) => {
+                return lost(format!("{name} cannot be reached: {why}")).await;
+            }
             _ => return lost(format!("{name} does not answer on {port}")).await,
         };
         let size = match server {
@@ -406,14 +442,24 @@ impl<'a> Trace<'a> {
                 let what = format!("no container or host is called {text}");
                 let mut fault = match self.refusal() {
                     Some(refusal) => Fault {
-                        what: format!("{what}, but a host is missing from the cluster: {}", refusal.what),
+                        what: format!(
+                            "{what}, but a host is missing from the cluster: {}",
+                            refusal.what
+                        ),
                         ..refusal
                     },
-                    None => Fault::new(Cause::UnknownName, what, ["see 'weave ls' and 'weave hosts'"]),
+                    None => Fault::new(
+                        Cause::UnknownName,
+                        what,
+                        ["see 'weave ls' and 'weave hosts'"],
+                    ),
                 };
-                fault
-                    .run
-                    .extend(self.view.gaps().iter().map(|gap| format!("it may be on {gap}")));
+                fault.run.extend(
+                    self.view
+                        .gaps()
+                        .iter()
+                        .map(|gap| format!("it may be on {gap}")),
+                );
                 Err(fault)
             }
         }
@@ -433,7 +479,11 @@ impl<'a> Trace<'a> {
     /// Returns the host of a container; `None` if that runs Weave Net.
     fn host_of(&self, container: &Container) -> Result<Option<&'a Host>, Fault> {
         let has = |host: &&Host| host.name == container.host;
-        let silent = self.view.silent.iter().find(|host| host.name == container.host);
+        let silent = self
+            .view
+            .silent
+            .iter()
+            .find(|host| host.name == container.host);
         match (self.view.hosts.iter().find(has), silent) {
             (None, Some(host)) if host.why != Silence::WeaveNet => {
                 let name = &host.name;
@@ -493,8 +543,7 @@ impl<'a> Trace<'a> {
                 return Fault::new(Cause::ForgedSource, what, &one.run);
             }
         }
-        let run =
-            "check that the target exists and has no firewall of its own, then run 'weave doctor --all'";
+        let run = "check that the target exists and has no firewall of its own, then run 'weave doctor --all'";
         Fault::new(Cause::NoAnswer, what, [run])
     }
 }
@@ -502,15 +551,18 @@ impl<'a> Trace<'a> {
 /// Probes cannot detect a paused container, because its kernel still accepts connections. The address of a disconnected one
 /// may answer for another container.
 fn ensure_usable(container: &Container) -> Result<(), Fault> {
-    let Container { end, host, state, .. } = container;
+    let Container {
+        end, host, state, ..
+    } = container;
     match state {
         ContainerState::Paused => {
             let run = format!("run 'docker unpause {}' on {host}", end.name);
             Err(Fault::new(Cause::Paused, format!("{end} is paused"), [run]))
         }
         ContainerState::Disconnected => {
-            let what =
-                format!("{end} is disconnected, as the ephemeral host {host} has no lease for its address");
+            let what = format!(
+                "{end} is disconnected, as the ephemeral host {host} has no lease for its address"
+            );
             Err(Fault::new(
                 Cause::Disconnected,
                 what,
@@ -553,7 +605,9 @@ fn nothing_listens(name: &str, port: Port, listeners: Option<Vec<SocketAddr>>) -
     let ports = std::collections::BTreeSet::from_iter(all.iter().map(SocketAddr::port));
     let ports = Vec::from_iter(ports.iter().take(10).map(u16::to_string)).join(", ");
     let run = match other {
-        Some(address) => format!("the server listens only on {address}: make it listen on all addresses"),
+        Some(address) => {
+            format!("the server listens only on {address}: make it listen on all addresses")
+        }
         None if ports.is_empty() => "start the server".to_owned(),
         None => format!("start the server, or use a port on which it listens: {ports}"),
     };
@@ -581,6 +635,9 @@ mod tests {
         let first = later.since(lost_at, query()).await;
         assert!(Arc::ptr_eq(&first, &later.since(lost_at, query()).await));
         let afterwards = Instant::now() + std::time::Duration::from_secs(1);
-        assert!(!Arc::ptr_eq(&first, &later.since(afterwards, query()).await));
+        assert!(!Arc::ptr_eq(
+            &first,
+            &later.since(afterwards, query()).await
+        ));
     }
 }

@@ -104,7 +104,11 @@ fn check_arp_limit(hosts: u8) -> Result<()> {
 
 /// Returns the table's row for one cluster.
 fn measure(arguments: &Arguments, keys: Keys, hosts: u8) -> Result<String> {
-    let has_keys = if keys == Keys::With { "with" } else { "without" };
+    let has_keys = if keys == Keys::With {
+        "with"
+    } else {
+        "without"
+    };
     heading(&format!("{hosts} hosts {has_keys} keys"));
     let lab = plan(arguments, hosts)?.build(&format!("bench-cluster{hosts}"))?;
     let start = Instant::now();
@@ -131,12 +135,16 @@ fn measure(arguments: &Arguments, keys: Keys, hosts: u8) -> Result<String> {
 }
 
 fn plan(arguments: &Arguments, hosts: u8) -> Result<Plan> {
-    let plan = paths::for_benchmark(Plan::mesh(hosts)).options(Options::new().arg(ALLOW_INSPECTION));
+    let plan =
+        paths::for_benchmark(Plan::mesh(hosts)).options(Options::new().arg(ALLOW_INSPECTION));
     let Some(binary) = &arguments.binary else {
         return Ok(plan);
     };
     // The lab recognises daemons by the name of their process.
-    ensure!(binary.ends_with("weave-ctl"), "the file must be called weave-ctl");
+    ensure!(
+        binary.ends_with("weave-ctl"),
+        "the file must be called weave-ctl"
+    );
     let path = binary.canonicalize();
     Ok(plan.binary(path.with_context(|| binary.display().to_string())?))
 }
@@ -149,7 +157,14 @@ fn launch(lab: &Lab, keys: Keys) -> Result<Vec<(Container, Ipv4Addr)>> {
     let token = if keys == Keys::With {
         start_with_keys(creator, &["init"])?;
         let uses = lab.hosts().len().to_string();
-        let invite = ["invite", "--token-only", "--uses", &uses, "--address", &address];
+        let invite = [
+            "invite",
+            "--token-only",
+            "--uses",
+            &uses,
+            "--address",
+            &address,
+        ];
         Some(creator.weave(&invite)?.ok()?)
     } else {
         creator.launch(&[])?;
@@ -184,8 +199,16 @@ fn start_with_keys(host: &Host, command: &[&str]) -> Result<()> {
 fn idle(lab: &Lab, time: Duration) -> Result<Idle> {
     let hosts = lab.hosts().len();
     let daemons = daemons(lab);
-    ensure!(daemons.len() == hosts, "{} of {hosts} daemons run", daemons.len());
-    let mut processes = Vec::from_iter(lab.hosts().iter().flat_map(|host| netns::pids(host.netns())));
+    ensure!(
+        daemons.len() == hosts,
+        "{} of {hosts} daemons run",
+        daemons.len()
+    );
+    let mut processes = Vec::from_iter(
+        lab.hosts()
+            .iter()
+            .flat_map(|host| netns::pids(host.netns())),
+    );
     // A daemon's child may end at any time, and then counts for the daemon.
     processes.retain(|pid| {
         fs::read_to_string(format!("/proc/{pid}/comm")).is_ok_and(|name| name.starts_with("weave"))
@@ -208,8 +231,17 @@ fn idle(lab: &Lab, time: Duration) -> Result<Idle> {
 /// Returns the bytes that the underlay has received from each host.
 fn sent_bytes(lab: &Lab) -> Result<Vec<f64>> {
     let devices = netns::run_in(&lab.underlay(), &["cat", "/proc/net/dev"])?.ok()?;
-    let ports = devices.lines().filter(|line| line.trim_start().starts_with('p'));
-    let received = |line: &str| line.split_once(':')?.1.split_whitespace().next()?.parse().ok();
+    let ports = devices
+        .lines()
+        .filter(|line| line.trim_start().starts_with('p'));
+    let received = |line: &str| {
+        line.split_once(':')?
+            .1
+            .split_whitespace()
+            .next()?
+            .parse()
+            .ok()
+    };
     ports
         .map(|line| received(line).with_context(|| format!("no counter in {line:?}")))
         .collect()
@@ -227,7 +259,9 @@ fn query(lab: &Lab, command: &[&str]) -> Result<String> {
     for finding in answer["findings"].as_array().into_iter().flatten().take(5) {
         println!("doctor: {}", finding["what"]);
     }
-    let silent = answer["silent"].as_array().with_context(|| output.to_string())?;
+    let silent = answer["silent"]
+        .as_array()
+        .with_context(|| output.to_string())?;
     Ok(match silent.len() {
         0 => format!("{seconds:.1}"),
         silent => format!("{seconds:.1}, {silent} silent"),
@@ -268,11 +302,20 @@ fn first_pings(containers: &[(Container, Ipv4Addr)]) -> Result<(usize, usize)> {
     let mut pairs: Vec<_> = (0..containers.len())
         .flat_map(|a| (0..a).map(move |b| (a, b)))
         .collect();
-    let (mut random, count, mut answered) = (Random::new(1), pairs.len().min(2 * containers.len()), 0);
+    let (mut random, count, mut answered) =
+        (Random::new(1), pairs.len().min(2 * containers.len()), 0);
     for _ in 0..count {
         let (a, b) = pairs.swap_remove(random.below(pairs.len() as u64) as usize);
         let (from, to) = if random.chance(50) { (a, b) } else { (b, a) };
-        let ping = ["ping", "-n", "-c", "1", "-W", "2", &containers[to].1.to_string()];
+        let ping = [
+            "ping",
+            "-n",
+            "-c",
+            "1",
+            "-W",
+            "2",
+            &containers[to].1.to_string(),
+        ];
         match containers[from].0.exec(&ping)?.ok() {
             Ok(_) => answered += 1,
             Err(_) => println!("no answer from host {} to host {}", to + 1, from + 1),

@@ -161,7 +161,13 @@ fn calls(candidates: &[Candidate<'_>; 2], rounds: usize, group: usize) -> Result
     let commands = ["VERSION", "ADD", "DEL"];
     let mut times: [[Times; 3]; 2] = Default::default();
     for _ in 0..rounds {
-        for (Candidate { runtime, config, .. }, times) in candidates.iter().zip(&mut times) {
+        for (
+            Candidate {
+                runtime, config, ..
+            },
+            times,
+        ) in candidates.iter().zip(&mut times)
+        {
             let pods = pod_churn::create(runtime.host(), BATCH)?;
             for (command, times) in commands.iter().zip(times) {
                 times.measure(&pods, group, |pod: &Container| {
@@ -182,7 +188,9 @@ fn pods(candidates: &[Candidate<'_>; 2], count: usize) -> Result<()> {
     for (Candidate { runtime, .. }, [starts, removals]) in candidates.iter().zip(&mut times) {
         let containerd = Containerd::start(runtime.host(), runtime.bin(), &runtime.conf())?;
         containerd.run_pod("warm-up", &[])?;
-        let ids = starts.measure(&names, CRI_CONCURRENCY, |name| containerd.run_pod(name, &[]))?;
+        let ids = starts.measure(&names, CRI_CONCURRENCY, |name| {
+            containerd.run_pod(name, &[])
+        })?;
         removals.measure(&ids, CRI_CONCURRENCY, |id| containerd.remove_pod(id))?;
     }
     print_rows(

@@ -159,8 +159,18 @@ fn kinds(names: u32) -> [Kind; 4] {
     }
     [
         kind("local name", local, names, 0),
-        kind("missing name", |i| format!("missing{i}.weave.local"), names, 0),
-        kind("forwarded name, kept", |i| format!("kept{i}.example"), 1000, 300),
+        kind(
+            "missing name",
+            |i| format!("missing{i}.weave.local"),
+            names,
+            0,
+        ),
+        kind(
+            "forwarded name, kept",
+            |i| format!("kept{i}.example"),
+            1000,
+            300,
+        ),
         kind(
             "forwarded name, asked for each time",
             |i| format!("new{i}.example"),
@@ -199,7 +209,9 @@ pub(super) fn dnsmasq(host: &Host, listen: &str, extra_args: &[&str]) -> Result<
     let started = host.spawn(&[&common_args[..], extra_args].concat())?;
     wait_for("dnsmasq to listen", GRACE_PERIOD, || {
         let sockets = host.exec(&["ss", "-Hlnup"])?.ok()?;
-        Ok(sockets.contains(&format!("pid={},", started.pid())).then_some(()))
+        Ok(sockets
+            .contains(&format!("pid={},", started.pid()))
+            .then_some(()))
     })?;
     Ok(started)
 }
@@ -236,7 +248,11 @@ fn start_dnsmasq(host: &Host, names: u32, directory: &Path) -> Result<Background
 fn put(number: u32) -> Request {
     Request {
         method: "PUT",
-        path: format!("/name/{number:064x}/{}?fqdn={}", address(number), local(number)),
+        path: format!(
+            "/name/{number:064x}/{}?fqdn={}",
+            address(number),
+            local(number)
+        ),
     }
 }
 
@@ -255,7 +271,10 @@ fn register(host: &Host, names: u32) -> Result<f64> {
     let good = answers
         .filter(|answer| (200..300).contains(&answer.status))
         .count();
-    ensure!(good == names as usize, "{good} of {names} names were registered");
+    ensure!(
+        good == names as usize,
+        "{good} of {names} names were registered"
+    );
     Ok(f64::from(names) / done.seconds)
 }
 
@@ -264,7 +283,12 @@ fn measure_propagation(host: &Host, other: &Host, number: u32) -> Result<f64> {
     let start = Instant::now();
     let request = put(number);
     netns::inside(host.netns(), || {
-        load::request(CONTROL.parse()?, request.method, &request.path, GRACE_PERIOD)
+        load::request(
+            CONTROL.parse()?,
+            request.method,
+            &request.path,
+            GRACE_PERIOD,
+        )
     })?;
     // DNS header with one question and the flag "recursion desired". The name, type A and class IN follow.
     let mut query = b"\x12\x34\x01\0\0\x01\0\0\0\0\0\0".to_vec();
@@ -324,7 +348,11 @@ fn measure(host: &Host, server: &str, queries: &str, seconds: u64) -> Result<Sam
     };
     Ok(Sample {
         rate: number(&fast, "Queries per second:")?,
-        lost: number(fast.split_once("Queries lost:").map_or("", |(_, rest)| rest), "(")?,
+        lost: number(
+            fast.split_once("Queries lost:")
+                .map_or("", |(_, rest)| rest),
+            "(",
+        )?,
         p50: percentile(50),
         p99: percentile(99),
     })

@@ -97,7 +97,9 @@ pub fn run(arguments: &Arguments) -> Result<()> {
         "modprobe -q aesni_intel; {current_exe} {} --inside",
         options.join(" ")
     );
-    let status = machine.stream(&command, Duration::from_secs(3600), |line| println!("{line}"))?;
+    let status = machine.stream(&command, Duration::from_secs(3600), |line| {
+        println!("{line}")
+    })?;
     ensure!(status == 0, "the measurement has failed");
     Ok(())
 }
@@ -129,9 +131,13 @@ fn print_rows(rows: Rows) -> Result<()> {
         }
         Rows::NatT => nat_t(),
         Rows::EspLowId => low_short_id(),
-        Rows::EspNoOffload => {
-            without_offload(|| weave(encrypted(), "fastdp", both_links("ESP without esp4_offload")))
-        }
+        Rows::EspNoOffload => without_offload(|| {
+            weave(
+                encrypted(),
+                "fastdp",
+                both_links("ESP without esp4_offload"),
+            )
+        }),
         Rows::VxlanEsp => {
             without_offload(|| vxlan_with_esp("kernel vxlan with ESP, without esp4_offload"))?;
             shell::run(Command::new("modprobe").arg("esp4_offload"))?;
@@ -254,12 +260,24 @@ fn wireguard() -> Result<()> {
 }
 
 /// Launches two hosts, and calls `measure` with a container of the first once they use this overlay.
-fn weave(options: Options, overlay: &str, measure: impl Fn(&Lab, &Container) -> Result<()>) -> Result<()> {
-    launched(plan().options(options).build("count-weave")?, overlay, measure)
+fn weave(
+    options: Options,
+    overlay: &str,
+    measure: impl Fn(&Lab, &Container) -> Result<()>,
+) -> Result<()> {
+    launched(
+        plan().options(options).build("count-weave")?,
+        overlay,
+        measure,
+    )
 }
 
 /// As [`weave`], for a lab that exists already.
-fn launched(lab: Lab, overlay: &str, measure: impl Fn(&Lab, &Container) -> Result<()>) -> Result<()> {
+fn launched(
+    lab: Lab,
+    overlay: &str,
+    measure: impl Fn(&Lab, &Container) -> Result<()>,
+) -> Result<()> {
     lab.launch_all(&[])?;
     let (first, second) = (lab.host(1)?, lab.host(2)?);
     first.wait_connection_to(second, &["established", overlay])?;
@@ -301,8 +319,9 @@ fn between(name: &str, from: &Container, to: &Container, address: Ipv4Addr) -> R
 /// Measures the path between two network namespaces, and prints its row.
 fn row(name: &str, from: &str, to: &str, address: IpAddr) -> Result<()> {
     let target = (address, 5400);
-    let (receiver, listener) =
-        netns::inside(to, || Ok((UdpSocket::bind(target)?, TcpListener::bind(target)?)))?;
+    let (receiver, listener) = netns::inside(to, || {
+        Ok((UdpSocket::bind(target)?, TcpListener::bind(target)?))
+    })?;
     // Nothing reads during a write, and single segments would fill the default buffer.
     super::udp::enlarge_receive_buffer(&listener);
     let (sender, client) = netns::inside(from, || {
@@ -329,7 +348,8 @@ fn row(name: &str, from: &str, to: &str, address: IpAddr) -> Result<()> {
         // The receiver discards the data, as its copy is the same on all paths.
         let flags = libc::MSG_TRUNC | libc::MSG_WAITALL;
         // SAFETY: the buffer has the given length.
-        let received = unsafe { libc::recv(server.as_raw_fd(), large.as_mut_ptr().cast(), LARGE, flags) };
+        let received =
+            unsafe { libc::recv(server.as_raw_fd(), large.as_mut_ptr().cast(), LARGE, flags) };
         ensure!(
             received == LARGE as isize,
             "the connection on the path {name:?} has failed"

@@ -71,11 +71,19 @@ impl Times {
 
 impl Path {
     /// Starts the servers at the receiving end, pinned to the receiver's core.
-    pub fn new(name: &'static str, from: &str, to: &str, address: impl Into<IpAddr>) -> Result<Self> {
+    pub fn new(
+        name: &'static str,
+        from: &str,
+        to: &str,
+        address: impl Into<IpAddr>,
+    ) -> Result<Self> {
         let address = address.into();
         let current_exe = std::env::current_exe()?;
-        let current_exe = current_exe.to_str().context("the path of xtask is not UTF-8")?;
-        let [pingpong, udp] = [PINGPONG, UDP].map(|port| SocketAddr::new(address, port).to_string());
+        let current_exe = current_exe
+            .to_str()
+            .context("the path of xtask is not UTF-8")?;
+        let [pingpong, udp] =
+            [PINGPONG, UDP].map(|port| SocketAddr::new(address, port).to_string());
         let commands: [(&[&str], u16); 3] = [
             (&["iperf3", "-s"], IPERF),
             (&[current_exe, "pingpong-server", &pingpong], PINGPONG),
@@ -134,21 +142,34 @@ impl Path {
             streams.to_string(),
             times.tcp.to_string(),
         );
-        let args = ["iperf3", "-J", "-c", &address, "-P", &streams, "-t", &seconds];
+        let args = [
+            "iperf3", "-J", "-c", &address, "-P", &streams, "-t", &seconds,
+        ];
         let report: Value = serde_json::from_str(&self.run(&args)?)?;
         let sum = &report["end"]["sum_received"];
-        let rate = sum["bits_per_second"].as_f64().context("iperf3 gave no rate")?;
+        let rate = sum["bits_per_second"]
+            .as_f64()
+            .context("iperf3 gave no rate")?;
         let bytes = sum["bytes"].as_f64().context("iperf3 gave no sum")?;
         Ok((rate / 1e9, bytes * 8.0 / 1e9))
     }
 
-    fn run_helper<T: DeserializeOwned>(&self, task: &[&str], port: u16, milliseconds: u64) -> Result<T> {
+    fn run_helper<T: DeserializeOwned>(
+        &self,
+        task: &[&str],
+        port: u16,
+        milliseconds: u64,
+    ) -> Result<T> {
         let current_exe = std::env::current_exe()?;
         let (target, time) = (
             SocketAddr::new(self.address, port).to_string(),
             milliseconds.to_string(),
         );
-        let mut args = vec![current_exe.to_str().context("the path of xtask is not UTF-8")?];
+        let mut args = vec![
+            current_exe
+                .to_str()
+                .context("the path of xtask is not UTF-8")?,
+        ];
         args.extend(task);
         args.extend([target.as_str(), time.as_str()]);
         Ok(serde_json::from_str(&self.run(&args)?)?)
@@ -201,9 +222,12 @@ pub fn warm_up(from: &str, address: impl Into<IpAddr>) -> Result<()> {
         &format!("an answer from {address}"),
         Duration::from_secs(60),
         || {
-            netns::run_in(from, &["ping", "-n", "-c", "1", "-W", "1", &address.to_string()])?
-                .ok()
-                .map(Some)
+            netns::run_in(
+                from,
+                &["ping", "-n", "-c", "1", "-W", "1", &address.to_string()],
+            )?
+            .ok()
+            .map(Some)
         },
     )
     .map(drop)

@@ -42,7 +42,8 @@ pub fn run(arguments: &Arguments) -> Result<()> {
     println!("{}", super::machine()?);
     heading(&format!("{} neighbours", arguments.peers));
     let start = Instant::now();
-    let lab = super::paths::for_benchmark(Plan::mesh(arguments.peers + 1)).build("bench-metrics")?;
+    let lab =
+        super::paths::for_benchmark(Plan::mesh(arguments.peers + 1)).build("bench-metrics")?;
     let (scraped, others) = lab.hosts().split_first().context("no hosts")?;
     scraped.launch(&["--docker-api="])?;
     // Registered before other peers join, which would have to receive each change.
@@ -75,7 +76,9 @@ fn launch(hosts: &[Host], first: &str) -> Result<()> {
         std::thread::scope(|scope| {
             let running: Vec<_> = some
                 .iter()
-                .map(|host| scope.spawn(move || host.launch(&["--docker-api=", "--no-discovery", first])))
+                .map(|host| {
+                    scope.spawn(move || host.launch(&["--docker-api=", "--no-discovery", first]))
+                })
                 .collect();
             running
                 .into_iter()
@@ -103,7 +106,12 @@ fn register(host: &Host, names: u32) -> Result<()> {
 /// Sends the requests and returns the successful responses.
 fn send_requests(host: &Host, scripts: Vec<Vec<Request>>) -> Result<Vec<Answer>> {
     let done = netns::inside(host.netns(), || {
-        load::run(CONTROL.parse()?, &scripts, STEP_TIMEOUT, &AtomicUsize::new(0))
+        load::run(
+            CONTROL.parse()?,
+            &scripts,
+            STEP_TIMEOUT,
+            &AtomicUsize::new(0),
+        )
     })?;
     let answers = done.answers.into_iter().flatten();
     Ok(answers.filter(|a| (200..300).contains(&a.status)).collect())
@@ -122,6 +130,8 @@ fn print_results(how: &str, answers: Vec<Answer>) -> Result<()> {
             .unwrap_or(f64::NAN)
     };
     let (p50, p99, most, count) = (at(50), at(99), at(100), took.len());
-    println!("{how}: p50 {p50:.2} ms, p99 {p99:.2} ms, most {most:.2} ms ({count} scrapes of {bytes} bytes)");
+    println!(
+        "{how}: p50 {p50:.2} ms, p99 {p99:.2} ms, most {most:.2} ms ({count} scrapes of {bytes} bytes)"
+    );
     Ok(())
 }

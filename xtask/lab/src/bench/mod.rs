@@ -131,7 +131,12 @@ pub fn run(arguments: &Arguments) -> Result<()> {
             defaults(),
             fast,
         ),
-        ("weave, XDP on veth", open(), defaults().arg("--xdp=native"), fast),
+        (
+            "weave, XDP on veth",
+            open(),
+            defaults().arg("--xdp=native"),
+            fast,
+        ),
         ("sleeve", open(), defaults().no_fastdp(), sleeve),
     ]);
     let (mut labs, mut tunnels, mut memory) = (Vec::new(), Vec::new(), Vec::new());
@@ -180,7 +185,10 @@ pub fn run(arguments: &Arguments) -> Result<()> {
     labs.into_iter().chain([plain]).try_for_each(Lab::remove)?;
 
     let all = json!({"machine": machine, "throughput": report::json(&series), "launch_to_first_ping_seconds": launch, "memory": memory});
-    fs::write(target().join("bench.json"), serde_json::to_string_pretty(&all)?)?;
+    fs::write(
+        target().join("bench.json"),
+        serde_json::to_string_pretty(&all)?,
+    )?;
     let results = page::Results {
         machine,
         rivals,
@@ -192,7 +200,11 @@ pub fn run(arguments: &Arguments) -> Result<()> {
     };
     heading("Result; all samples are in target/bench.json");
     println!("{}", results.tables());
-    if arguments.write { results.write() } else { Ok(()) }
+    if arguments.write {
+        results.write()
+    } else {
+        Ok(())
+    }
 }
 
 /// Measures all paths in each round, and prints the progress.
@@ -275,7 +287,11 @@ fn machine() -> Result<String> {
     let model = model.trim_start_matches([' ', '\t', ':']);
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
     let iperf3 = process::run(Command::new("iperf3").arg("--version"), process::LIMIT)?.ok()?;
-    let iperf3 = iperf3.split_whitespace().take(2).collect::<Vec<_>>().join(" ");
+    let iperf3 = iperf3
+        .split_whitespace()
+        .take(2)
+        .collect::<Vec<_>>()
+        .join(" ");
     Ok(format!(
         "kernel {}, {cores} cores, {model}, {iperf3}",
         kernel.trim()

@@ -115,7 +115,11 @@ fn nebula(lab: &Lab, internet: &Internet<'_>, has_relay: bool) -> Result<String>
             "firewall": {"outbound": all, "inbound": all},
         });
         fs::write(format!("{files}.yml"), settings.to_string())?;
-        let daemon = host.spawn(&[&rivals::program("nebula"), "-config", &format!("{files}.yml")])?;
+        let daemon = host.spawn(&[
+            &rivals::program("nebula"),
+            "-config",
+            &format!("{files}.yml"),
+        ])?;
         // A host without UDP never gets this far.
         let _unreached = wait_for("the lighthouse", TIMEOUT, || {
             Ok(host
@@ -125,13 +129,21 @@ fn nebula(lab: &Lab, internet: &Internet<'_>, has_relay: bool) -> Result<String>
         });
         Ok(daemon)
     };
-    let _daemons = (1..).zip(lab.hosts()).map(start).collect::<Result<Vec<_>>>()?;
+    let _daemons = (1..)
+        .zip(lab.hosts())
+        .map(start)
+        .collect::<Result<Vec<_>>>()?;
     let ends = [lab.host(2)?.netns(), lab.host(3)?.netns()];
     measure(lab, internet, ends, Ipv4Addr::new(10, 77, 0, 3))
 }
 
 /// Sends packets between two network namespaces, and describes their path.
-fn measure(lab: &Lab, internet: &Internet<'_>, [from, to]: [&str; 2], address: Ipv4Addr) -> Result<String> {
+fn measure(
+    lab: &Lab,
+    internet: &Internet<'_>,
+    [from, to]: [&str; 2],
+    address: Ipv4Addr,
+) -> Result<String> {
     let relay = lab.host(1)?;
     let received = || netns::counter(relay.netns(), "eth1", netns::Counter::ReceivedBytes);
     let mut ping = std::process::Command::new("ping");

@@ -20,9 +20,17 @@ pub const INIT_SLEEVE: &str = "weave init, sleeve";
 /// Paths in the chart, with their labels and whether they are weave's.
 const BARS: [(&str, &str, bool); 7] = [
     (INIT_ESP, "weave init: encrypted in the kernel", true),
-    (KERNEL_WIREGUARD, "WireGuard: encrypted in the kernel", false),
+    (
+        KERNEL_WIREGUARD,
+        "WireGuard: encrypted in the kernel",
+        false,
+    ),
     (INIT_SLEEVE, "weave init: encrypted in userspace", true),
-    ("wireguard-go", "wireguard-go: encrypted in userspace", false),
+    (
+        "wireguard-go",
+        "wireguard-go: encrypted in userspace",
+        false,
+    ),
     ("Nebula", "Nebula: encrypted in userspace", false),
     ("weave", "weave: unencrypted", true),
     ("kernel vxlan", "Linux VXLAN: unencrypted", false),
@@ -94,9 +102,11 @@ impl Results {
             ),
             ("{launch}", format!("{median:.1} s [{min:.1}, {max:.1}]")),
         ];
-        values.iter().fold(template.to_owned(), |text, (name, value)| {
-            text.replace(name, value)
-        })
+        values
+            .iter()
+            .fold(template.to_owned(), |text, (name, value)| {
+                text.replace(name, value)
+            })
     }
 
     /// Draws a bar for the throughput of one TCP stream on each path, as a part of the native one.
@@ -111,7 +121,8 @@ impl Results {
             ))
         };
         let bars: Vec<_> = BARS.iter().rev().filter_map(bar).collect();
-        let area = SVGBackend::new(path, (720, 90 + 34 * u32::try_from(bars.len())?)).into_drawing_area();
+        let area =
+            SVGBackend::new(path, (720, 90 + 34 * u32::try_from(bars.len())?)).into_drawing_area();
         area.fill(&WHITE)?;
         let area = area.titled(
             "Throughput of one TCP stream (1.0 = the hosts' own network)",
@@ -140,8 +151,13 @@ impl Results {
                 [(0.0, row + 0.15), (ratio, row + 0.85)],
                 colour.filled(),
             ))?;
-            plot.draw(&(EmptyElement::at((0.0, row + 0.5)) + text(label.to_owned(), HPos::Right, -10)))?;
-            plot.draw(&(EmptyElement::at((ratio, row + 0.5)) + text(format!("{ratio:.2}"), HPos::Left, 6)))?;
+            plot.draw(
+                &(EmptyElement::at((0.0, row + 0.5)) + text(label.to_owned(), HPos::Right, -10)),
+            )?;
+            plot.draw(
+                &(EmptyElement::at((ratio, row + 0.5))
+                    + text(format!("{ratio:.2}"), HPos::Left, 6)),
+            )?;
         }
         Ok(area.present()?)
     }

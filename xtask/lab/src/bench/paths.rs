@@ -53,7 +53,15 @@ pub fn encrypted_kernel_tunnel(lab: &Lab) -> Result<(Container, Container, Ipv4A
     let (from, to, address) = kernel_tunnel(lab)?;
     // ESP needs room for its header, padding and tag.
     for container in [&from, &to] {
-        netns::ip(&["-n", container.netns(), "link", "set", "eth0", "mtu", "1416"])?;
+        netns::ip(&[
+            "-n",
+            container.netns(),
+            "link",
+            "set",
+            "eth0",
+            "mtu",
+            "1416",
+        ])?;
     }
     Ok((from, to, address))
 }
@@ -114,8 +122,10 @@ impl<'a> End<'a> {
         for step in steps {
             netns::ip(step)?;
         }
-        host.exec(&["bridge", "fdb", "replace", &mac, "dev", "vxc", "master", "static"])?
-            .ok()?;
+        host.exec(&[
+            "bridge", "fdb", "replace", &mac, "dev", "vxc", "master", "static",
+        ])?
+        .ok()?;
         Ok(Self {
             host,
             container,
@@ -130,7 +140,9 @@ impl<'a> End<'a> {
             .exec(&["bridge", "fdb", "append", mac, "dev", "vx", "dst", &remote])?
             .ok()?;
         self.host
-            .exec(&["bridge", "fdb", "replace", mac, "dev", "vx", "master", "static"])?
+            .exec(&[
+                "bridge", "fdb", "replace", mac, "dev", "vx", "master", "static",
+            ])?
             .ok()?;
         let address = other.address.to_string();
         #[rustfmt::skip]

@@ -76,7 +76,10 @@ fn weave(name: &'static str, lab: &Lab, rules: u32) -> Result<Path> {
         .iter()
         .try_for_each(|host| host.wait_connections(1, "established fastdp"))?;
     let mut documents = only_between("client", "server", PORTS.0);
-    for (document, (section, peers)) in documents.iter_mut().zip([("egress", "to"), ("ingress", "from")]) {
+    for (document, (section, peers)) in documents
+        .iter_mut()
+        .zip([("egress", "to"), ("ingress", "from")])
+    {
         let mut last = document["spec"][section][0].take();
         (0..2).for_each(|protocol| last["ports"][protocol]["endPort"] = PORTS.1.into());
         let rule = |(ip, port)| json!({peers: [{"ipBlock": {"cidr": format!("{ip}/32")}}], "ports": [{"port": port}]});

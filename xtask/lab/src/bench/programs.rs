@@ -54,7 +54,10 @@ pub fn run(arguments: &Arguments) -> Result<()> {
 /// Returns a table of the median and [lowest, highest] time of a run of each program, in nanoseconds.
 pub fn run_times(rounds: usize) -> Result<String> {
     // The kernel numbers programs in the order in which they are loaded.
-    let last_foreign = loaded_programs().flatten().map(|program| program.id()).max();
+    let last_foreign = loaded_programs()
+        .flatten()
+        .map(|program| program.id())
+        .max();
     let lab = paths::for_benchmark(Plan::mesh(2)).build("bench-programs")?;
     let with_xdp = Plan::mesh(2).options(Options::new().arg("--xdp=native"));
     let xdp_lab = paths::for_benchmark(with_xdp).build("bench-xdp")?;
@@ -64,7 +67,8 @@ pub fn run_times(rounds: usize) -> Result<String> {
     // The statistics slow the programs down, and end with this value.
     let _statistics = enable_stats(Stats::RunTime)?;
     let mut table =
-        "| traffic | sending program | receiving program | XDP program |\n|---|---|---|---|".to_owned();
+        "| traffic | sending program | receiving program | XDP program |\n|---|---|---|---|"
+            .to_owned();
     for (name, path, options) in [
         ("TCP stream and its ACKs", &overlay, &[][..]),
         ("UDP, 64 B", &overlay, UDP),
@@ -75,7 +79,9 @@ pub fn run_times(rounds: usize) -> Result<String> {
         for _ in 0..rounds {
             let before = COLUMNS.map(|names| Totals::read(names, last_foreign));
             path.load(options)?;
-            means.push([0, 1, 2].map(|at| Totals::read(COLUMNS[at], last_foreign).mean_since(&before[at])));
+            means.push(
+                [0, 1, 2].map(|at| Totals::read(COLUMNS[at], last_foreign).mean_since(&before[at])),
+            );
         }
         let cells = [0, 1, 2].map(|at| {
             let times: Option<Vec<f64>> = means.iter().map(|round| round[at]).collect();
@@ -99,7 +105,8 @@ impl Totals {
     fn read(names: &[&str], last_foreign: Option<u32>) -> Self {
         let mut totals = Self::default();
         for program in loaded_programs().flatten() {
-            if Some(program.id()) > last_foreign && names.contains(&program.name_as_str().unwrap_or_default())
+            if Some(program.id()) > last_foreign
+                && names.contains(&program.name_as_str().unwrap_or_default())
             {
                 totals.time += program.run_time();
                 totals.runs += program.run_count();

@@ -43,7 +43,10 @@ pub fn run(arguments: &Arguments) -> Result<()> {
     let lab = super::paths::for_benchmark(Plan::mesh(1)).build("bench-proxy")?;
     let host = lab.host(1)?;
     let engine = Engine::start(host)?;
-    let dns = ["--dns-listen-address=172.17.0.1:53", "--resolv-conf=/dev/null"];
+    let dns = [
+        "--dns-listen-address=172.17.0.1:53",
+        "--resolv-conf=/dev/null",
+    ];
     engine.launch(&[&dns[..], &["--ipalloc-init=consensus=1"]].concat())?;
 
     heading("docker run --rm busybox true");
@@ -58,7 +61,15 @@ pub fn run(arguments: &Arguments) -> Result<()> {
     for round in 0..=arguments.runs {
         for ((_, proxy, network), times) in kinds.iter().zip(&mut times) {
             let start = Instant::now();
-            let args = ["run", "--rm", "--network", network, "box", "busybox", "true"];
+            let args = [
+                "run",
+                "--rm",
+                "--network",
+                network,
+                "box",
+                "busybox",
+                "true",
+            ];
             docker(host, *proxy, &args)?.ok()?;
             if round > 0 {
                 times.push(start.elapsed().as_secs_f64() * 1000.0);
@@ -80,7 +91,10 @@ pub fn run(arguments: &Arguments) -> Result<()> {
         let seconds = start.elapsed().as_secs_f64();
         if proxy {
             let text = engine.weave(&["ps"])?.ok()?;
-            let addresses: BTreeSet<&str> = text.lines().filter_map(|line| line.split(' ').nth(2)).collect();
+            let addresses: BTreeSet<&str> = text
+                .lines()
+                .filter_map(|line| line.split(' ').nth(2))
+                .collect();
             let attached = addresses
                 .iter()
                 .filter(|address| address.starts_with("10."))

@@ -97,10 +97,13 @@ pub fn table(series: &[Series]) -> String {
         .map(|metric| format!(" {} |", metric.name))
         .collect();
     let mut text = format!("| path |{names}\n|---|{}", "---|".repeat(METRICS.len()));
-    let Some(base) = series.first() else { return text };
+    let Some(base) = series.first() else {
+        return text;
+    };
     for path in series {
         let cells = METRICS.iter().map(|metric| {
-            let median = format_number(spread(path.rounds.iter().map(metric.extract)).median * metric.scale);
+            let median =
+                format_number(spread(path.rounds.iter().map(metric.extract)).median * metric.scale);
             if path.path == base.path {
                 return format!(" {median} |");
             }
@@ -213,7 +216,9 @@ mod tests {
             "{table}"
         );
         assert!(
-            table.contains("\n| weave | 10.0 = **0.50** [0.25, 1.00] | 40.0 = **1.00** [1.00, 1.00] |"),
+            table.contains(
+                "\n| weave | 10.0 = **0.50** [0.25, 1.00] | 40.0 = **1.00** [1.00, 1.00] |"
+            ),
             "{table}"
         );
     }

@@ -81,7 +81,10 @@ pub struct Tunnel {
 impl Tunnel {
     /// Creates a tunnel between the two hosts of a lab.
     pub fn create(rival: Rival, lab: &Lab) -> Result<Self> {
-        let ends = [End::new(rival, lab.host(1)?)?, End::new(rival, lab.host(2)?)?];
+        let ends = [
+            End::new(rival, lab.host(1)?)?,
+            End::new(rival, lab.host(2)?)?,
+        ];
         let [first, second] = &ends;
         let pairs = [(first, second), (second, first)];
         let (name, daemons) = match rival {
@@ -110,11 +113,18 @@ impl Tunnel {
                 first.host.sh(&format!(
                     "{cert} ca -name bench -out-crt {ca}.crt -out-key {ca}.key"
                 ))?;
-                ("Nebula", pairs.map(|(end, other)| end.start_nebula(other, &ca)))
+                (
+                    "Nebula",
+                    pairs.map(|(end, other)| end.start_nebula(other, &ca)),
+                )
             }
         };
         let daemons = daemons.into_iter().collect::<Result<_>>()?;
-        Ok(Self { name, ends, daemons })
+        Ok(Self {
+            name,
+            ends,
+            daemons,
+        })
     }
 
     /// Returns the path from the container of the first host to that of the second.
@@ -228,7 +238,10 @@ impl End {
 
     fn configure_wireguard(&self, other: &Self) -> Result<()> {
         let Self {
-            host, device, files, ..
+            host,
+            device,
+            files,
+            ..
         } = self;
         let (key, network, remote) = (&other.files, other.network(), other.host.address());
         host.sh(&format!(
@@ -241,7 +254,10 @@ impl End {
 
     fn start_nebula(&self, other: &Self, ca: &str) -> Result<Background> {
         let Self {
-            host, device, files, ..
+            host,
+            device,
+            files,
+            ..
         } = self;
         let [own, remote] = [self, other].map(|end| format!("10.77.99.{}", end.subnet[2]));
         host.sh(&format!(
@@ -250,7 +266,8 @@ impl End {
             program("nebula-cert"),
             self.network()
         ))?;
-        let all = json!([{"port": "any", "proto": "any", "host": "any", "local_cidr": "0.0.0.0/0"}]);
+        let all =
+            json!([{"port": "any", "proto": "any", "host": "any", "local_cidr": "0.0.0.0/0"}]);
         let settings = json!({
             "pki": {"ca": format!("{ca}.crt"), "cert": format!("{files}.crt"), "key": format!("{files}.key")},
             "static_host_map": {&remote: [format!("{}:4242", other.host.address())]},

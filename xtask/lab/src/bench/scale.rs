@@ -5,7 +5,9 @@ use weave_sim::{Figures, Scale};
 
 /// Options of `cargo xtask bench scale`.
 #[derive(clap::Args)]
-#[command(after_help = "Example:\n  cargo xtask bench scale --hosts 50,200 --containers 2 --verbose")]
+#[command(
+    after_help = "Example:\n  cargo xtask bench scale --hosts 50,200 --containers 2 --verbose"
+)]
 pub struct Arguments {
     /// Sizes of the clusters
     #[arg(long, value_delimiter = ',', default_value = "10,32,50,100,200")]

@@ -54,7 +54,10 @@ pub fn run(arguments: &Arguments) -> Result<()> {
     .build("bench-services")?;
     lab.launch_all(&[])?;
     let mut others = Vec::new();
-    for (path, host) in ["local", "fast path", "sleeve"].into_iter().zip(lab.hosts()) {
+    for (path, host) in ["local", "fast path", "sleeve"]
+        .into_iter()
+        .zip(lab.hosts())
+    {
         host.wait_connections(2, "established")?;
         others.push((path, host.endpoint("other")?));
     }
@@ -137,7 +140,9 @@ fn moves(lab: &Lab, clients: &[(&str, Endpoint)]) -> Result<Duration> {
         host.detach(&container, &[])?;
         let mut waiting = Vec::new();
         for (_, client) in clients {
-            let socket = netns::inside(client.container.netns(), || Ok(UdpSocket::bind("0.0.0.0:0")?))?;
+            let socket = netns::inside(client.container.netns(), || {
+                Ok(UdpSocket::bind("0.0.0.0:0")?)
+            })?;
             waiting.push(std::thread::spawn(move || first_answer(&socket, address)));
         }
         let start = Instant::now();

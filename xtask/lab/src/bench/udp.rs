@@ -80,7 +80,11 @@ struct Trial {
 
 /// Searches with trials of the given duration and prints [`Udp`] as JSON.
 pub fn search(receiver: SocketAddr, milliseconds: u64) -> Result<()> {
-    let any = if receiver.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" };
+    let any = if receiver.is_ipv4() {
+        "0.0.0.0:0"
+    } else {
+        "[::]:0"
+    };
     let socket = UdpSocket::bind(any)?;
     socket.connect(receiver)?;
     let mut control = TcpStream::connect_timeout(&receiver, LIMIT)?;
@@ -89,7 +93,10 @@ pub fn search(receiver: SocketAddr, milliseconds: u64) -> Result<()> {
         let before = arrived(&mut control)?;
         let (sent, seconds) = send_at_rate(&socket, rate, Duration::from_millis(milliseconds))?;
         let received = arrived(&mut control)? - before;
-        ensure!(received <= sent, "{received} packets arrived of {sent} sent");
+        ensure!(
+            received <= sent,
+            "{received} packets arrived of {sent} sent"
+        );
         let (sent, received) = (sent as f64, received as f64);
         Ok(Trial {
             offered: sent / seconds,
@@ -158,7 +165,11 @@ enum Direction {
 }
 
 /// Sends or receives up to [`BATCH`] packets in one system call and returns their number.
-fn batch(socket: &UdpSocket, buffers: &mut [[u8; PAYLOAD]; BATCH], direction: Direction) -> io::Result<u64> {
+fn batch(
+    socket: &UdpSocket,
+    buffers: &mut [[u8; PAYLOAD]; BATCH],
+    direction: Direction,
+) -> io::Result<u64> {
     // SAFETY: all-zero is a valid value of both types: null pointers, no address, no control data.
     let (mut parts, mut messages) = unsafe {
         (
@@ -179,9 +190,13 @@ fn batch(socket: &UdpSocket, buffers: &mut [[u8; PAYLOAD]; BATCH], direction: Di
     let done = unsafe {
         match direction {
             Direction::Send => libc::sendmmsg(fd, list, BATCH as u32, 0),
-            Direction::Receive => {
-                libc::recvmmsg(fd, list, BATCH as u32, libc::MSG_WAITFORONE, std::ptr::null_mut())
-            }
+            Direction::Receive => libc::recvmmsg(
+                fd,
+                list,
+                BATCH as u32,
+                libc::MSG_WAITFORONE,
+                std::ptr::null_mut(),
+            ),
         }
     };
     u64::try_from(done).map_err(|_| io::Error::last_os_error())

@@ -12,7 +12,8 @@ pub fn show(lab: &Lab) -> Result<()> {
     let cluster = super::start(lab, &programs()?)?;
     let show = |line: &str| {
         println!("$ kubectl {line}");
-        eventually("the command to succeed", || cluster.kubectl(line)).map(|output| print!("{output}"))
+        eventually("the command to succeed", || cluster.kubectl(line))
+            .map(|output| print!("{output}"))
     };
 
     heading("A pod on each node");
@@ -30,7 +31,10 @@ pub fn show(lab: &Lab) -> Result<()> {
     heading("A Service answers on each node");
     show("expose pod web --port=80 --target-port=web --cluster-ip=10.96.0.80")?;
     for pod in &pods {
-        show(&format!("exec {} -- timeout 3 wget -q -O - 10.96.0.80", pod.name))?;
+        show(&format!(
+            "exec {} -- timeout 3 wget -q -O - 10.96.0.80",
+            pod.name
+        ))?;
     }
 
     heading("The network");

@@ -72,7 +72,9 @@ fn netpol(programs: &Path, focus: &str) -> Result<()> {
     let (next, good) = (AtomicUsize::new(0), AtomicUsize::new(0));
     let work = || loop {
         let number = next.fetch_add(1, Relaxed);
-        let Some(name) = names.get(number) else { return };
+        let Some(name) = names.get(number) else {
+            return;
+        };
         let short = name
             .split_once("should ")
             .map_or(name.as_str(), |(_, short)| short);
@@ -116,7 +118,12 @@ fn e2e(cluster: &Cluster, pattern: &str, options: &[&str]) -> Result<Output> {
 fn parse_passed_tests(output: &str) -> Vec<String> {
     let name = |line: &str| {
         let progress: Value = line.trim_start_matches(|c| c != '{').parse().ok()?;
-        Some(progress["msg"].as_str()?.strip_prefix("PASSED ")?.to_owned())
+        Some(
+            progress["msg"]
+                .as_str()?
+                .strip_prefix("PASSED ")?
+                .to_owned(),
+        )
     };
     output.lines().filter_map(name).collect()
 }

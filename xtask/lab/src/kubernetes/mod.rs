@@ -15,7 +15,10 @@ use crate::shell::heading;
 
 /// Starts a cluster and installs weave, with progress.
 fn start<'a>(lab: &'a Lab, programs: &Path) -> Result<Cluster<'a>> {
-    heading(&format!("Kubernetes on {} nodes (about 20 s)", lab.hosts().len()));
+    heading(&format!(
+        "Kubernetes on {} nodes (about 20 s)",
+        lab.hosts().len()
+    ));
     let cluster = Cluster::start(lab, programs)?;
     heading("kubectl apply -f contrib/kubernetes/weave.yaml (about 20 s)");
     cluster

@@ -58,7 +58,8 @@ impl PackageBundle {
         }
 
         let names = self.packages.join(", ");
-        let release = host_release().with_context(|| format!("the tests with {names} run only on Debian"))?;
+        let release =
+            host_release().with_context(|| format!("the tests with {names} run only on Debian"))?;
         println!("  downloading {names} for the lab's hosts, once");
 
         let partial = file.with_extension("partial");
@@ -66,7 +67,11 @@ impl PackageBundle {
             fs::remove_dir_all(&partial)?;
         }
 
-        let archive = Archive::open(&partial, Arch::HOST, &[&release, &format!("{release}-security")])?;
+        let archive = Archive::open(
+            &partial,
+            Arch::HOST,
+            &[&release, &format!("{release}-security")],
+        )?;
         archive.download_with_dependencies(self.packages, true)?;
         archive.unpack(&partial, &EXCLUDED)?;
 

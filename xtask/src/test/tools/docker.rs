@@ -28,7 +28,8 @@ pub(crate) fn install_compose() -> Result<()> {
     let program = match find(COMPOSE_PLUGIN) {
         Some(program) => program,
         None => {
-            let directory = unpack("docker-compose", COMPOSE_SUITE).context("cannot download Compose 2")?;
+            let directory =
+                unpack("docker-compose", COMPOSE_SUITE).context("cannot download Compose 2")?;
             directory.join(COMPOSE_PLUGIN.trim_start_matches('/'))
         }
     };

@@ -27,7 +27,8 @@ pub(crate) fn build() -> Result<()> {
         // The same directory for each commit keeps the libraries that are built.
         let source = target().join("previous/source");
         fs::create_dir_all(&source)?;
-        let check_out = r#"git init -q && git fetch -q "$0" "$1" && git checkout -q --force --detach "$1""#;
+        let check_out =
+            r#"git init -q && git fetch -q "$0" "$1" && git checkout -q --force --detach "$1""#;
         run(Command::new("sh")
             .args(["-c", check_out])
             .arg(root())
@@ -63,7 +64,15 @@ fn commit() -> Option<String> {
     let own_tag = concat!("--exclude=v", env!("CARGO_PKG_VERSION"));
     let name = env::var(VARIABLE)
         .ok()
-        .or_else(|| git(&["describe", "--tags", "--abbrev=0", "--match=v[0-9]*", own_tag]))
+        .or_else(|| {
+            git(&[
+                "describe",
+                "--tags",
+                "--abbrev=0",
+                "--match=v[0-9]*",
+                own_tag,
+            ])
+        })
         .or_else(first_with_samples)?;
     git(&["rev-parse", "--verify", &format!("{name}^{{commit}}")])
 }

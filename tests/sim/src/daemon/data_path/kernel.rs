@@ -11,8 +11,8 @@ use weave_mesh::crypto::SessionKey;
 use weave_node::Input;
 use weave_paths::esp::{self, Encapsulation, KeyParameters, TunnelEvent, TunnelId};
 use weave_paths::{
-    KernelCommand, NewPath, PathInput, Protection, SendError, SessionId, TrafficSource, UnderlayRoute,
-    forwarding, weave_net,
+    KernelCommand, NewPath, PathInput, Protection, SendError, SessionId, TrafficSource,
+    UnderlayRoute, forwarding, weave_net,
 };
 use weave_types::Now;
 use weave_types::name::{PeerName, ShortId};
@@ -104,7 +104,8 @@ impl Kernel {
         self.tunnels
             .retain(|_, tunnel| tunnel.expires.is_none_or(|at| now < at));
         for (slot, tunnel) in &mut self.tunnels {
-            let is_needed = tunnel.is_open || self.tables.peers.values().any(|hop| hop.tunnel == *slot);
+            let is_needed =
+                tunnel.is_open || self.tables.peers.values().any(|hop| hop.tunnel == *slot);
             tunnel.expires = (!is_needed).then_some(tunnel.expires.unwrap_or(now + GRACE));
         }
     }
@@ -128,7 +129,10 @@ impl Kernel {
             ..Header::new(protocol, SocketAddr::new(remote, port))
         };
         if hop.tunnel != 0 {
-            let tunnel = self.tunnels.get(&hop.tunnel).filter(|tunnel| tunnel.is_active);
+            let tunnel = self
+                .tunnels
+                .get(&hop.tunnel)
+                .filter(|tunnel| tunnel.is_active);
             let tunnel = tunnel.ok_or("no active tunnel in the slot")?;
             if tunnel.ends.remote.ip() != remote {
                 return Err("the tunnel leads to another address");
@@ -143,7 +147,10 @@ impl Kernel {
             ));
         }
         if hop.flags & NextHop::ENCRYPTED != 0 {
-            let tunnel = self.weave_net.values().rfind(|tunnel| tunnel.remote == remote);
+            let tunnel = self
+                .weave_net
+                .values()
+                .rfind(|tunnel| tunnel.remote == remote);
             let spi = tunnel
                 .and_then(|tunnel| tunnel.outbound)
                 .ok_or("no IPsec state")?;
@@ -158,19 +165,29 @@ impl Kernel {
     }
 
     /// Checks the protection of a packet. Returns the neighbour whose frames it may carry, if there is one.
-    fn decapsulate(&self, now: Now, seal: &Seal, source: IpAddr) -> Result<Option<ShortId>, Dropped> {
-        let mut tunnels = self
-            .tunnels
+    fn decapsulate(
+        &self,
+        now: Now,
+        seal: &Seal,
+        source: IpAddr,
+    ) -> Result<Option<ShortId>, Dropped> {
+        let mut tunnels = self.tunnels.values().filter(|tunnel| {
+            tunnel.ends.remote.ip() == source && tunnel.expires.is_none_or(|at| now < at)
+        });
+        let mut weave_net = self
+            .weave_net
             .values()
-            .filter(|tunnel| tunnel.ends.remote.ip() == source && tunnel.expires.is_none_or(|at| now < at));
-        let mut weave_net = self.weave_net.values().filter(|tunnel| tunnel.remote == source);
+            .filter(|tunnel| tunnel.remote == source);
         let is_accepted = match seal {
             Seal::Tunnel(secret, encapsulation) => {
                 let tunnel = tunnels.find(|tunnel| {
                     tunnel.ends.secret == *secret && tunnel.id.encapsulation == *encapsulation
                 });
                 return Ok(Some(
-                    tunnel.ok_or("the receiver has no such tunnel")?.ends.short_id,
+                    tunnel
+                        .ok_or("the receiver has no such tunnel")?
+                        .ends
+                        .short_id,
                 ));
             }
             Seal::WeaveNet(spi) => weave_net.any(|tunnel| tunnel.inbound == *spi),
@@ -222,7 +239,13 @@ impl World<Daemon> {
         let source = self.underlay.target(to, from);
         let receiver = &self.nodes[to].data_path.kernel;
         let sender = receiver.decapsulate(self.now, &seal, source).ok().flatten();
-        sender.is_some() && sender == self.nodes[from].node().mesh().own().and_then(|own| own.short_id)
+        sender.is_some()
+            && sender
+                == self.nodes[from]
+                    .node()
+                    .mesh()
+                    .own()
+                    .and_then(|own| own.short_id)
     }
 
     /// Returns whether the kernel of one host sends its neighbour a copy of each flood that begins there.
@@ -282,10 +305,18 @@ impl World<Daemon> {
         })
     }
 
-    pub(super) fn send_vxlan(&mut self, node: usize, hop: &NextHop, frame: Frame) -> Result<(), Dropped> {
+    pub(super) fn send_vxlan(
+        &mut self,
+        node: usize,
+        hop: &NextHop,
+        frame: Frame,
+    ) -> Result<(), Dropped> {
         let (header, seal) = self.nodes[node].data_path.kernel.encapsulate(hop)?;
         if matches!(seal, Seal::None) && self.nodes[node].launch.has_password {
-            self.fail(&format!("peer {node} sends unencrypted VXLAN to {}", header.to));
+            self.fail(&format!(
+                "peer {node} sends unencrypted VXLAN to {}",
+                header.to
+            ));
         }
         let protection = match header.protocol {
             Protocol::Esp => ESP_OVERHEAD,
@@ -377,7 +408,9 @@ impl World<Daemon> {
                 kernel.tables = tables;
                 kernel.expire_tunnels(self.now);
             }
-            KernelCommand::DropUnusedTunnels => kernel.tunnels.retain(|_, tunnel| tunnel.expires.is_none()),
+            KernelCommand::DropUnusedTunnels => {
+                kernel.tunnels.retain(|_, tunnel| tunnel.expires.is_none())
+            }
             KernelCommand::Carries(..) | KernelCommand::ShortId(_) => {}
         }
     }
@@ -401,12 +434,19 @@ impl World<Daemon> {
                         outbound: None,
                     },
                 );
-                let event = weave_net::TunnelEvent::Offer(KeyParameters { nonce: [0; 32], spi });
+                let event = weave_net::TunnelEvent::Offer(KeyParameters {
+                    nonce: [0; 32],
+                    spi,
+                });
                 self.tell(node, Input::Path(PathInput::WeaveNetTunnel(conn, event)));
             }
             _ => {}
         }
-        self.nodes[node].data_path.kernel.paths.insert(session, path);
+        self.nodes[node]
+            .data_path
+            .kernel
+            .paths
+            .insert(session, path);
         self.report_route(node, session, remote);
     }
 

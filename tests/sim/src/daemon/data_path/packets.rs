@@ -156,7 +156,12 @@ impl super::DataPath {
 impl World<Daemon> {
     /// Returns the IP packets with probes and replies that a host has sent for a peer, of those destinations and
     /// protocols that `selects` accepts.
-    pub fn probes(&self, from: usize, to: usize, selects: impl Fn(IpAddr, Protocol) -> bool) -> Sent {
+    pub fn probes(
+        &self,
+        from: usize,
+        to: usize,
+        selects: impl Fn(IpAddr, Protocol) -> bool,
+    ) -> Sent {
         let mut total = Sent::default();
         for (&(peer, ip, protocol), sent) in &self.nodes[from].data_path.capture.probes {
             if peer == to && selects(ip, protocol) {
@@ -181,7 +186,9 @@ impl World<Daemon> {
         for record in records {
             if record.frame.is_ping() {
                 let outcome = (
-                    record.wire.map(|(header, len)| (header.protocol, header.to, len)),
+                    record
+                        .wire
+                        .map(|(header, len)| (header.protocol, header.to, len)),
                     record.fate,
                 );
                 let earlier = previous.insert((record.frame.from, record.sender), outcome);
@@ -242,7 +249,9 @@ impl World<Daemon> {
     }
 
     fn datagram_passage(&mut self, packet: &Packet) -> Result<(Duration, Carrier), Dropped> {
-        let transit = self.underlay.depart(self.now, packet.sender, &packet.header)?;
+        let transit = self
+            .underlay
+            .depart(self.now, packet.sender, &packet.header)?;
         let link = &transit.link;
         if packet.len > usize::from(link.mtu) {
             return Err("longer than the link's MTU");
@@ -272,7 +281,11 @@ impl World<Daemon> {
     fn transmit(&mut self, packet: Packet, passage: Result<(Duration, Carrier), Dropped>) {
         let sender = packet.sender;
         if !packet.frame.is_ping() && packet.frame.from == sender {
-            let key = (packet.frame.to, packet.header.to.ip(), packet.header.protocol);
+            let key = (
+                packet.frame.to,
+                packet.header.to.ip(),
+                packet.header.protocol,
+            );
             let sent = self.nodes[sender]
                 .data_path
                 .capture
@@ -307,7 +320,9 @@ impl World<Daemon> {
     fn deliver(&mut self, flight: &InFlight, source: Option<SocketAddr>) -> Result<(), Dropped> {
         let packet = &flight.packet;
         let node = match &flight.carrier {
-            Carrier::Datagram(transit) => self.underlay.arrive(self.now, &packet.header, transit)?,
+            Carrier::Datagram(transit) => {
+                self.underlay.arrive(self.now, &packet.header, transit)?
+            }
             Carrier::Stream(to, stream) => {
                 self.check_stream(packet.sender, *to, *stream)?;
                 *to

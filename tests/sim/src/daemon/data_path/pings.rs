@@ -48,7 +48,11 @@ pub(super) struct Ping {
 
 impl fmt::Display for Ping {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let kind = if self.request.is_some() { "PONG" } else { "PING" };
+        let kind = if self.request.is_some() {
+            "PONG"
+        } else {
+            "PING"
+        };
         write!(f, "{kind} {}", self.number)
     }
 }
@@ -81,7 +85,10 @@ impl World<Daemon> {
             sent_at: self.now,
             request: None,
         };
-        self.forward(from, Frame::new(from, to, ETH_LEN + len, Content::Ping(ping)));
+        self.forward(
+            from,
+            Frame::new(from, to, ETH_LEN + len, Content::Ping(ping)),
+        );
         number
     }
 
@@ -93,13 +100,21 @@ impl World<Daemon> {
             sent_at: self.now,
             request: Some(Path::Relay(from)),
         };
-        self.forward(from, Frame::new(from, to, ETH_LEN + 84, Content::Ping(ping)));
+        self.forward(
+            from,
+            Frame::new(from, to, ETH_LEN + 84, Content::Ping(ping)),
+        );
     }
 
     /// Returns the outcome of a ping; `None` while no reply has arrived.
     #[must_use]
     pub fn echo(&self, from: usize, number: usize) -> Option<Echo> {
-        self.nodes[from].data_path.pings.echoes.get(&number).copied()
+        self.nodes[from]
+            .data_path
+            .pings
+            .echoes
+            .get(&number)
+            .copied()
     }
 
     /// Starts or ends a flow of pings from containers of one host to those of another.
@@ -157,10 +172,17 @@ impl World<Daemon> {
                 round_trip: self.now - ping.sent_at,
                 len: frame.len - ETH_LEN,
             };
-            self.nodes[node].data_path.pings.echoes.insert(ping.number, echo);
+            self.nodes[node]
+                .data_path
+                .pings
+                .echoes
+                .insert(ping.number, echo);
         } else {
             ping.request = Some(path);
-            self.forward(node, Frame::new(node, frame.from, frame.len, Content::Ping(ping)));
+            self.forward(
+                node,
+                Frame::new(node, frame.from, frame.len, Content::Ping(ping)),
+            );
         }
         Ok(())
     }

@@ -7,7 +7,8 @@ use std::time::Duration;
 use weave_node::Input;
 use weave_paths::sleeve::headers::{ETH_LEN, RECORD_HEADER_LEN, packet_overhead};
 use weave_paths::sleeve::{
-    self, NextHop, PathEvent, PathState, Probe, Route, SleeveConnection, SpecialFrame, Tables, Transport,
+    self, NextHop, PathEvent, PathState, Probe, Route, SleeveConnection, SpecialFrame, Tables,
+    Transport,
 };
 use weave_paths::{PathInput, SessionId, SleeveCommand, TrafficSource};
 use weave_types::Now;
@@ -78,7 +79,9 @@ impl Session {
         }
         match (&self.seal.cipher, &seal.cipher) {
             (Some(ours), Some(theirs)) => {
-                ours.key == theirs.key && ours.aes_gcm == theirs.aes_gcm && ours.outbound != theirs.outbound
+                ours.key == theirs.key
+                    && ours.aes_gcm == theirs.aes_gcm
+                    && ours.outbound != theirs.outbound
             }
             (None, None) => true,
             _ => false,
@@ -112,8 +115,13 @@ pub(super) struct Sleeve {
 impl Sleeve {
     /// Returns the session that accepts a packet.
     pub fn open(&self, seal: &Seal) -> Result<SessionId, Dropped> {
-        let found = self.sessions.iter().rfind(|(_, session)| session.accepts(seal));
-        found.map(|(id, _)| *id).ok_or("the receiver has no such session")
+        let found = self
+            .sessions
+            .iter()
+            .rfind(|(_, session)| session.accepts(seal));
+        found
+            .map(|(id, _)| *id)
+            .ok_or("the receiver has no such session")
     }
 }
 
@@ -129,8 +137,11 @@ impl World<Daemon> {
 
     /// Returns the session that a command names, which must exist.
     fn commanded_session(&self, node: usize, id: SessionId) -> &Session {
-        self.session(node, id)
-            .unwrap_or_else(|_| self.fail(&format!("peer {node} uses {id:?}, which sleeve does not have")))
+        self.session(node, id).unwrap_or_else(|_| {
+            self.fail(&format!(
+                "peer {node} uses {id:?}, which sleeve does not have"
+            ))
+        })
     }
 
     pub(super) fn command_sleeve(&mut self, node: usize, command: SleeveCommand) {
@@ -143,7 +154,9 @@ impl World<Daemon> {
             }
             SleeveCommand::Update(id, state) => match sleeve.sessions.get_mut(&id) {
                 Some(session) => session.state = state,
-                None => self.fail(&format!("peer {node} updates {id:?}, which sleeve does not have")),
+                None => self.fail(&format!(
+                    "peer {node} updates {id:?}, which sleeve does not have"
+                )),
             },
             SleeveCommand::Remove(id) => drop(sleeve.sessions.remove(&id)),
             SleeveCommand::Send(id, special) => self.send_special(node, id, special),
@@ -227,7 +240,13 @@ impl World<Daemon> {
     pub(super) fn send_by_sleeve(&mut self, node: usize, frame: Frame) -> Result<(), Dropped> {
         self.check_threads(node)?;
         let peer = name(frame.to);
-        if self.nodes[node].data_path.sleeve.tables.on_demand.contains(&peer) {
+        if self.nodes[node]
+            .data_path
+            .sleeve
+            .tables
+            .on_demand
+            .contains(&peer)
+        {
             self.report(node, PathInput::Demand(peer));
             let held = &mut self.nodes[node].data_path.sleeve.held;
             held.push((self.now + HOLD_TIME, frame));
@@ -240,7 +259,9 @@ impl World<Daemon> {
         let now = self.now;
         let Sleeve { tables, held, .. } = &mut self.nodes[node].data_path.sleeve;
         held.retain(|(until, _)| now < *until);
-        let ready = held.extract_if(.., |(_, frame)| tables.unicast.contains_key(&name(frame.to)));
+        let ready = held.extract_if(.., |(_, frame)| {
+            tables.unicast.contains_key(&name(frame.to))
+        });
         for (_, frame) in Vec::from_iter(ready) {
             let result = self.send_to_next_hop(node, frame);
             self.log_unsent(node, frame, result);
@@ -399,7 +420,12 @@ impl World<Daemon> {
         self.count_received(node, TrafficSource::Sleeve(name(neighbour)), &frame);
         if let Some(inner) = &seals.inner {
             if frame.to != node {
-                return self.send_fragments(node, name(frame.to), inner.clone(), frame.relayed_by(node)?);
+                return self.send_fragments(
+                    node,
+                    name(frame.to),
+                    inner.clone(),
+                    frame.relayed_by(node)?,
+                );
             }
             id = self.nodes[node].data_path.sleeve.open(inner)?;
             route = Route::Relay(name(neighbour));
@@ -426,7 +452,9 @@ impl World<Daemon> {
             }
             (SpecialFrame::FragmentationTest, _) => PathEvent::FragmentationTest,
             (SpecialFrame::MtuTest { mtu }, _) => PathEvent::MtuTest { mtu },
-            (SpecialFrame::Heartbeat { .. } | SpecialFrame::MtuProvocation, _) => return Err("ignored"),
+            (SpecialFrame::Heartbeat { .. } | SpecialFrame::MtuProvocation, _) => {
+                return Err("ignored");
+            }
         };
         self.tell(node, Input::Path(PathInput::Sleeve(id, event)));
         Ok(())

@@ -37,7 +37,11 @@ impl World<Daemon> {
     }
 
     pub(super) fn expect_stream(&mut self, node: usize, peer: usize, ticket: u64) {
-        self.nodes[node].data_path.streams.tickets.insert(peer, ticket);
+        self.nodes[node]
+            .data_path
+            .streams
+            .tickets
+            .insert(peer, ticket);
     }
 
     pub(super) fn dial_stream(
@@ -56,13 +60,19 @@ impl World<Daemon> {
             ticket,
             dialled_at: self.now,
         };
-        self.nodes[node].data_path.streams.dialling.insert(peer, stream);
+        self.nodes[node]
+            .data_path
+            .streams
+            .dialling
+            .insert(peer, stream);
         let header = Header {
             local: Some(local),
             ..Header::new(Protocol::Tcp, target)
         };
         let reached = self.underlay.connect(self.now, node, &header);
-        if reached.is_ok_and(|(other, _)| other == peer) && self.nodes[node].group == self.nodes[peer].group {
+        if reached.is_ok_and(|(other, _)| other == peer)
+            && self.nodes[node].group == self.nodes[peer].group
+        {
             let delay = self.underlay.link(node, peer, interface).delay;
             self.post_path(node, delay * 3, Event::Ticket(peer, stream));
         } else {
@@ -83,7 +93,11 @@ impl World<Daemon> {
         self.nodes[node].data_path.streams.dialling.remove(&peer);
         self.nodes[peer].data_path.streams.tickets.remove(&node);
         for (here, there) in [(node, peer), (peer, node)] {
-            self.nodes[here].data_path.streams.open.insert(there, stream);
+            self.nodes[here]
+                .data_path
+                .streams
+                .open
+                .insert(there, stream);
             self.report(
                 here,
                 PathInput::Stream {
@@ -125,7 +139,12 @@ impl World<Daemon> {
     }
 
     /// Resets a stream in which a packet arrives after the receiver has closed it.
-    pub(super) fn check_stream(&mut self, from: usize, to: usize, stream: Stream) -> Result<(), Dropped> {
+    pub(super) fn check_stream(
+        &mut self,
+        from: usize,
+        to: usize,
+        stream: Stream,
+    ) -> Result<(), Dropped> {
         if self.nodes[to].up && self.stream(to, from) == Some(stream) {
             return Ok(());
         }

@@ -54,7 +54,10 @@ pub enum Content {
     Delegation { assignments: Vec<Assignment> },
     /// Numbers of the signer's addresses that are in use, by the first address of their ring entry. The highest version
     /// counts.
-    Usage { version: u64, used: Vec<(Address, u32)> },
+    Usage {
+        version: u64,
+        used: Vec<(Address, u32)>,
+    },
 }
 
 /// Delegation with a valid signature.
@@ -203,14 +206,19 @@ impl Delegations {
             .members
             .as_ref()
             .is_some_and(|members| members.roster().is_admin(key));
-        let kept = signed.filter(|(key, one)| is_admin || in_force.contains(key) || self.is_passed_on(one));
+        let kept = signed
+            .filter(|(key, one)| is_admin || in_force.contains(key) || self.is_passed_on(one));
         kept.map(|(_, one)| one.digest).collect()
     }
 
     /// Returns whether later delegations may rest on this one.
     fn is_passed_on(&self, delegation: &Stored) -> bool {
         let mut assignments = delegation.assignments.iter();
-        assignments.any(|old| self.table.within(old.range).any(|one| one.version > old.version))
+        assignments.any(|old| {
+            self.table
+                .within(old.range)
+                .any(|one| one.version > old.version)
+        })
     }
 
     /// Returns whether the allocator has to look at the channel.
@@ -285,10 +293,16 @@ impl Delegations {
     }
 
     /// Merges the lines of a message, and returns the keys of the new records.
-    fn merge(&mut self, out: &dyn ChannelContext, payload: &[u8], neighbour: Option<PeerName>) -> Keys {
+    fn merge(
+        &mut self,
+        out: &dyn ChannelContext,
+        payload: &[u8],
+        neighbour: Option<PeerName>,
+    ) -> Keys {
         let ceiling = highest_timestamp(out.unix_now().unsigned_abs().saturating_mul(1000));
         let lines = str::from_utf8(payload).unwrap_or_default().lines();
-        let mut new = Keys::from_iter(lines.filter_map(|line| self.store(line, ceiling, neighbour)));
+        let mut new =
+            Keys::from_iter(lines.filter_map(|line| self.store(line, ceiling, neighbour)));
         if new.last().is_some_and(|key| key & DELEGATION_BIT != 0) {
             self.evaluate();
             new.retain(|key| self.version(*key).is_some());
@@ -314,7 +328,10 @@ impl Delegations {
         self.has_refused |= signer.is_none();
         let signer = signer?;
         if of != self.range {
-            self.news.get_or_insert_default().foreign.insert(neighbour?, of);
+            self.news
+                .get_or_insert_default()
+                .foreign
+                .insert(neighbour?, of);
             return None;
         }
         self.checksum.take();
@@ -325,11 +342,20 @@ impl Delegations {
                     number: version.min(ceiling),
                     tag: key_of(digest) as u32,
                 };
-                self.store_usage(by, Usage { line, version, used })
+                self.store_usage(
+                    by,
+                    Usage {
+                        line,
+                        version,
+                        used,
+                    },
+                )
             }
             Content::Delegation { assignments } => {
                 let is_valid = |one: &Assignment| {
-                    one.range.size() > 0 && one.range.end <= UNICAST.end.max(of.end) && one.version <= ceiling
+                    one.range.size() > 0
+                        && one.range.end <= UNICAST.end.max(of.end)
+                        && one.version <= ceiling
                 };
                 let signed = self.records.values().filter(|one| one.by == by);
                 let size = signed.map(|one| one.line.len()).sum::<usize>() + line.len();
@@ -408,7 +434,12 @@ impl Delegations {
             |host| members.is_listed(host),
             |host| members.is_admin(host),
         );
-        for key in Vec::from_iter(self.records.keys().copied().filter(|key| !kept.contains(key))) {
+        for key in Vec::from_iter(
+            self.records
+                .keys()
+                .copied()
+                .filter(|key| !kept.contains(key)),
+        ) {
             self.remove(key);
         }
         self.table = table;
@@ -483,7 +514,10 @@ impl RecordSet for Delegations {
 
     fn on_agreement(&mut self, neighbour: PeerName) {
         if self.members.is_some() {
-            self.news.get_or_insert_default().synchronised.insert(neighbour);
+            self.news
+                .get_or_insert_default()
+                .synchronised
+                .insert(neighbour);
         }
     }
 }

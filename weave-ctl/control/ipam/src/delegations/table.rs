@@ -94,8 +94,9 @@ impl Table {
         let by_admins = delegations
             .iter()
             .filter(|one| !matches!(one.signer, Signer::Member(_)));
-        let mut all =
-            Vec::from_iter(by_admins.flat_map(|one| one.assignments.iter().map(move |part| (one, part))));
+        let mut all = Vec::from_iter(
+            by_admins.flat_map(|one| one.assignments.iter().map(move |part| (one, part))),
+        );
         // A longer delegation replaces the shorter ones that it repeats.
         all.sort_by_key(|(one, part)| {
             (
@@ -124,8 +125,9 @@ impl Table {
         let by_members = delegations
             .iter()
             .filter(|one| matches!(one.signer, Signer::Member(_)));
-        let mut all =
-            Vec::from_iter(by_members.flat_map(|one| one.assignments.iter().map(move |part| (one, part))));
+        let mut all = Vec::from_iter(
+            by_members.flat_map(|one| one.assignments.iter().map(move |part| (one, part))),
+        );
         all.sort_by_key(|(one, part)| (part.version, one.arrival));
         let mut counts = BTreeMap::<PeerName, usize>::new();
         if !all.is_empty() {
@@ -135,8 +137,8 @@ impl Table {
         }
         for (delegation, next) in all {
             let count = counts.entry(next.owner).or_default();
-            let has_room =
-                self.0.len() < MAX_PARTS && (*count < MAX_PARTS_FROM_MEMBERS || is_admin(next.owner));
+            let has_room = self.0.len() < MAX_PARTS
+                && (*count < MAX_PARTS_FROM_MEMBERS || is_admin(next.owner));
             if !has_room || !is_listed(next.owner) {
                 continue;
             }
@@ -201,7 +203,10 @@ impl Table {
         parts
             .filter(move |one| one.range.overlaps(range))
             .map(move |one| Assignment {
-                range: span(one.range.start.max(range.start), one.range.end.min(range.end)),
+                range: span(
+                    one.range.start.max(range.start),
+                    one.range.end.min(range.end),
+                ),
                 ..one
             })
     }
@@ -223,7 +228,8 @@ impl Table {
 
     /// Returns whether all addresses of an assignment have reached its version, so that it can never count again.
     pub(super) fn supersedes(&self, old: &Assignment) -> bool {
-        self.gaps(old.range).is_empty() && self.within(old.range).all(|one| one.version >= old.version)
+        self.gaps(old.range).is_empty()
+            && self.within(old.range).all(|one| one.version >= old.version)
     }
 }
 
@@ -257,7 +263,11 @@ mod tests {
             },
         ));
         let mut table = Table::of_admins(&delegations);
-        table.follow_members(&delegations, |host| host < peer(9), |host| host == peer(ADMIN));
+        table.follow_members(
+            &delegations,
+            |host| host < peer(9),
+            |host| host == peer(ADMIN),
+        );
         let owner = |address| {
             table
                 .within(span(address, address + 1))
@@ -271,7 +281,11 @@ mod tests {
 
     #[test]
     fn only_an_admin_or_the_owner_passes_addresses_on() {
-        let base = [(ADMIN, 0, 8, ADMIN, 0), (ADMIN, 2, 2, 2, 1), (ADMIN, 4, 4, 3, 1)];
+        let base = [
+            (ADMIN, 0, 8, ADMIN, 0),
+            (ADMIN, 2, 2, 2, 1),
+            (ADMIN, 4, 4, 3, 1),
+        ];
         let after = |more: &[_]| owners(&[&base, more].concat());
         assert_eq!(after(&[]), "11223333");
         for version in [0, 1, 2, 100, u64::MAX] {
@@ -282,7 +296,11 @@ mod tests {
             "11224433",
             "a gift with the addresses of others"
         );
-        assert_eq!(after(&[(3, 4, 2, 9, 2)]), "11223333", "a gift to a stranger");
+        assert_eq!(
+            after(&[(3, 4, 2, 9, 2)]),
+            "11223333",
+            "a gift to a stranger"
+        );
         assert_eq!(
             after(&[(4, 4, 1, 2, 3), (3, 4, 2, 4, 2)]),
             "11222433",
@@ -305,6 +323,9 @@ mod tests {
     fn of_two_gifts_of_one_block_the_first_counts_until_an_admin_decides() {
         let twice = [(ADMIN, 0, 8, 2, 0), (2, 0, 4, 4, 1), (2, 2, 4, 3, 1)];
         assert_eq!(owners(&twice), "44443322");
-        assert_eq!(owners(&[&twice[..], &[(ADMIN, 2, 4, 3, 1)]].concat()), "44333322");
+        assert_eq!(
+            owners(&[&twice[..], &[(ADMIN, 2, 4, 3, 1)]].concat()),
+            "44333322"
+        );
     }
 }

@@ -65,7 +65,8 @@ impl Allocator {
         claim.tries = claim.tries.saturating_add(1);
         let owner = self.owned.owner(claim.cidr.addr);
         if self.lifecycle.read_only
-            && owner.is_none_or(|owner| owner != claim.id && self.containers.dead.contains_key(owner))
+            && owner
+                .is_none_or(|owner| owner != claim.id && self.containers.dead.contains_key(owner))
         {
             return Some(Err(IpamError::NotSaved));
         }
@@ -91,8 +92,10 @@ impl Allocator {
             }
             return Some(self.claim_local(claim));
         }
-        if let Some(error) = self.limit_error(Cidr { addr, prefix_len: 32 })
-            && !claim.options.no_error_on_unknown
+        if let Some(error) = self.limit_error(Cidr {
+            addr,
+            prefix_len: 32,
+        }) && !claim.options.no_error_on_unknown
         {
             return Some(Err(error));
         }

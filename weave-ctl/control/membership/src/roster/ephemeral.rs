@@ -130,9 +130,14 @@ impl Roster {
     pub fn expiry(&self, admin: PublicKey, keys: &[PublicKey]) -> Statement {
         let keys = BTreeSet::from_iter(keys);
         let stays = |one: &&Arc<SignedStatement>| {
-            one.by == admin && matches!(&one.statement, Statement::Admit { key, .. } if !keys.contains(key))
+            one.by == admin
+                && matches!(&one.statement, Statement::Admit { key, .. } if !keys.contains(key))
         };
-        let leases = self.records.values().filter(stays).filter_map(|one| one.lease());
+        let leases = self
+            .records
+            .values()
+            .filter(stays)
+            .filter_map(|one| one.lease());
         Statement::Expire {
             below: self.next_serial(admin),
             except: leases.map(|lease| lease.terms.serial).collect(),
@@ -151,9 +156,9 @@ impl Roster {
         // A host's own admission comes first, and a stranger must not cause more work.
         let record = SignedStatement::decode(chain.first()?)?;
         match &record.statement {
-            Statement::Admit { key, host, token, .. }
-                if *key == host_key && expiries.is_obsolete(&record) =>
-            {
+            Statement::Admit {
+                key, host, token, ..
+            } if *key == host_key && expiries.is_obsolete(&record) => {
                 Some((record.by, (*token)?, host.clone()))
             }
             _ => None,

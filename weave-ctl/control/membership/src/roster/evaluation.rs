@@ -4,7 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use super::{
-    Applicant, Host, PublicKey, Revocations, Role, Roster, SignedStatement, Statement, ephemeral, gossip_key,
+    Applicant, Host, PublicKey, Revocations, Role, Roster, SignedStatement, Statement, ephemeral,
+    gossip_key,
 };
 
 /// Maximum number of rounds in which revocations of revokers are resolved. Those that are left open count.
@@ -18,7 +19,8 @@ impl Roster {
         revocations: &Revocations,
     ) -> Vec<&'a Arc<SignedStatement>> {
         let mut by_signer = BTreeMap::<_, Vec<_>>::new();
-        let counts = |one: &&Arc<SignedStatement>| one.by == root || revocations.spare(one.by, one.digest);
+        let counts =
+            |one: &&Arc<SignedStatement>| one.by == root || revocations.spare(one.by, one.digest);
         for record in records.iter().filter(counts) {
             by_signer.entry(record.by).or_default().push(record);
         }
@@ -35,8 +37,12 @@ impl Roster {
 
     /// Returns the revocations that surely count, and those that may: they differ if admins have revoked each other. This
     /// is the alternating fixpoint of Van Gelder (1989).
-    pub(super) fn resolve(root: PublicKey, records: &[Arc<SignedStatement>]) -> (Revocations, Revocations) {
-        let left_by = |others: &Revocations| Revocations::among(Self::counting(root, records, others));
+    pub(super) fn resolve(
+        root: PublicKey,
+        records: &[Arc<SignedStatement>],
+    ) -> (Revocations, Revocations) {
+        let left_by =
+            |others: &Revocations| Revocations::among(Self::counting(root, records, others));
         let mut sure = Revocations::default();
         for _ in 0..MAX_ROUNDS {
             let next = left_by(&left_by(&sure));
@@ -54,11 +60,16 @@ impl Roster {
         let records = rooted
             .into_iter()
             .filter(|one| one.statement != Statement::Create || one.by == root);
-        let records = BTreeMap::from_iter(records.map(|one| (gossip_key(&one.line), Arc::clone(one))));
+        let records =
+            BTreeMap::from_iter(records.map(|one| (gossip_key(&one.line), Arc::clone(one))));
         let sorted = Vec::from_iter(records.values().cloned());
         // In doubt a key is out.
         let (sure, revocations) = Self::resolve(root, &sorted);
-        let valid = Vec::from_iter(Self::counting(root, &sorted, &revocations).into_iter().cloned());
+        let valid = Vec::from_iter(
+            Self::counting(root, &sorted, &revocations)
+                .into_iter()
+                .cloned(),
+        );
         let mut hosts = BTreeMap::new();
         let mut is_locked = false;
         let mut kept_at_lock = BTreeSet::new();
@@ -98,7 +109,11 @@ impl Roster {
                         kept_at_lock.extend(keeps.iter());
                     }
                 }
-                Statement::Grant { key, serial, change } if counts => {
+                Statement::Grant {
+                    key,
+                    serial,
+                    change,
+                } if counts => {
                     changes.insert((*key, *serial, record.digest), change);
                 }
                 Statement::Create
@@ -113,7 +128,10 @@ impl Roster {
                 host.grants.apply(change);
             }
         }
-        let contested = revocations.of.keys().filter(|key| !sure.of.contains_key(key));
+        let contested = revocations
+            .of
+            .keys()
+            .filter(|key| !sure.of.contains_key(key));
         Self {
             root,
             records,

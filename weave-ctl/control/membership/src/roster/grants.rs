@@ -150,7 +150,11 @@ impl Roster {
             add: new.without(&old),
             remove: old.without(new),
         };
-        Statement::Grant { key, serial, change }
+        Statement::Grant {
+            key,
+            serial,
+            change,
+        }
     }
 }
 

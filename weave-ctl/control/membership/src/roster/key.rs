@@ -29,7 +29,12 @@ impl<const N: usize> Hex<N> {
     /// Returns the first `N` bytes, at most 32, of the SHA-256 hash of `bytes`.
     #[must_use]
     pub fn hash_of(bytes: &[u8]) -> Self {
-        Self(Sha256::digest(bytes).first_chunk().copied().unwrap_or([0; N]))
+        Self(
+            Sha256::digest(bytes)
+                .first_chunk()
+                .copied()
+                .unwrap_or([0; N]),
+        )
     }
 
     /// Returns the hash of the bytes.
@@ -111,7 +116,12 @@ impl Purpose {
     #[must_use]
     pub fn signer(self, line: &str) -> Option<PublicKey> {
         let (signed, signature) = line.strip_suffix("\"}")?.rsplit_once(SIGNATURE)?;
-        let key: PublicKey = signed.strip_suffix('"')?.rsplit_once(SIGNER)?.1.parse().ok()?;
+        let key: PublicKey = signed
+            .strip_suffix('"')?
+            .rsplit_once(SIGNER)?
+            .1
+            .parse()
+            .ok()?;
         let signature: Hex<64> = signature.parse().ok()?;
         key.verifies(self.message(signed).as_bytes(), &signature.0)
             .then_some(key)
@@ -139,7 +149,8 @@ pub struct SecretKey {
 }
 
 fn key_pair(seed: &[u8; 32]) -> Ed25519KeyPair {
-    Ed25519KeyPair::from_seed_unchecked(seed).unwrap_or_else(|_| unreachable!("any 32 bytes are a seed"))
+    Ed25519KeyPair::from_seed_unchecked(seed)
+        .unwrap_or_else(|_| unreachable!("any 32 bytes are a seed"))
 }
 
 /// Takes 32 random bytes.

@@ -74,7 +74,10 @@ pub enum Statement {
     /// what it has accepted before.
     Seen { lines: BTreeSet<Digest> },
     /// Excludes a key. Of the lines that it has signed, only those in `keeps` still count.
-    Revoke { key: PublicKey, keeps: BTreeSet<Digest> },
+    Revoke {
+        key: PublicKey,
+        keeps: BTreeSet<Digest>,
+    },
     /// Disables the password. `keeps` are the records of network policy that count without an authorised signature.
     Lock { keeps: BTreeSet<Digest> },
 }
@@ -140,7 +143,8 @@ impl SignedStatement {
         if statement.gives_rights() && !statement.is_all_of(line) {
             return None;
         }
-        let is_unprintable = |text: &str| text.len() > MAX_NICKNAME || text.contains(char::is_control);
+        let is_unprintable =
+            |text: &str| text.len() > MAX_NICKNAME || text.contains(char::is_control);
         if line.contains('\n')
             || matches!(&statement, Statement::Admit { host, .. } if is_unprintable(&host.nickname))
         {
@@ -156,7 +160,9 @@ impl SignedStatement {
 
     fn admits_admin(&self) -> Option<PublicKey> {
         match self.statement {
-            Statement::Admit { key, admin: true, .. } => Some(key),
+            Statement::Admit {
+                key, admin: true, ..
+            } => Some(key),
             _ => None,
         }
     }
@@ -216,8 +222,12 @@ impl Revocations {
         let mut all = Self::default();
         for record in records {
             match &record.statement {
-                Statement::Revoke { key, .. } => all.of.entry(*key).or_default().push(Arc::clone(record)),
-                Statement::Seen { lines } => all.seen.extend(lines.iter().map(|line| (record.by, *line))),
+                Statement::Revoke { key, .. } => {
+                    all.of.entry(*key).or_default().push(Arc::clone(record))
+                }
+                Statement::Seen { lines } => {
+                    all.seen.extend(lines.iter().map(|line| (record.by, *line)))
+                }
                 _ => {}
             }
         }
@@ -255,7 +265,11 @@ pub struct Roster {
 
 impl From<Roster> for Vec<String> {
     fn from(roster: Roster) -> Self {
-        roster.records.values().map(|one| one.line.clone()).collect()
+        roster
+            .records
+            .values()
+            .map(|one| one.line.clone())
+            .collect()
     }
 }
 
@@ -263,7 +277,8 @@ impl TryFrom<Vec<String>> for Roster {
     type Error = &'static str;
 
     fn try_from(lines: Vec<String>) -> Result<Self, Self::Error> {
-        Self::decode(lines.iter().map(String::as_str)).ok_or("the cluster's creation record is missing")
+        Self::decode(lines.iter().map(String::as_str))
+            .ok_or("the cluster's creation record is missing")
     }
 }
 
@@ -288,14 +303,23 @@ impl Roster {
     ) -> Option<Self> {
         let mut statements = vec![Statement::Create, Statement::admit_admin(key, host)];
         statements.extend(lock);
-        let lines = Vec::from_iter(statements.iter().map(|one| recovery.sign(Purpose::Roster, one)));
-        Self::try_from(lines).ok().filter(|roster| roster.is_admin(key))
+        let lines = Vec::from_iter(
+            statements
+                .iter()
+                .map(|one| recovery.sign(Purpose::Roster, one)),
+        );
+        Self::try_from(lines)
+            .ok()
+            .filter(|roster| roster.is_admin(key))
     }
 
     /// Reads all records of a cluster. Returns `None` if its creation record is missing.
     pub fn decode<'a>(lines: impl Iterator<Item = &'a str>) -> Option<Self> {
         let records = Vec::from_iter(lines.filter_map(SignedStatement::decode).map(Arc::new));
-        let root = records.iter().find(|one| one.statement == Statement::Create)?.by;
+        let root = records
+            .iter()
+            .find(|one| one.statement == Statement::Create)?
+            .by;
         Some(Self::evaluate(root, &records))
     }
 
@@ -314,7 +338,8 @@ impl Roster {
         let mut all = Vec::from_iter(self.records.values().chain(&new).cloned());
         if size(&all) > ROOM / 4 {
             let (sure, _) = Self::resolve(self.root, &all);
-            let effective = Vec::from_iter(Self::counting(self.root, &all, &sure).into_iter().cloned());
+            let effective =
+                Vec::from_iter(Self::counting(self.root, &all, &sure).into_iter().cloned());
             // A revocation that makes room by voiding a flood fits.
             if size(&effective) > ROOM {
                 all.retain(|one| one.by == self.root || !is_new(one))
@@ -322,8 +347,11 @@ impl Roster {
                 all = effective;
             }
         }
-        Some(Self::evaluate(self.root, &all))
-            .filter(|next| next.records.keys().any(|key| !self.records.contains_key(key)))
+        Some(Self::evaluate(self.root, &all)).filter(|next| {
+            next.records
+                .keys()
+                .any(|key| !self.records.contains_key(key))
+        })
     }
 
     /// Returns the roster with the admissions that another host presents, if they make its key a member; `None` if it is one
@@ -337,7 +365,8 @@ impl Roster {
             Some(Role::Revoked) => return Err(Refusal::Revoked),
             Some(Role::Void) | None => {}
         }
-        let is_admission = |line: &&str| matches!(serde_json::from_str(line), Ok(Statement::Admit { .. }));
+        let is_admission =
+            |line: &&str| matches!(serde_json::from_str(line), Ok(Statement::Admit { .. }));
         let presented = chain.iter().take(MAX_CHAIN).map(String::as_str);
         let next = self.with(presented.filter(is_admission));
         next.filter(|next| next.member(key).is_some())
@@ -370,7 +399,11 @@ impl Roster {
         let mut room = MAX_ROOT_REVOCATIONS;
         let all = self.revocations.of.values().flatten();
         all.filter(|one| one.by == self.root)
-            .filter(|one| room.checked_sub(one.line.len()).map(|rest| room = rest).is_some())
+            .filter(|one| {
+                room.checked_sub(one.line.len())
+                    .map(|rest| room = rest)
+                    .is_some()
+            })
             .map(|one| one.line.clone())
             .collect()
     }
@@ -384,16 +417,22 @@ impl Roster {
         mut keeps: BTreeSet<Digest>,
         is_met: impl Fn(PeerName) -> bool,
     ) -> Statement {
-        let counting = self.valid.iter().chain(self.revocations.of.values().flatten());
-        let mut signed = Vec::from_iter(counting.filter(|one| one.by == key && !one.is_transient()));
+        let counting = self
+            .valid
+            .iter()
+            .chain(self.revocations.of.values().flatten());
+        let mut signed =
+            Vec::from_iter(counting.filter(|one| one.by == key && !one.is_transient()));
         if size(signed.iter().copied()) > PLENTY {
-            let by_others = BTreeSet::from_iter(self.valid.iter().filter_map(|one| match one.statement {
-                Statement::Admit { key: admitted, .. } if one.by != key => Some(admitted),
-                _ => None,
-            }));
+            let by_others =
+                BTreeSet::from_iter(self.valid.iter().filter_map(|one| match one.statement {
+                    Statement::Admit { key: admitted, .. } if one.by != key => Some(admitted),
+                    _ => None,
+                }));
             let mut kept = BTreeSet::new();
             for one in std::mem::take(&mut signed) {
-                let (Statement::Admit { key, .. } | Statement::Revoke { key, .. }) = &one.statement else {
+                let (Statement::Admit { key, .. } | Statement::Revoke { key, .. }) = &one.statement
+                else {
                     continue;
                 };
                 let Some(host) = self.hosts.get(key) else {
@@ -429,10 +468,14 @@ impl Roster {
 
     /// Returns the hosts that were admitted with a token.
     pub fn admitted_with(&self, id: Fingerprint) -> impl Iterator<Item = (&PublicKey, &Host)> {
-        self.records.values().filter_map(move |one| match &one.statement {
-            Statement::Admit { key, token, .. } if *token == Some(id) => self.hosts.get_key_value(key),
-            _ => None,
-        })
+        self.records
+            .values()
+            .filter_map(move |one| match &one.statement {
+                Statement::Admit { key, token, .. } if *token == Some(id) => {
+                    self.hosts.get_key_value(key)
+                }
+                _ => None,
+            })
     }
 
     /// Returns the other members that were admitted with the same token as a host.
@@ -502,7 +545,9 @@ impl Roster {
     /// Returns whether the key is that of an admin.
     #[must_use]
     pub fn is_admin(&self, key: PublicKey) -> bool {
-        self.hosts.get(&key).is_some_and(|host| host.role == Role::Admin)
+        self.hosts
+            .get(&key)
+            .is_some_and(|host| host.role == Role::Admin)
     }
 
     /// Returns the members that are admins now.

@@ -12,7 +12,9 @@ pub enum Refusal {
     NotMember,
     #[error("this host was revoked: run 'weave reset', and 'weave join' with a new token")]
     Revoked,
-    #[error("this ephemeral host was removed; it joins again when it reaches the admin that has invited it")]
+    #[error(
+        "this ephemeral host was removed; it joins again when it reaches the admin that has invited it"
+    )]
     Expired,
     #[error("the token is unknown there, or was withdrawn: get a new one with 'weave invite'")]
     UnknownToken,

@@ -20,7 +20,9 @@ pub struct Proof {
 
 /// A text is not a [`Proof`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("this is not a complete revocation: copy all of it from 'weave revoke', starting at {PREFIX}")]
+#[error(
+    "this is not a complete revocation: copy all of it from 'weave revoke', starting at {PREFIX}"
+)]
 pub struct DamagedProof;
 
 impl Proof {

@@ -97,7 +97,10 @@ fn a_nickname_that_is_too_long_or_controls_a_terminal_is_refused() {
         (longest, true),
         ("\x1b[2J".to_owned(), false),
     ] {
-        let creator = Applicant { nickname, ..host(1) };
+        let creator = Applicant {
+            nickname,
+            ..host(1)
+        };
         assert_eq!(
             Roster::create(&secret(ROOT), (key(1), creator)).is_some(),
             is_valid
@@ -176,14 +179,21 @@ fn the_recovery_key_makes_an_admin_when_two_have_revoked_each_other() {
 #[test]
 fn an_admin_can_answer_its_revocation_unless_the_recovery_key_has_signed_it() {
     let before = cluster();
-    let revenge = [revoke(&before, 2, 1), revoke(&before, 2, 3), admit(2, 9, true)];
+    let revenge = [
+        revoke(&before, 2, 1),
+        revoke(&before, 2, 3),
+        admit(2, 9, true),
+    ];
     let revenge = Vec::from_iter(&revenge);
     assert_eq!(
         members(&plus(&plus(&before, &[&revoke(&before, 1, 2)]), &revenge)),
         [4]
     );
     assert_eq!(
-        members(&plus(&plus(&before, &[&revoke(&before, ROOT, 2)]), &revenge)),
+        members(&plus(
+            &plus(&before, &[&revoke(&before, ROOT, 2)]),
+            &revenge
+        )),
         [1, 3, 4]
     );
 }
@@ -193,7 +203,10 @@ fn a_host_proves_its_membership_to_one_that_has_never_heard_of_it() {
     let old = cluster();
     let new = plus(&old, &[&admit(2, 5, true), &admit(5, 6, false)]);
     assert_eq!(old.check(key(6), &[]), Err(Refusal::NotMember));
-    assert_eq!(old.check(key(7), &new.chain(key(6))), Err(Refusal::NotMember));
+    assert_eq!(
+        old.check(key(7), &new.chain(key(6))),
+        Err(Refusal::NotMember)
+    );
     assert_eq!(old.check(key(6), &new.chain(key(6))), Ok(Some(new.clone())));
     // A stranger's revocations are not read, and admissions by a revoked admin do not count.
     let smuggled = [new.chain(key(6)), vec![revoke(&old, 2, 1)]].concat();
@@ -215,7 +228,9 @@ fn a_revoked_admin_cannot_fill_the_roster() {
     let roster = cluster();
     let mut roster = plus(&roster, &[&revoke(&roster, 1, 2)]);
     for number in 10..30 {
-        let keeps = (0..8000_u32).map(|n| Hex::hash_of(&n.to_be_bytes())).collect();
+        let keeps = (0..8000_u32)
+            .map(|n| Hex::hash_of(&n.to_be_bytes()))
+            .collect();
         roster = plus(
             &roster,
             &[&secret(2).sign(
@@ -228,13 +243,18 @@ fn a_revoked_admin_cannot_fill_the_roster() {
         );
     }
     assert!(Vec::from(roster.clone()).concat().len() <= ROOM / 4);
-    assert_eq!(members(&plus(&roster, &[&admit(1, 5, false)])), [1, 3, 4, 5]);
+    assert_eq!(
+        members(&plus(&roster, &[&admit(1, 5, false)])),
+        [1, 3, 4, 5]
+    );
 }
 
 #[test]
 fn revoking_an_admin_that_has_filled_the_roster_makes_room() {
     let junk = |number: u8| {
-        let keeps = (0..8000_u32).map(|n| Hex::hash_of(&n.to_be_bytes())).collect();
+        let keeps = (0..8000_u32)
+            .map(|n| Hex::hash_of(&n.to_be_bytes()))
+            .collect();
         [
             admit(2, number, false),
             secret(2).sign(

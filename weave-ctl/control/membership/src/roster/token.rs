@@ -34,7 +34,9 @@ pub struct Token {
 
 /// A text is not a token.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("this is not a complete token: copy the whole token from 'weave invite', starting at {TOKEN_PREFIX}")]
+#[error(
+    "this is not a complete token: copy the whole token from 'weave invite', starting at {TOKEN_PREFIX}"
+)]
 pub struct DamagedToken;
 
 impl Token {
@@ -82,7 +84,8 @@ impl Token {
             let (name, value) = field.split_once('=')?;
             Setting::parse(name, value)
         });
-        let is_valid = addresses.len() <= MAX_ADDRESSES && addresses.iter().all(|one| is_address(one));
+        let is_valid =
+            addresses.len() <= MAX_ADDRESSES && addresses.iter().all(|one| is_address(one));
         (is_valid && Hex::hash_of(body).0 == *checksum).then_some(Self {
             cluster: Hex(*cluster),
             issuer: Hex(*issuer),
@@ -138,7 +141,8 @@ impl Invitation {
             return self.grants.projects.is_empty();
         }
         let mut earlier = earlier.into_iter();
-        self.is_admin || earlier.all(|(key, host)| !roster.admins.contains(key) && host.grants == self.grants)
+        self.is_admin
+            || earlier.all(|(key, host)| !roster.admins.contains(key) && host.grants == self.grants)
     }
 
     /// Returns the number of hosts that may join now. It can be 0 for ephemeral hosts, which free their uses. `now` is in Unix

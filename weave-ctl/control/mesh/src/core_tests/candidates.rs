@@ -31,7 +31,11 @@ fn addresses_are_tried_one_by_one_and_are_saved() {
     let mut b = Fixture::with_neighbours(1);
     b.hear_of_third(&[addr(31), addr(32), addr(33)]);
     assert_eq!(dialled(&b.wait_until(4000)), [addr(3)]);
-    assert_eq!(dialled(&b.wait_until(4200)), [addr(31)], "after the head start");
+    assert_eq!(
+        dialled(&b.wait_until(4200)),
+        [addr(31)],
+        "after the head start"
+    );
     assert_eq!(b.error_of(addr(31)), None, "a guess is not listed");
     assert_eq!(b.fail(addr(3)), []);
     assert_eq!(b.fail(addr(31)), [addr(32)]);
@@ -40,7 +44,8 @@ fn addresses_are_tried_one_by_one_and_are_saved() {
     assert_eq!(b.mesh.connections_status(b.now).len(), 2);
 
     let mut next = Fixture::new();
-    next.mesh.restore_known_peers(b.mesh.take_known_peers().unwrap());
+    next.mesh
+        .restore_known_peers(b.mesh.take_known_peers().unwrap());
     assert_eq!(next.mesh.addresses_of(name(3)), [32, 3, 31, 33].map(addr));
 }
 

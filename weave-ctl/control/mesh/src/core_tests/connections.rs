@@ -22,7 +22,10 @@ fn connections_are_refused_with_a_reason() {
     );
     assert_eq!(
         reasons(&b.dial(3, 9, 9, addr(9))),
-        [(3, "Found unknown remote name: 00:00:00:00:00:09 at 10.0.0.9:6783")],
+        [(
+            3,
+            "Found unknown remote name: 00:00:00:00:00:09 at 10.0.0.9:6783"
+        )],
         "an unknown peer is refused at a discovered address"
     );
     assert_eq!(b.mesh.termination_count(), 2);
@@ -36,7 +39,14 @@ fn connections_are_refused_with_a_reason() {
     }
     assert!(matches!(
         &b.dial(4, 3, 3, addr(3))[..],
-        [.., Output::Added { conn: ConnId(4), .. }, Output::Ready { .. }]
+        [
+            ..,
+            Output::Added {
+                conn: ConnId(4),
+                ..
+            },
+            Output::Ready { .. }
+        ]
     ));
     assert_eq!(b.mesh.peers().count(), 2);
 }
@@ -62,7 +72,9 @@ fn the_connection_with_the_lower_uid_is_kept() {
     }
     let mut b = Fixture::new();
     b.accept(50, 1);
-    let outputs = b.input(Input::HandshakeDone(Box::new(Fixture::handshake(60, 1, 2, 99))));
+    let outputs = b.input(Input::HandshakeDone(Box::new(Fixture::handshake(
+        60, 1, 2, 99,
+    ))));
     assert_eq!(
         reasons(&outputs),
         [(50, text)],
@@ -71,7 +83,10 @@ fn the_connection_with_the_lower_uid_is_kept() {
     let mut b = Fixture::new();
     let mut again = Fixture::handshake(60, 1, 1, 99);
     b.accept(50, 1);
-    again.features.extra.insert("Lost".to_owned(), "7 32".to_owned());
+    again
+        .features
+        .extra
+        .insert("Lost".to_owned(), "7 32".to_owned());
     assert_eq!(
         reasons(&b.input(Input::HandshakeDone(Box::new(again)))),
         [(50, text)],
@@ -83,7 +98,10 @@ fn the_connection_with_the_lower_uid_is_kept() {
 fn connection_limit() {
     let mut b = Fixture::with_limit(1);
     b.accept(1, 1);
-    assert_eq!(reasons(&b.accept(2, 2)), [(2, "Connection limit reached (1)")]);
+    assert_eq!(
+        reasons(&b.accept(2, 2)),
+        [(2, "Connection limit reached (1)")]
+    );
     assert!(b.mesh.peer(name(2)).is_none());
     b.input(Input::Closed {
         conn: ConnId(1),
@@ -135,10 +153,18 @@ fn connections_that_are_not_established_replace_no_neighbour() {
         error: ConnectionError::other("gone"),
     });
     b.wait_until(60_000);
-    assert!(reasons(&b.accept(2000, 2)).iter().all(|(conn, _)| *conn != 2000));
+    assert!(
+        reasons(&b.accept(2000, 2))
+            .iter()
+            .all(|(conn, _)| *conn != 2000)
+    );
     b.input(Input::Established { conn: ConnId(2000) });
     b.wait_until(80_000);
-    assert!(reasons(&b.accept(2001, 7)).iter().all(|(conn, _)| *conn != 2001));
+    assert!(
+        reasons(&b.accept(2001, 7))
+            .iter()
+            .all(|(conn, _)| *conn != 2001)
+    );
     b.input(Input::Established { conn: ConnId(2001) });
     assert!(b.mesh.connection_to(name(7)).is_some());
     assert_eq!(neighbours(&b), 6);
@@ -155,8 +181,11 @@ fn addresses_of_known_peers() {
         1,
         topology(&[summary(1, 1, 1, &[OWN, 2]), summary(2, 2, 1, &[1])]),
     );
-    let addresses =
-        |b: &Fixture, include_indirect| b.mesh.peer_addresses(include_indirect).collect::<BTreeSet<_>>();
+    let addresses = |b: &Fixture, include_indirect| {
+        b.mesh
+            .peer_addresses(include_indirect)
+            .collect::<BTreeSet<_>>()
+    };
     let known = addresses(&b, false);
     assert!(known.contains(&addr(9).ip()) && known.contains(&addr(1).ip()));
     assert!(
@@ -211,7 +240,10 @@ fn a_closed_connection_is_removed_everywhere() {
     );
     assert!(b.wait_until(3100).contains(&Output::RoutesChanged));
     b.wait_until(4000);
-    assert_eq!(b.sent_as_text(2), [format!("topology 10v{}[2!]", version + 1)]);
+    assert_eq!(
+        b.sent_as_text(2),
+        [format!("topology 10v{}[2!]", version + 1)]
+    );
 }
 
 #[test]
@@ -246,5 +278,9 @@ fn shutdown_closes_all_connections() {
     );
     assert_eq!(b.mesh.next_deadline(), None);
     assert!(b.accept(7, 7).is_empty());
-    assert!(b.mesh.handle(b.now, 7, Input::Tick, &mut NoChannels).is_empty());
+    assert!(
+        b.mesh
+            .handle(b.now, 7, Input::Tick, &mut NoChannels)
+            .is_empty()
+    );
 }

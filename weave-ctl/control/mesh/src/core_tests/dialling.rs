@@ -68,7 +68,10 @@ fn an_unresolved_name_is_listed_as_a_direct_peer() {
     }];
     assert_eq!(b.input(Input::ConnectByName { names }), resolve);
     assert_eq!(b.mesh.targets().collect::<Vec<_>>(), ["two.test"]);
-    assert_eq!(b.mesh.unresolved().collect::<Vec<_>>(), [("two.test", None)]);
+    assert_eq!(
+        b.mesh.unresolved().collect::<Vec<_>>(),
+        [("two.test", None)]
+    );
     b.input(Input::ResolveFailed {
         name: "two.test".to_owned(),
         error: "not known".to_owned(),
@@ -84,13 +87,17 @@ fn an_unresolved_name_is_listed_as_a_direct_peer() {
         port_given: false,
     };
     assert_eq!(dialled(&b.input(Input::Resolved(found))), [addr(2)]);
-    assert_eq!((b.mesh.unresolved().count(), b.mesh.targets().count()), (0, 1));
+    assert_eq!(
+        (b.mesh.unresolved().count(), b.mesh.targets().count()),
+        (0, 1)
+    );
 }
 
 /// Only a peer without a connection hurries, and not if the other side answers, for example with another password.
 #[test]
 fn an_isolated_peer_returns_soon_after_a_long_outage() {
-    for (neighbours, connected, hurries) in [(0, false, true), (0, true, false), (1, false, false)] {
+    for (neighbours, connected, hurries) in [(0, false, true), (0, true, false), (1, false, false)]
+    {
         let mut b = Fixture::with_neighbours(neighbours);
         assert_eq!(dialled(&b.connect(7)), [addr(7)]);
         let mut at = Duration::ZERO;

@@ -15,7 +15,11 @@ fn invalid_messages_are_skipped_and_not_forwarded() {
     b.wait_until(5000);
     assert!(b.mesh.connection_to(name(1)).is_some());
     assert_eq!(b.mesh.counters().topology_messages_skipped, 3);
-    assert!(b.sent_as_text(2).iter().all(|sent| !sent.contains("topology")));
+    assert!(
+        b.sent_as_text(2)
+            .iter()
+            .all(|sent| !sent.contains("topology"))
+    );
 }
 
 #[test]
@@ -43,7 +47,10 @@ fn unicasts_are_forwarded_byte_for_byte() {
     let mut body = unicast("x", 1, 2, b"data").encode();
     body.extend(b"bytes after the last value");
     b.receive(1, Message::decode(&body).unwrap().unwrap());
-    assert_eq!(b.mesh.poll_send(ConnId(2), 7, &mut b.test_channel), Some(body));
+    assert_eq!(
+        b.mesh.poll_send(ConnId(2), 7, &mut b.test_channel),
+        Some(body)
+    );
     for (from, to) in [(OWN, 2), (1, 1), (1, 77)] {
         b.receive(1, unicast("x", from, to, b""));
     }
@@ -70,7 +77,11 @@ fn broadcasts_follow_the_tree_of_their_originator() {
     b.receive(1, Message::Broadcast(envelope("note", 1, b"n")));
     b.receive(1, Message::Broadcast(envelope("unknown", 1, b"u")));
     b.receive(1, Message::Broadcast(envelope("unknown", 1, b"u")));
-    assert_eq!(b.sent_as_text(2), [""; 0], "peer 1 sends to peer 2 directly");
+    assert_eq!(
+        b.sent_as_text(2),
+        [""; 0],
+        "peer 1 sends to peer 2 directly"
+    );
     assert_eq!(
         b.sent_as_text(3),
         [
@@ -82,7 +93,11 @@ fn broadcasts_follow_the_tree_of_their_originator() {
     );
     b.receive(1, Message::Broadcast(envelope("unknown", OWN, b"u")));
     b.receive(1, Message::Broadcast(envelope("unknown", 99, b"u")));
-    assert_eq!(b.sent_as_text(3), [""; 0], "local origin, and unknown origin");
+    assert_eq!(
+        b.sent_as_text(3),
+        [""; 0],
+        "local origin, and unknown origin"
+    );
 }
 
 #[test]
@@ -100,7 +115,9 @@ fn relayed_messages_cannot_close_a_connection() {
     let mut b = Fixture::with_neighbours(2);
     for n in 0..4 * MAX_RELAYED as u32 {
         assert!(reasons(&b.receive(1, unicast("x", 1, 2, b"data"))).is_empty());
-        assert!(reasons(&b.receive(1, Message::Gossip(envelope("x", 1, &n.to_be_bytes())))).is_empty());
+        assert!(
+            reasons(&b.receive(1, Message::Gossip(envelope("x", 1, &n.to_be_bytes())))).is_empty()
+        );
     }
     assert!(b.mesh.counters().relays_dropped > 0);
     let sent = b.sent(2).len();
@@ -141,18 +158,22 @@ fn overlay_control_messages_are_sent_and_received() {
 #[test]
 fn a_channel_can_send_outside_of_message_handling() {
     let mut b = Fixture::with_neighbours(2);
-    let (result, outputs) =
-        b.mesh
-            .with_context(b.now, 7, "note", &mut b.test_channel, |test_channel, out| {
-                test_channel.received.push((name(1), Vec::new()));
-                out.broadcast(Arc::new(b"hello".to_vec()));
-                assert_eq!(
-                    (out.nickname(name(1)), out.is_known(name(9))),
-                    (Some("host1".to_owned()), false)
-                );
-                assert_eq!(out.unicast(name(1), b"u".to_vec()), Ok(()));
-                out.unicast(name(9), Vec::new())
-            });
+    let (result, outputs) = b.mesh.with_context(
+        b.now,
+        7,
+        "note",
+        &mut b.test_channel,
+        |test_channel, out| {
+            test_channel.received.push((name(1), Vec::new()));
+            out.broadcast(Arc::new(b"hello".to_vec()));
+            assert_eq!(
+                (out.nickname(name(1)), out.is_known(name(9))),
+                (Some("host1".to_owned()), false)
+            );
+            assert_eq!(out.unicast(name(1), b"u".to_vec()), Ok(()));
+            out.unicast(name(9), Vec::new())
+        },
+    );
     assert_eq!(result, Err(UnicastError::NoRoute(name(9))));
     assert_eq!(outputs.len(), 2, "both have something to send: {outputs:?}");
     assert_eq!(

@@ -34,7 +34,9 @@ fn name(n: u64) -> PeerName {
 }
 
 fn addr(n: u64) -> SocketAddr {
-    format!("10.0.{}.{}:6783", n / 256, n % 256).parse().unwrap()
+    format!("10.0.{}.{}:6783", n / 256, n % 256)
+        .parse()
+        .unwrap()
 }
 
 fn short(n: u64) -> ShortId {
@@ -226,7 +228,9 @@ impl Fixture {
 
     /// Accepts a connection from peer `n` with UID `n`.
     fn accept(&mut self, conn: u64, n: u64) -> Vec<Output> {
-        self.input(Input::HandshakeDone(Box::new(Self::handshake(conn, n, n, conn))))
+        self.input(Input::HandshakeDone(Box::new(Self::handshake(
+            conn, n, n, conn,
+        ))))
     }
 
     fn dial(&mut self, conn: u64, n: u64, uid: u64, target: SocketAddr) -> Vec<Output> {
@@ -278,7 +282,10 @@ impl Fixture {
         fixture
     }
 
-    fn error_of(&self, target: SocketAddr) -> Option<(ConnectionState, Option<String>, Option<Retry>)> {
+    fn error_of(
+        &self,
+        target: SocketAddr,
+    ) -> Option<(ConnectionState, Option<String>, Option<Retry>)> {
         let all = self.mesh.connections_status(self.now);
         all.into_iter()
             .find(|s| s.address == target && s.conn.is_none())
@@ -297,14 +304,24 @@ fn show(message: &Message) -> String {
                     let links: Vec<String> = p
                         .connections
                         .iter()
-                        .map(|c| format!("{:x}{}", c.name.as_u64(), if c.established { "!" } else { "?" }))
+                        .map(|c| {
+                            format!(
+                                "{:x}{}",
+                                c.name.as_u64(),
+                                if c.established { "!" } else { "?" }
+                            )
+                        })
                         .collect();
                     format!("{:x}v{}[{}]", p.name.as_u64(), p.version, links.join(","))
                 })
                 .collect();
             format!("topology {}", list.join(" "))
         }
-        Message::Gossip(e) => format!("gossip {} {}", e.channel, String::from_utf8_lossy(&e.payload)),
+        Message::Gossip(e) => format!(
+            "gossip {} {}",
+            e.channel,
+            String::from_utf8_lossy(&e.payload)
+        ),
         Message::Broadcast(e) => {
             format!(
                 "broadcast {} of {:x} {}",

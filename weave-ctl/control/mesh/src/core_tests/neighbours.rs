@@ -15,7 +15,12 @@ fn partial(count: u64, links: impl Fn(u64) -> Vec<u64>) -> Fixture {
         let own = (peer <= count).then_some(OWN);
         PeerSummary {
             full_mesh_limit: Some(2),
-            ..summary(peer, peer, 1, &Vec::from_iter(links(peer).into_iter().chain(own)))
+            ..summary(
+                peer,
+                peer,
+                1,
+                &Vec::from_iter(links(peer).into_iter().chain(own)),
+            )
         }
     };
     b.mesh.merge_topology(b.now, (1..=15).map(record).collect());
@@ -81,6 +86,10 @@ fn the_last_connection_to_a_part_of_the_mesh_is_never_released() {
         let released = released(&mut b);
         assert_eq!(released.len(), 15 - MAX_NEIGHBOURS);
         let kept = (1..=15).filter(|conn| !released.contains(conn));
-        assert_eq!(BTreeSet::from_iter(kept.map(group)).len(), 3, "{released:?}");
+        assert_eq!(
+            BTreeSet::from_iter(kept.map(group)).len(),
+            3,
+            "{released:?}"
+        );
     }
 }

@@ -24,7 +24,10 @@ fn a_new_neighbour_receives_the_full_state_and_others_an_update() {
         ),
         "{outputs:?}"
     );
-    assert_eq!(b.sent_as_text(1), ["gossip note all7", "topology 1v0[] 10v1[1?]"]);
+    assert_eq!(
+        b.sent_as_text(1),
+        ["gossip note all7", "topology 1v0[] 10v1[1?]"]
+    );
     assert!(b.wait_until(99).is_empty(), "data goes nowhere yet");
     assert_eq!(
         b.wait_until(100),
@@ -55,7 +58,9 @@ fn a_reachable_neighbour_receives_the_full_state_only_after_a_restart() {
         conn: ConnId(2),
         error: ConnectionError::other("x"),
     });
-    b.input(Input::HandshakeDone(Box::new(Fixture::handshake(3, 2, 22, 3))));
+    b.input(Input::HandshakeDone(Box::new(Fixture::handshake(
+        3, 2, 22, 3,
+    ))));
     assert_eq!(b.sent_as_text(3).len(), 2, "another UID: restarted");
 }
 
@@ -79,7 +84,10 @@ fn new_records_are_forwarded_but_not_to_their_sender() {
 fn discovered_peers_are_dialled_and_unreachable_ones_removed() {
     let mut b = Fixture::with_neighbours(1);
     b.receive(1, topology(&[summary(1, 1, 2, &[OWN, 3])]));
-    assert!(b.wait_until(3200).contains(&Output::Dial { target: addr(3) }));
+    assert!(
+        b.wait_until(3200)
+            .contains(&Output::Dial { target: addr(3) })
+    );
     assert!(b.mesh.peer(name(3)).is_some(), "as a placeholder");
     b.receive(1, topology(&[summary(1, 1, 3, &[OWN])]));
     assert!(b.wait_until(5000).contains(&Output::PeerRemoved(name(3))));
@@ -92,7 +100,11 @@ fn records_of_an_earlier_process_are_replaced() {
     b.wait_until(5000);
     assert_eq!(b.sent_as_text(1), ["topology 10v41[1!]"]);
     b.receive(1, topology(&[summary(OWN, 55, u64::MAX, &[])]));
-    assert_eq!(b.mesh.own().unwrap().version, 41, "that is before the first one");
+    assert_eq!(
+        b.mesh.own().unwrap().version,
+        41,
+        "that is before the first one"
+    );
     for version in [1 << 62, (1 << 63) + (1 << 61), u64::MAX, 1 << 61] {
         b.receive(1, topology(&[summary(OWN, 55, version, &[])]));
         assert_eq!(b.mesh.own().unwrap().version, version.wrapping_add(1));
@@ -118,7 +130,10 @@ fn a_neighbour_with_a_lower_name_wins_a_contested_short_id() {
     assert!(outputs.contains(&Output::ShortIdsChanged));
     assert_eq!(b.mesh.short_id_owner(short(0x123)), Some(name(1)));
     assert_eq!(
-        (b.mesh.short_id_of(name(OWN)), b.mesh.own().unwrap().short_id),
+        (
+            b.mesh.short_id_of(name(OWN)),
+            b.mesh.own().unwrap().short_id
+        ),
         (Some(new), Some(new))
     );
     b.wait_until(5000);
@@ -132,7 +147,10 @@ fn a_joining_peer_changes_a_duplicate_short_id_before_it_dials() {
     // Name 0x20 is higher than the local one, so by the general rule it would have to change (wire.md 1.4).
     let mut there = summary(0x20, 0x20, 1, &[1]);
     there.short_id = Some(short(0x123));
-    let outputs = b.receive(1, topology(&[summary(1, 1, 1, &[OWN, 0x20]), there.clone()]));
+    let outputs = b.receive(
+        1,
+        topology(&[summary(1, 1, 1, &[OWN, 0x20]), there.clone()]),
+    );
     let moved = outputs
         .iter()
         .any(|o| matches!(o, Output::OwnShortIdChanged(id) if *id != short(0x123)));
@@ -200,7 +218,11 @@ fn news_from_many_neighbours_goes_on_together() {
     let sent = Vec::from_iter((1..=15).map(|conn| b.sent_as_text(conn).concat()));
     let has = |record| Vec::from_iter(sent.iter().map(|text| text.contains(record)));
     assert!(has(" 2v2").contains(&true), "{sent:?}");
-    assert_eq!([has(" 5v2"), has(" 9v2")], [has(" 2v2"), has(" 2v2")], "{sent:?}");
+    assert_eq!(
+        [has(" 5v2"), has(" 9v2")],
+        [has(" 2v2"), has(" 2v2")],
+        "{sent:?}"
+    );
 }
 
 #[test]

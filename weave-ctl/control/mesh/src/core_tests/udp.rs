@@ -36,7 +36,10 @@ fn relayed() -> Fixture {
     let mut fixture = Fixture::new();
     fixture.accept(1, HUB);
     fixture.input(Input::Established { conn: ConnId(1) });
-    let records = [summary(HUB, HUB, 1, &[OWN, PEER]), summary(PEER, PEER, 1, &[HUB])];
+    let records = [
+        summary(HUB, HUB, 1, &[OWN, PEER]),
+        summary(PEER, PEER, 1, &[HUB]),
+    ];
     fixture.receive(1, topology(&records));
     fixture
 }
@@ -46,7 +49,10 @@ fn connected() -> Fixture {
     report(&mut fixture, Some(punched()));
     complete_dial(&mut fixture, OVER_UDP);
     fixture.wait_until(1000);
-    assert_eq!(fixture.mesh.connection_to(name(PEER)), Some(ConnId(OVER_UDP)));
+    assert_eq!(
+        fixture.mesh.connection_to(name(PEER)),
+        Some(ConnId(OVER_UDP))
+    );
     fixture
 }
 
@@ -114,7 +120,10 @@ fn a_saved_address_is_dialled_and_has_to_be_validated_again() {
     assert_eq!(dials(&fixture.wait_until(500)), 1);
     complete_dial(&mut fixture, OVER_UDP);
     fixture.wait_until(10_000);
-    assert_eq!(fixture.mesh.connection_to(name(PEER)), Some(ConnId(OVER_UDP)));
+    assert_eq!(
+        fixture.mesh.connection_to(name(PEER)),
+        Some(ConnId(OVER_UDP))
+    );
     fixture.wait_until(10_500);
     assert_eq!(fixture.mesh.connection_to(name(PEER)), None);
 }

@@ -154,7 +154,10 @@ fn struct_fields<'a>(input: &mut Input<'a>) -> Result<Vec<(&'a str, i64)>, GobEr
     for (name, id) in &mut fields {
         input.fields(|number, input| {
             match number {
-                1 => *name = str::from_utf8(input.length_prefixed()?).map_err(|_| GobError::Descriptor)?,
+                1 => {
+                    *name = str::from_utf8(input.length_prefixed()?)
+                        .map_err(|_| GobError::Descriptor)?
+                }
                 2 => *id = input.int()?,
                 _ => return Err(GobError::Descriptor),
             }
@@ -195,7 +198,8 @@ impl<'a> Body<'a, '_> {
             }
             Wire::Map(key, element) => {
                 let count = self.input.count()?;
-                let pairs = (0..count).map(|_| Ok((self.value(*key, depth)?, self.value(*element, depth)?)));
+                let pairs = (0..count)
+                    .map(|_| Ok((self.value(*key, depth)?, self.value(*element, depth)?)));
                 pairs.collect::<Result<_, _>>().map(Value::Map)
             }
             Wire::Struct(fields) => self.fields(fields, depth).map(Value::Struct),
@@ -211,7 +215,9 @@ impl<'a> Body<'a, '_> {
         let mut found = Vec::with_capacity(fields.len().min(8));
         let mut number = 0_u64;
         while self.input.next_field(&mut number)? {
-            let field = usize::try_from(number - 1).ok().and_then(|at| fields.get(at));
+            let field = usize::try_from(number - 1)
+                .ok()
+                .and_then(|at| fields.get(at));
             let (name, id) = *field.ok_or(GobError::Field)?;
             found.push((name, self.value(id, depth)?));
         }
@@ -256,7 +262,9 @@ impl<'a> Input<'a> {
     /// Reads an element count. Each element takes at least one byte, so a count above the remaining bytes is an error.
     fn count(&mut self) -> Result<usize, GobError> {
         let count = usize::try_from(self.uint()?).ok();
-        count.filter(|c| *c <= self.0.len()).ok_or(GobError::Truncated)
+        count
+            .filter(|c| *c <= self.0.len())
+            .ok_or(GobError::Truncated)
     }
 
     fn length_prefixed(&mut self) -> Result<&'a [u8], GobError> {

@@ -73,7 +73,10 @@ impl Encoder {
             Type::Map(key, element) => (4, vec![("", self.id_of(key)), ("", self.id_of(element))]),
             Type::Struct(_, fields) => (
                 3,
-                fields.iter().map(|(name, ty)| (*name, self.id_of(ty))).collect(),
+                fields
+                    .iter()
+                    .map(|(name, ty)| (*name, self.id_of(ty)))
+                    .collect(),
             ),
             _ => return 0,
         };
@@ -118,7 +121,11 @@ impl<'o> Fields<'o> {
 
     /// Writes a slice, unless it is empty. `write` writes one element.
     #[must_use]
-    pub fn slice<I: ExactSizeIterator>(self, items: I, write: impl FnMut(&mut Vec<u8>, I::Item)) -> Self {
+    pub fn slice<I: ExactSizeIterator>(
+        self,
+        items: I,
+        write: impl FnMut(&mut Vec<u8>, I::Item),
+    ) -> Self {
         self.map((items.len() > 0).then_some(items), write)
     }
 
@@ -139,7 +146,11 @@ impl<'o> Fields<'o> {
 
     /// Writes a struct, or leaves it out. `write` writes its fields.
     #[must_use]
-    pub fn child<T>(self, value: Option<T>, write: impl FnOnce(Fields<'_>, T) -> Fields<'_>) -> Self {
+    pub fn child<T>(
+        self,
+        value: Option<T>,
+        write: impl FnOnce(Fields<'_>, T) -> Fields<'_>,
+    ) -> Self {
         self.field(value.is_some(), |out| {
             value.map_or((), |value| write(Fields::new(out), value).end())
         })
@@ -166,11 +177,18 @@ fn descriptor(ty: &Type, id: i64, (kind, parts): (u8, Vec<(&str, i64)>)) -> Vec<
     put_int(&mut out, -id);
     // A descriptor is a struct with one field for each kind of type, which begins with the name and the ID.
     out.push(kind);
-    let name = if let Type::Struct(name, _) = ty { name } else { "" };
-    let named = |fields: Fields<'_>, (name, id): (&str, i64)| fields.bytes(name.as_bytes()).int(id).end();
+    let name = if let Type::Struct(name, _) = ty {
+        name
+    } else {
+        ""
+    };
+    let named =
+        |fields: Fields<'_>, (name, id): (&str, i64)| fields.bytes(name.as_bytes()).int(id).end();
     let fields = Fields::new(&mut out).field(true, |out| named(Fields::new(out), (name, id)));
     match ty {
-        Type::Struct(..) => fields.slice(parts.into_iter(), |out, part| named(Fields::new(out), part)),
+        Type::Struct(..) => {
+            fields.slice(parts.into_iter(), |out, part| named(Fields::new(out), part))
+        }
         _ => parts.iter().fold(fields, |fields, (_, id)| fields.int(*id)),
     }
     .end();

@@ -111,7 +111,10 @@ impl<'a> Value<'a> {
     /// [`GobError::WrongType`] if the value is not a struct.
     pub fn get(&self, field: &'static str) -> Result<Option<&Value<'a>>, GobError> {
         match self {
-            Value::Struct(fields) => Ok(fields.iter().find(|(name, _)| *name == field).map(|(_, v)| v)),
+            Value::Struct(fields) => Ok(fields
+                .iter()
+                .find(|(name, _)| *name == field)
+                .map(|(_, v)| v)),
             _ => Err(GobError::WrongType(field)),
         }
     }

@@ -57,7 +57,10 @@ static CLAIMS: Type = Type::Struct(
         ("Accepted", PROPOSAL),
         (
             "AcceptedVal",
-            Type::Struct("", &[("Value", Type::Slice(&Type::Uint)), ("Origin", PROPOSAL)]),
+            Type::Struct(
+                "",
+                &[("Value", Type::Slice(&Type::Uint)), ("Origin", PROPOSAL)],
+            ),
         ),
     ],
 );
@@ -286,9 +289,15 @@ fn malformed_streams_are_refused() {
         (&[uint_field, uint_field], GobError::DuplicateType),
         (&[other_field, "ff84 01 01 00"], GobError::UnknownType(68)),
         (&[uint_field, "ff84 02 01 00"], GobError::Field),
-        (&[uint_field, "ff84 01 01 f8 ffffffffffffffff"], GobError::Field),
+        (
+            &[uint_field, "ff84 01 01 f8 ffffffffffffffff"],
+            GobError::Field,
+        ),
         // An array, a descriptor for a built-in id, one without content, one with two.
-        (&["ff83 01 01 02 ff84 00 01 06 01 04 00 00"], GobError::Descriptor),
+        (
+            &["ff83 01 01 02 ff84 00 01 06 01 04 00 00"],
+            GobError::Descriptor,
+        ),
         (&["0b 02 01 02 0c 00 01 06 00 00"], GobError::Descriptor),
         (&["ff83 00"], GobError::Descriptor),
         (
@@ -325,7 +334,10 @@ fn the_number_of_values_is_bounded() {
 
 #[test]
 fn invalid_utf8_is_replaced() {
-    assert_eq!(one(&unhex("05 0c 00 02 ff61")), Value::String("\u{fffd}a".into()));
+    assert_eq!(
+        one(&unhex("05 0c 00 02 ff61")),
+        Value::String("\u{fffd}a".into())
+    );
 }
 
 fn entry() -> impl Strategy<Value = Value<'static>> {

@@ -114,7 +114,12 @@ impl Mesh {
         records.map_or(0, |r| r.checksum().0)
     }
 
-    fn record_version(&self, channels: &mut dyn Channels, channel: &str, key: u64) -> Option<Version> {
+    fn record_version(
+        &self,
+        channels: &mut dyn Channels,
+        channel: &str,
+        key: u64,
+    ) -> Option<Version> {
         if channel == TOPOLOGY {
             return topology::record_version(self.peers.get(PeerName::from_u64(key)?)?);
         }
@@ -132,7 +137,9 @@ impl Mesh {
             return topology::records(&self.peers, wanted, limit);
         }
         let records = channels.get(channel).and_then(|c| c.reconcile());
-        records.map(|r| r.records(wanted, limit)).unwrap_or_default()
+        records
+            .map(|r| r.records(wanted, limit))
+            .unwrap_or_default()
     }
 
     /// Wraps data of a local channel, with the keys of the changed records if the channel reconciles.
@@ -145,7 +152,13 @@ impl Mesh {
 
     /// Converts an item for a neighbour that reconciles: a full state becomes a digest, and changes become an
     /// announcement. Other items are returned unchanged.
-    pub(crate) fn translate(&self, call: &mut Call<'_>, channel: &str, slot: Slot, item: Item) -> Item {
+    pub(crate) fn translate(
+        &self,
+        call: &mut Call<'_>,
+        channel: &str,
+        slot: Slot,
+        item: Item,
+    ) -> Item {
         let reconciles = rules(call.channels, channel).is_some();
         let origin = match slot {
             Slot::Broadcast(origin) => Some(origin),
@@ -160,7 +173,9 @@ impl Mesh {
             Item::Changes(_, keys) if reconciles => {
                 pending.announce = keys.iter().map(|key| (*key, origin)).collect()
             }
-            Item::Data(_) if reconciles && origin.is_none() => pending.digest = Some(DigestSize::Short),
+            Item::Data(_) if reconciles && origin.is_none() => {
+                pending.digest = Some(DigestSize::Short)
+            }
             other => return other,
         }
         Item::PendingMessages(pending)
@@ -227,7 +242,12 @@ impl Mesh {
         if !pending.request.is_empty() {
             return Some(Body::Request(std::mem::take(&mut pending.request)));
         }
-        if let Some(Listing { buckets, mask, reply }) = pending.list.take() {
+        if let Some(Listing {
+            buckets,
+            mask,
+            reply,
+        }) = pending.list.take()
+        {
             let versions = self.versions(channels, channel);
             return Some(Body::List(List {
                 buckets,
@@ -272,7 +292,9 @@ impl Mesh {
                 return;
             }
         };
-        self.statistics.traffic.received(&packet.channel, payload.len());
+        self.statistics
+            .traffic
+            .received(&packet.channel, payload.len());
         let channel: Arc<str> = packet.channel.as_str().into();
         if packet.body == Body::Full {
             self.send_full(call, conn, &channel);
@@ -289,11 +311,14 @@ impl Mesh {
             );
             if full && is_state {
                 if let Body::Announce {
-                    origin: Some(origin), ..
+                    origin: Some(origin),
+                    ..
                 } = packet.body
                     && self.requests.full_states.len() < MAX_KEYS
                 {
-                    self.requests.full_states.insert(Arc::clone(&channel), origin);
+                    self.requests
+                        .full_states
+                        .insert(Arc::clone(&channel), origin);
                 }
                 self.queue_reconcile(conn, &channel, |pending| pending.full = true);
             }
@@ -344,7 +369,9 @@ impl Mesh {
         if mask == 0 {
             notify_up_to_date(call, channel, exchange.neighbour);
         } else if buckets == 1 && buckets_for(versions.len()) > 1 {
-            self.queue_reconcile(conn, channel, |pending| pending.digest = Some(DigestSize::Long));
+            self.queue_reconcile(conn, channel, |pending| {
+                pending.digest = Some(DigestSize::Long)
+            });
         } else {
             self.queue_list(
                 exchange,
@@ -360,7 +387,9 @@ impl Mesh {
     /// Queues the list of the versions in some buckets; see [`Listing`].
     fn queue_list(&mut self, exchange: Exchange<'_>, listing: Listing) {
         let list = Some(listing);
-        self.queue_reconcile(exchange.conn, exchange.channel, |pending| pending.list = list);
+        self.queue_reconcile(exchange.conn, exchange.channel, |pending| {
+            pending.list = list
+        });
     }
 
     /// Sends the records that the neighbour lacks, and requests those that this peer lacks.
@@ -394,7 +423,8 @@ impl Mesh {
             return self.request_newer(call, exchange, None, list.versions);
         }
         if !records.is_empty() {
-            let body = Body::Records(self.records(call.channels, channel, &mut records, usize::MAX));
+            let body =
+                Body::Records(self.records(call.channels, channel, &mut records, usize::MAX));
             let packet = Packet {
                 channel: channel.to_string(),
                 scope: rules.scope,
@@ -480,7 +510,9 @@ impl Mesh {
         if wanted.is_empty() {
             return;
         }
-        self.requests.check.get_or_insert(call.now + REQUEST_TIMEOUT);
+        self.requests
+            .check
+            .get_or_insert(call.now + REQUEST_TIMEOUT);
         if rules.atomic {
             let buckets = buckets_for(self.versions(call.channels, channel).len());
             let bits = wanted.keys().map(|key| 1 << super::bucket(*key, buckets));
@@ -502,7 +534,9 @@ impl Mesh {
     pub(crate) fn retry_expired_requests(&mut self, call: &mut Call<'_>) {
         self.requests.check = None;
         let is_overdue = |_: &_, request: &mut Request| request.until <= call.now;
-        for ((channel, key), request) in Vec::from_iter(self.requests.table.extract_if(.., is_overdue)) {
+        for ((channel, key), request) in
+            Vec::from_iter(self.requests.table.extract_if(.., is_overdue))
+        {
             if let Some(conn) = request.other
                 && let Some(connection) = self.connections.get(conn)
                 && let Some(rules) = rules(call.channels, &channel)
@@ -513,7 +547,12 @@ impl Mesh {
                     channel: &channel,
                     rules,
                 };
-                self.request_newer(call, exchange, request.origin, [(key, request.version)].into());
+                self.request_newer(
+                    call,
+                    exchange,
+                    request.origin,
+                    [(key, request.version)].into(),
+                );
             }
         }
         if let Some(next) = self.requests.table.values().map(|a| a.until).min() {

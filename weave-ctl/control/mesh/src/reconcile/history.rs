@@ -38,7 +38,13 @@ impl History {
         }
         let mut was = old.connections.iter().peekable();
         let mut is = new.connections.iter().peekable();
-        while let Some(name) = was.peek().into_iter().chain(is.peek()).map(|l| l.name).min() {
+        while let Some(name) = was
+            .peek()
+            .into_iter()
+            .chain(is.peek())
+            .map(|l| l.name)
+            .min()
+        {
             if was.next_if(|l| l.name == name) != is.next_if(|l| l.name == name) {
                 self.log(new.version, name);
             }
@@ -62,7 +68,11 @@ impl History {
     #[must_use]
     pub(crate) fn since(&self, uid: u64, version: u64) -> Option<BTreeSet<PeerName>> {
         let known = uid == self.uid && version >= self.floor;
-        let later = self.changes.iter().rev().take_while(|(at, _)| *at > version);
+        let later = self
+            .changes
+            .iter()
+            .rev()
+            .take_while(|(at, _)| *at > version);
         known.then(|| later.map(|(_, name)| *name).collect())
     }
 }

@@ -47,11 +47,13 @@ impl Version {
     pub fn is_newer_than(self, known: Option<Version>, last: u64) -> bool {
         // A request contains an empty version if the sender does not have the record.
         let known = known.filter(|known| *known != Version::default());
-        known.is_none_or(|known| match serial::order(self.number, known.number, last) {
-            Ordering::Greater => true,
-            Ordering::Equal => self.tag != known.tag,
-            Ordering::Less => false,
-        })
+        known.is_none_or(
+            |known| match serial::order(self.number, known.number, last) {
+                Ordering::Greater => true,
+                Ordering::Equal => self.tag != known.tag,
+                Ordering::Less => false,
+            },
+        )
     }
 }
 
@@ -126,7 +128,12 @@ pub fn hash(bytes: &[u8]) -> u64 {
 /// Like [`hash`], for keys of records whose authors could choose the bytes so that one record takes the place of another.
 #[must_use]
 pub fn strong_hash(bytes: &[u8]) -> u64 {
-    u64::from_be_bytes(Sha256::digest(bytes).first_chunk().copied().unwrap_or_default())
+    u64::from_be_bytes(
+        Sha256::digest(bytes)
+            .first_chunk()
+            .copied()
+            .unwrap_or_default(),
+    )
 }
 
 /// Returns the bucket of a key. `buckets` is a power of two.
@@ -136,7 +143,9 @@ fn bucket(key: u64, buckets: usize) -> usize {
 
 /// Returns the number of buckets for this number of records.
 fn buckets_for(records: usize) -> usize {
-    (records / PER_BUCKET).next_power_of_two().clamp(1, MAX_BUCKETS)
+    (records / PER_BUCKET)
+        .next_power_of_two()
+        .clamp(1, MAX_BUCKETS)
 }
 
 /// Checksum of the versions of a set of records, which follows single changes.
@@ -161,7 +170,9 @@ impl Checksum {
 
 impl FromIterator<(u64, Version)> for Checksum {
     fn from_iter<I: IntoIterator<Item = (u64, Version)>>(records: I) -> Self {
-        let terms = records.into_iter().map(|(key, version)| Self::term(key, version));
+        let terms = records
+            .into_iter()
+            .map(|(key, version)| Self::term(key, version));
         Self(terms.fold(0, u64::wrapping_add))
     }
 }

@@ -61,7 +61,11 @@ impl PendingMessages {
                 let is_comparable = a.buckets == b.buckets;
                 let mask = if is_comparable { a.mask | b.mask } else { all };
                 let reply = a.reply && b.reply;
-                Some(Listing { buckets, mask, reply })
+                Some(Listing {
+                    buckets,
+                    mask,
+                    reply,
+                })
             }
             (a, b) => a.or(b),
         };
@@ -99,7 +103,11 @@ mod tests {
 
     #[test]
     fn merged_messages_are_limited() {
-        let listing = |buckets, mask, reply| Listing { buckets, mask, reply };
+        let listing = |buckets, mask, reply| Listing {
+            buckets,
+            mask,
+            reply,
+        };
         let pending = |n: u64| PendingMessages {
             list: Some(listing(8, 1 << (n % 8), n > 0)),
             announce: (n..n + 5000).map(|key| (key, None)).collect(),

@@ -19,7 +19,9 @@ impl Mesh {
         records.retain(|key, theirs| {
             let peer = PeerName::from_u64(*key).and_then(|name| self.peers.get(name));
             let ours = peer.and_then(record_version);
-            ours.is_some_and(|ours| ours.tag != theirs.tag && ours.is_newer_than(Some(*theirs), u64::MAX))
+            ours.is_some_and(|ours| {
+                ours.tag != theirs.tag && ours.is_newer_than(Some(*theirs), u64::MAX)
+            })
         });
         self.queue_reconcile(conn, &TOPOLOGY.into(), |pending| pending.records = records);
     }

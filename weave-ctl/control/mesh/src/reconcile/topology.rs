@@ -58,7 +58,8 @@ pub(crate) struct Changes {
 /// Returns the version (number and tag) of a record; `None` for a placeholder, which the peer has not published itself.
 #[must_use]
 pub(crate) fn record_version(peer: &PeerSummary) -> Option<Version> {
-    let flags = u64::from(peer.short_id.is_some()) | u64::from(peer.full_mesh_limit.is_some()) << 32;
+    let flags =
+        u64::from(peer.short_id.is_some()) | u64::from(peer.full_mesh_limit.is_some()) << 32;
     let tag = mix(peer.uid.wrapping_mul(2) ^ (peer.uid >> 63) ^ flags);
     let is_state = peer.uid != 0 && (peer.version != 0 || !peer.connections.is_empty());
     is_state.then_some(Version {
@@ -139,8 +140,16 @@ fn put<'a>(
     changes: Option<&Changes>,
 ) {
     let short = if peer.short_id.is_some() { SHORT_ID } else { 0 };
-    let addresses = if peer.addresses.is_empty() { 0 } else { ADDRESSES };
-    let limit = if peer.full_mesh_limit.is_some() { LIMIT } else { 0 };
+    let addresses = if peer.addresses.is_empty() {
+        0
+    } else {
+        ADDRESSES
+    };
+    let limit = if peer.full_mesh_limit.is_some() {
+        LIMIT
+    } else {
+        0
+    };
     let signed = if peer.signature.is_some() { SIGNED } else { 0 };
     let partial = if changes.is_some() { CHANGES } else { 0 };
     out.0.push(short | addresses | limit | signed | partial);
@@ -266,12 +275,13 @@ pub(crate) fn decode(payload: &[u8]) -> Result<Vec<PeerUpdate>, WireError> {
         } else {
             let base = input.uint()?;
             let hash = u64::from_be_bytes(input.array()?);
-            let gone =
-                (0..input.count(6)?).filter_map(|_| input.take(6).map(PeerName::from_bytes).transpose());
+            let gone = (0..input.count(6)?)
+                .filter_map(|_| input.take(6).map(PeerName::from_bytes).transpose());
             let gone = gone.collect::<Result<_, _>>()?;
             Some(Changes { base, hash, gone })
         };
-        let links = (0..input.count(MIN_CONNECTION_SIZE)?).filter_map(|_| link(&mut input).transpose());
+        let links =
+            (0..input.count(MIN_CONNECTION_SIZE)?).filter_map(|_| link(&mut input).transpose());
         let connections = links.collect::<Result<_, _>>()?;
         records.extend(name.map(|name| PeerUpdate {
             peer: PeerSummary {
@@ -323,8 +333,11 @@ impl PeerUpdate {
             return Some(self.peer);
         };
         let known = known.filter(|k| k.uid == self.peer.uid && k.version >= changes.base)?;
-        let mut links: BTreeMap<PeerName, ConnectionSummary> =
-            known.connections.iter().map(|l| (l.name, l.clone())).collect();
+        let mut links: BTreeMap<PeerName, ConnectionSummary> = known
+            .connections
+            .iter()
+            .map(|l| (l.name, l.clone()))
+            .collect();
         links.extend(self.peer.connections.into_iter().map(|l| (l.name, l)));
         for name in &changes.gone {
             links.remove(name);
@@ -382,24 +395,28 @@ mod tests {
         prop::collection::vec(step, 1..12).prop_map(|steps| {
             let mut uid = 1;
             let mut version = 0;
-            let state =
-                |(mut connections, restart, grows, short): (Vec<ConnectionSummary>, u64, u64, bool)| {
-                    connections.sort_by_key(|l| l.name);
-                    connections.dedup_by_key(|l| l.name);
-                    uid += u64::from(restart == 1 && version % 3 == 0);
-                    version += grows;
-                    PeerSummary {
-                        name: name(1),
-                        nickname: "one".to_owned(),
-                        uid,
-                        version,
-                        short_id: if short { ShortId::new(5) } else { None },
-                        connections,
-                        addresses: Vec::new(),
-                        full_mesh_limit: Some(300),
-                        signature: None,
-                    }
-                };
+            let state = |(mut connections, restart, grows, short): (
+                Vec<ConnectionSummary>,
+                u64,
+                u64,
+                bool,
+            )| {
+                connections.sort_by_key(|l| l.name);
+                connections.dedup_by_key(|l| l.name);
+                uid += u64::from(restart == 1 && version % 3 == 0);
+                version += grows;
+                PeerSummary {
+                    name: name(1),
+                    nickname: "one".to_owned(),
+                    uid,
+                    version,
+                    short_id: if short { ShortId::new(5) } else { None },
+                    connections,
+                    addresses: Vec::new(),
+                    full_mesh_limit: Some(300),
+                    signature: None,
+                }
+            };
             steps.into_iter().map(state).collect()
         })
     }
@@ -519,7 +536,10 @@ mod tests {
         let hex = |peers: &Peers, has| {
             let mut wanted = Versions::from([(0x0200_0000_0001, has)]);
             let bytes = records(peers, &mut wanted, 1000);
-            bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>()
+            bytes
+                .iter()
+                .map(|byte| format!("{byte:02x}"))
+                .collect::<String>()
         };
         let before = record_version(&peer(7, &[2])).unwrap();
         assert_eq!(before.tag, 0xe243_f502);

@@ -159,7 +159,9 @@ impl Packet {
             2 => {
                 let buckets = input.buckets()?;
                 let flags = input.byte()?;
-                let hashes = (flags & HASHES != 0).then(|| input.hashes(buckets)).transpose()?;
+                let hashes = (flags & HASHES != 0)
+                    .then(|| input.hashes(buckets))
+                    .transpose()?;
                 Body::List(List {
                     buckets,
                     hashes,
@@ -178,7 +180,11 @@ impl Packet {
             other => return Err(WireError::Kind(other)),
         };
         input.end()?;
-        Ok(Self { channel, scope, body })
+        Ok(Self {
+            channel,
+            scope,
+            body,
+        })
     }
 }
 
@@ -314,7 +320,9 @@ impl<'a> Reader<'a> {
     }
 
     fn hashes(&mut self, count: usize) -> Result<Vec<u64>, WireError> {
-        (0..count).map(|_| self.array().map(u64::from_be_bytes)).collect()
+        (0..count)
+            .map(|_| self.array().map(u64::from_be_bytes))
+            .collect()
     }
 
     fn versions(&mut self) -> Result<Versions, WireError> {
@@ -348,7 +356,8 @@ mod tests {
     }
 
     fn body() -> impl Strategy<Value = Body> {
-        let hashes = (0..7_u32).prop_flat_map(|log| prop::collection::vec(any::<u64>(), 1_usize << log));
+        let hashes =
+            (0..7_u32).prop_flat_map(|log| prop::collection::vec(any::<u64>(), 1_usize << log));
         let list = (hashes.clone(), any::<(bool, bool, u64)>(), versions());
         let list = list.prop_map(|(hashes, (with, reply, mask), versions)| {
             let buckets = hashes.len();
@@ -418,7 +427,10 @@ mod tests {
                 head(1, &[0, 0, 0, 0, 0, 0, 0, 0, 200]),
                 WireError::OutOfRange("number of buckets"),
             ),
-            (head(1, &[0, 0, 0, 0, 0, 0, 0, 0, 0, 1]), WireError::Truncated),
+            (
+                head(1, &[0, 0, 0, 0, 0, 0, 0, 0, 0, 1]),
+                WireError::Truncated,
+            ),
             // More versions than the rest can contain: no memory is allocated for them.
             (head(3, &[0xff, 0xff, 0xff, 0x7f, 0]), WireError::Truncated),
             (head(3, &[0xff; 11]), WireError::OutOfRange("number")),

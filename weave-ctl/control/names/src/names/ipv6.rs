@@ -39,7 +39,11 @@ impl Names {
 
     /// Tells all peers which of this host's named IPv4 addresses lack their implied IPv6 address, so that no AAAA record
     /// leads to it.
-    pub fn mark_ipv4_only(&mut self, out: &mut dyn ChannelContext, lacks_ipv6: impl Fn(Ipv4Addr) -> bool) {
+    pub fn mark_ipv4_only(
+        &mut self,
+        out: &mut dyn ChannelContext,
+        lacks_ipv6: impl Fn(Ipv4Addr) -> bool,
+    ) {
         let own = self.own().filter(|id| !is_internal(id));
         let lacking: BTreeSet<IpAddr> = own
             .map(|id| id.ip())
@@ -58,7 +62,9 @@ impl Names {
     #[must_use]
     pub fn is_ipv4_only(&self, named: &Id) -> bool {
         let mut ids = self.by_addr.get(&named.ip()).into_iter().flatten();
-        ids.any(|id| id.hostname() == IPV4_ONLY_NAME && id.origin() == named.origin() && self.is_live(id))
+        ids.any(|id| {
+            id.hostname() == IPV4_ONLY_NAME && id.origin() == named.origin() && self.is_live(id)
+        })
     }
 
     /// Returns the IPv6 addresses of the containers of each peer. Peers that run Weave Net are not among them.
@@ -66,9 +72,14 @@ impl Names {
     pub fn ipv6_ranges(&self) -> BTreeMap<PeerName, Ipv6Range> {
         let range = |id: &Id| {
             let range: Cidr = id.container().parse().ok()?;
-            let IpAddr::V6(prefix) = id.ip() else { return None };
+            let IpAddr::V6(prefix) = id.ip() else {
+                return None;
+            };
             let prefix = Ipv6Network::new(prefix, 96 + range.prefix_len).ok()?;
-            Some((id.origin(), Ipv6Range::new(range, &prefix.to_string()).ok()?))
+            Some((
+                id.origin(),
+                Ipv6Range::new(range, &prefix.to_string()).ok()?,
+            ))
         };
         self.answers(RANGE_NAME).filter_map(range).collect()
     }

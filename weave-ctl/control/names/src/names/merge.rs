@@ -64,7 +64,9 @@ impl Names {
             // Only this host changes its entries: another version stems from an earlier run of this daemon.
             if let Some((id, stored)) = stored {
                 let differs = state.tombstone != stored.state.tombstone;
-                if let Some(version) = correction(stored.state.version, state.version, differs, MAX_VERSION) {
+                if let Some(version) =
+                    correction(stored.state.version, state.version, differs, MAX_VERSION)
+                {
                     let state = State {
                         version,
                         ..stored.state
@@ -105,7 +107,11 @@ impl Names {
                 // A deletion that is news here may be news to other peers too, so its tombstone gets the full lifetime,
                 // whatever its age.
                 let late = stored.state.is_live() && !state.is_live();
-                self.set(&id, state, if late { now + TOMBSTONE_LIFE } else { expires });
+                self.set(
+                    &id,
+                    state,
+                    if late { now + TOMBSTONE_LIFE } else { expires },
+                );
                 self.keep_signature(&id, signature);
                 result.merged.insert(Arc::clone(&id));
                 id

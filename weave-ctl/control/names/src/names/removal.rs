@@ -13,19 +13,25 @@ impl Names {
     /// Deletes the matching names of this host, also in their projects, and returns their number.
     pub fn remove(&mut self, out: &mut dyn ChannelContext, filter: &Filter) -> usize {
         let is_owned = |id: &Id| {
-            filter.container.as_deref().is_none_or(|c| c == id.container())
+            filter
+                .container
+                .as_deref()
+                .is_none_or(|c| c == id.container())
                 && filter.addr.is_none_or(|addr| addr == id.ip())
         };
         let Some(name) = &filter.name else {
             return self.delete_where(out, is_owned);
         };
-        let Some(name) = self.qualify(name) else { return 0 };
+        let Some(name) = self.qualify(name) else {
+            return 0;
+        };
         let lower = name.to_ascii_lowercase();
         let named = self
             .answers(&lower)
             .chain(self.withheld.ids.iter().map(|id| &**id))
             .filter(|id| is_owned(id) && id.hostname() == name);
-        let full = named.filter_map(|id| Some((id.scope(), self.in_project(&name, id.marked_container())?)));
+        let full = named
+            .filter_map(|id| Some((id.scope(), self.in_project(&name, id.marked_container())?)));
         let full = Vec::from_iter(full);
         let is_full_name = |id: &Id| {
             full.iter()
@@ -73,7 +79,8 @@ impl Names {
     ) -> usize {
         let own = self.of_origin(self.local_peer);
         let deleted = own.filter(|(id, state)| state.is_live() && predicate(id));
-        let deleted = Vec::from_iter(deleted.map(|(id, state)| (Arc::clone(id), state.next_version())));
+        let deleted =
+            Vec::from_iter(deleted.map(|(id, state)| (Arc::clone(id), state.next_version())));
         self.latest = out.now();
         for (id, version) in &deleted {
             let state = State {

@@ -26,7 +26,10 @@ pub(super) struct Retained {
 impl Names {
     /// Takes the entries of a peer that has vanished out of the gossip, without tombstones.
     pub(crate) fn forget(&mut self, now: Now, peer: PeerName) {
-        let theirs = Vec::from_iter(self.of_origin(peer).map(|(id, state)| (Arc::clone(id), state)));
+        let theirs = Vec::from_iter(
+            self.of_origin(peer)
+                .map(|(id, state)| (Arc::clone(id), state)),
+        );
         for (id, _) in &theirs {
             self.remove_entry(id);
         }
@@ -75,8 +78,13 @@ impl Names {
     }
 
     /// Returns the retained entries of a lower-cased hostname, tombstones included.
-    pub(super) fn retained_named<'a>(&'a self, lower: &'a str) -> impl Iterator<Item = (&'a Id, State)> {
+    pub(super) fn retained_named<'a>(
+        &'a self,
+        lower: &'a str,
+    ) -> impl Iterator<Item = (&'a Id, State)> {
         let from = self.retained.range::<Id, _>(Id::lower_bound(lower)..);
-        from.map_while(move |(id, retained)| (**id.lower() == *lower).then_some((&**id, retained.state)))
+        from.map_while(move |(id, retained)| {
+            (**id.lower() == *lower).then_some((&**id, retained.state))
+        })
     }
 }

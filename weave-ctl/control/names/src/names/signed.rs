@@ -31,7 +31,10 @@ impl Names {
             return false;
         }
         let signatures = BTreeMap::new();
-        self.signed = Some(Signed { members, signatures });
+        self.signed = Some(Signed {
+            members,
+            signatures,
+        });
         self.pending.clear();
         let others = Vec::from_iter(
             self.by_origin
@@ -73,7 +76,10 @@ impl Names {
     /// Returns whether a received entry may be merged. The signature is verified only if the entry would change something.
     pub(super) fn is_acceptable(&self, received: &Received) -> bool {
         let Received {
-            id, state, signature, ..
+            id,
+            state,
+            signature,
+            ..
         } = received;
         let Some(Signed { members, .. }) = &self.signed else {
             return true;
@@ -105,7 +111,10 @@ impl Names {
 
     /// Returns the signature of a stored entry; `None` unless the cluster is locked.
     pub(crate) fn signature(&mut self, id: &Arc<Id>, state: State) -> Option<Signature> {
-        let Signed { members, signatures } = self.signed.as_mut()?;
+        let Signed {
+            members,
+            signatures,
+        } = self.signed.as_mut()?;
         if id.origin() == self.local_peer && !signatures.contains_key(id) {
             signatures.insert(
                 Arc::clone(id),
@@ -129,7 +138,10 @@ impl Names {
             .iter()
             .filter_map(|origin| self.by_origin.get(origin))
             .flatten();
-        let retained = self.retained.keys().filter(|id| changed.contains(&id.origin()));
+        let retained = self
+            .retained
+            .keys()
+            .filter(|id| changed.contains(&id.origin()));
         for id in Vec::from_iter(current.chain(retained).cloned()) {
             self.mark_answer_changed(&id);
         }
@@ -144,13 +156,16 @@ impl Names {
     /// Returns whether an entry is answered. This host trusts its own.
     pub(super) fn counts(&self, id: &Id) -> bool {
         let is_allowed = |authority: &Authority| authority.check(id, &self.domain).is_ok();
-        id.origin() == self.local_peer || is_internal(id) || self.authority.as_ref().is_none_or(is_allowed)
+        id.origin() == self.local_peer
+            || is_internal(id)
+            || self.authority.as_ref().is_none_or(is_allowed)
     }
 
     /// Returns whether an entry may also lead to a further address, which its own implies.
     #[must_use]
     pub fn may_lead_to(&self, id: &Id, address: IpAddr) -> bool {
-        let is_allowed = |authority: &Authority| authority.check_address(id.origin(), address).is_ok();
+        let is_allowed =
+            |authority: &Authority| authority.check_address(id.origin(), address).is_ok();
         id.origin() == self.local_peer || self.authority.as_ref().is_none_or(is_allowed)
     }
 

@@ -88,7 +88,11 @@ impl RemoteNames {
     }
 
     /// Sets the other peers that have a route. Returns those that have become reachable.
-    pub(super) fn set_routed(&mut self, now: Now, routed: BTreeSet<PeerName>) -> BTreeSet<PeerName> {
+    pub(super) fn set_routed(
+        &mut self,
+        now: Now,
+        routed: BTreeSet<PeerName>,
+    ) -> BTreeSet<PeerName> {
         let new = routed
             .iter()
             .copied()
@@ -101,7 +105,8 @@ impl RemoteNames {
         }
         self.away.retain(|peer, _| !routed.contains(peer));
         let lost = self.routed.difference(&routed);
-        self.away.extend(lost.map(|peer| (*peer, now + RESTART_TIME)));
+        self.away
+            .extend(lost.map(|peer| (*peer, now + RESTART_TIME)));
         self.routed = routed;
         self.save_peers();
         new
@@ -168,11 +173,19 @@ impl RemoteNames {
             return Some(Gaps::Nothing);
         };
         let subjects = wait.expected.keys().map(String::as_str);
-        Some(Gaps::OtherPeers(Expected::new(subjects, self.ranges.clone())))
+        Some(Gaps::OtherPeers(Expected::new(
+            subjects,
+            self.ranges.clone(),
+        )))
     }
 
     fn save_peers(&mut self) {
-        let peers = self.routed.iter().chain(self.away.keys()).copied().collect();
+        let peers = self
+            .routed
+            .iter()
+            .chain(self.away.keys())
+            .copied()
+            .collect();
         self.save(ALL_PEERS, peers);
     }
 

@@ -41,7 +41,8 @@ impl Node {
         }
         // A paused allocator changes nothing by itself: these changes came from other peers.
         if is_paused && let Some(changes) = changes.take() {
-            self.saving.start(Save::LearntAddresses(changes), Then::Nothing);
+            self.saving
+                .start(Save::LearntAddresses(changes), Then::Nothing);
         }
         if !is_busy && changes.is_none() {
             let mut held = std::mem::take(&mut self.held);
@@ -57,7 +58,8 @@ impl Node {
         }
         if let Some(changes) = changes {
             let held = std::mem::take(&mut self.held);
-            self.saving.start(Save::Addresses(changes), Then::Release(held));
+            self.saving
+                .start(Save::Addresses(changes), Then::Release(held));
         }
     }
 
@@ -147,7 +149,11 @@ impl Node {
         self.gossip.mesh.discard_unsent(CHANNEL);
         self.gossip.mesh.discard_unsent(delegations::CHANNEL);
         self.pause_allocator();
-        let answered = first.answers.into_iter().chain(second.answers).map(|(id, _)| id);
+        let answered = first
+            .answers
+            .into_iter()
+            .chain(second.answers)
+            .map(|(id, _)| id);
         let refused = answered.chain(waiting.into_iter().flatten());
         self.answer_all(refused, Err(IpamError::NotSaved.into()));
         for (conn, body) in first.messages.into_iter().chain(second.messages) {
@@ -170,8 +176,15 @@ impl Node {
     }
 
     pub(super) fn on_disk(&mut self, time: Time, failure: Option<String>) {
-        let allocator = self.gossip.parts.addresses.as_mut().map(Addresses::allocator_mut);
-        if let Some(allocator) = allocator.filter(|allocator| failure.is_none() && allocator.is_read_only()) {
+        let allocator = self
+            .gossip
+            .parts
+            .addresses
+            .as_mut()
+            .map(Addresses::allocator_mut);
+        if let Some(allocator) =
+            allocator.filter(|allocator| failure.is_none() && allocator.is_read_only())
+        {
             allocator.set_read_only(false);
             // Addresses in use could not be recorded meanwhile.
             self.out.push(Output::FindAttached);

@@ -46,15 +46,21 @@ impl Node {
             let advice = version_advice(&done.features);
             Err(ConnectionError::new(ErrorKind::IncompatibleVersion, advice))
         } else if done.is_over_udp && handshake.session.is_none() {
-            Err(ConnectionError::other("a connection over UDP must be encrypted"))
-        } else if self.keyring.admit(done.conn, &done.features, handshake.proofs) {
+            Err(ConnectionError::other(
+                "a connection over UDP must be encrypted",
+            ))
+        } else if self
+            .keyring
+            .admit(done.conn, &done.features, handshake.proofs)
+        {
             trust
                 .admit(done.conn, done.features.name, handshake.key)
                 .map_err(ConnectionError::other)
         } else {
             Err(ConnectionError::other(REVOKED))
         };
-        let admitted = admitted.and_then(|()| self.admit_node(time, &done).map_err(ConnectionError::other));
+        let admitted =
+            admitted.and_then(|()| self.admit_node(time, &done).map_err(ConnectionError::other));
         if let Err(error) = admitted {
             self.keyring.remove(done.conn);
             self.gossip.parts.trust.remove(done.conn);
@@ -87,7 +93,8 @@ impl Node {
     /// Closes a connection, and tells the mesh why.
     pub(super) fn close(&mut self, time: Time, conn: ConnId, error: ConnectionError) {
         self.disconnect(conn);
-        self.gossip.handle(time, mesh::Input::Closed { conn, error });
+        self.gossip
+            .handle(time, mesh::Input::Closed { conn, error });
     }
 
     pub(super) fn disconnect(&mut self, conn: ConnId) {
@@ -151,8 +158,10 @@ impl Node {
             TargetChange::Connect(targets) => {
                 let Targets { names, replace, .. } = targets;
                 let peers = targets.known;
-                self.gossip.handle(time, mesh::Input::Connect { peers, replace });
-                self.gossip.handle(time, mesh::Input::ConnectByName { names });
+                self.gossip
+                    .handle(time, mesh::Input::Connect { peers, replace });
+                self.gossip
+                    .handle(time, mesh::Input::ConnectByName { names });
                 self.announce_known_peers();
                 self.update_claim();
             }
@@ -171,8 +180,10 @@ impl Node {
 
     pub(super) fn save_known_peers(&mut self, time: Time) {
         if let Some(addresses) = self.gossip.mesh.take_udp_addresses() {
-            self.saving
-                .update([(UDP_ADDRESSES_KEY.to_owned(), Some(serde_json::json!(addresses)))]);
+            self.saving.update([(
+                UDP_ADDRESSES_KEY.to_owned(),
+                Some(serde_json::json!(addresses)),
+            )]);
             self.save_peers_at = time.now + SAVE_PEERS_INTERVAL;
         }
         if let Some(peers) = self.gossip.mesh.take_known_peers() {

@@ -61,7 +61,10 @@ impl Node {
     pub fn handshake_config(&self) -> HandshakeConfig {
         let implementation = format!("weave-ctl {}", weave_types::VERSION);
         let mut extra = BTreeMap::from([
-            (reconcile::FEATURE.to_owned(), reconcile::FEATURE_VALUE.to_owned()),
+            (
+                reconcile::FEATURE.to_owned(),
+                reconcile::FEATURE_VALUE.to_owned(),
+            ),
             (FEATURE_IMPLEMENTATION.to_owned(), implementation),
             (DIALECT.0.to_owned(), DIALECT.1.to_owned()),
         ]);
@@ -104,7 +107,10 @@ impl Node {
             self.gossip.parts.trust.is_clone = true;
             return self.gossip.handle(time, weave_mesh::core::Input::Shutdown);
         }
-        let Some(mut next) = self.identity.successor(why, time.unix_ms / 1000, &mut self.rng) else {
+        let Some(mut next) = self
+            .identity
+            .successor(why, time.unix_ms / 1000, &mut self.rng)
+        else {
             return tracing::warn!(
                 reason = %why,
                 "This host took its name less than an hour ago and keeps it for now; choose one with --name"

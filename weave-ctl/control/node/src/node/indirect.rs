@@ -46,12 +46,14 @@ impl Node {
         let is_noticed = |at: Now| time.now < at + NOTICE_LIFETIME;
         let has_older_hosts =
             parts.indirect.notice_at.is_some_and(is_noticed) || self.paths.has_older_neighbour();
-        self.paths.set_end_to_end(roster.is_some() || !has_older_hosts);
+        self.paths
+            .set_end_to_end(roster.is_some() || !has_older_hosts);
         for (from, bytes) in parts.indirect.received.drain(..) {
             if let Ok(message) = serde_json::from_slice(&bytes)
                 && self.gossip.mesh.peer(from).is_some()
             {
-                self.paths.on_message(time.now, &self.gossip.mesh, from, message);
+                self.paths
+                    .on_message(time.now, &self.gossip.mesh, from, message);
             }
         }
     }

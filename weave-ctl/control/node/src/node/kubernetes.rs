@@ -66,12 +66,15 @@ impl Nodes {
         spare: SecretKey,
         has_password: bool,
     ) -> Result<Self, InvalidValue> {
-        let mut state = saved.prefixed(KEY)?.remove("").unwrap_or_else(|| Persisted {
-            name,
-            key: spare.clone(),
-            list: None,
-            deleted: VecDeque::new(),
-        });
+        let mut state = saved
+            .prefixed(KEY)?
+            .remove("")
+            .unwrap_or_else(|| Persisted {
+                name,
+                key: spare.clone(),
+                list: None,
+                deleted: VecDeque::new(),
+            });
         if state.name != name {
             state.name = name;
             state.key = spare;
@@ -99,7 +102,8 @@ impl Nodes {
     /// Returns the reason why a peer is not welcome.
     fn objection(&self, peer: &Neighbour) -> Option<&'static str> {
         let Some(list) = &self.state.list else {
-            return (!self.is_open_at_first).then_some("the API server has not listed the nodes yet");
+            return (!self.is_open_at_first)
+                .then_some("the API server has not listed the nodes yet");
         };
         if list.has_name(peer.name) {
             let is_genuine = !self.has_password || list.has_identity(peer.name, peer.key);
@@ -152,7 +156,11 @@ impl Node {
     }
 
     /// Adds a connection, unless this is a Kubernetes node and the peer is not on its list.
-    pub(super) fn admit_node(&mut self, time: Time, done: &CompletedHandshake) -> Result<(), &'static str> {
+    pub(super) fn admit_node(
+        &mut self,
+        time: Time,
+        done: &CompletedHandshake,
+    ) -> Result<(), &'static str> {
         let Some(nodes) = &mut self.nodes else {
             return Ok(());
         };

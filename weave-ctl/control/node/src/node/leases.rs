@@ -53,8 +53,9 @@ impl Node {
     pub(super) fn check_lease(&mut self, time: Time) {
         if self.allocator().is_some_and(Allocator::is_ephemeral) {
             let has_lease = !self.lease_left(time).is_zero();
-            self.gossip
-                .with_allocator(time, |allocator, out| allocator.set_has_lease(out, has_lease));
+            self.gossip.with_allocator(time, |allocator, out| {
+                allocator.set_has_lease(out, has_lease)
+            });
         }
     }
 
@@ -77,7 +78,8 @@ impl Node {
             self.leases.lessee.renew(time.since_boot, send);
             if self.leases.lessee.is_overdue(time.since_boot) {
                 // A host on the route may have failed, which its neighbours can take longer to notice than the lease lasts.
-                self.paths.require_connection(time.now, &self.gossip.mesh, lessor);
+                self.paths
+                    .require_connection(time.now, &self.gossip.mesh, lessor);
             }
             self.check_lease(time);
             allowed = if self.lease_left(time).is_zero() {
@@ -85,7 +87,10 @@ impl Node {
             } else {
                 AddressUse::Leased {
                     until: self.leases.lessee.until(),
-                    ranges: self.allocator().map(Allocator::our_ranges).unwrap_or_default(),
+                    ranges: self
+                        .allocator()
+                        .map(Allocator::our_ranges)
+                        .unwrap_or_default(),
                     managed: self.allocator().map(Allocator::managed).unwrap_or_default(),
                 }
             };
@@ -101,7 +106,9 @@ impl Node {
     pub(super) fn withhold_names(&mut self, time: Time) {
         let unusable = self.allocator().map(Allocator::unusable_addresses);
         let unusable = unusable.into_iter().flatten();
-        let addresses = unusable.map(|address| Ipv4Addr::from(address).into()).collect();
+        let addresses = unusable
+            .map(|address| Ipv4Addr::from(address).into())
+            .collect();
         self.gossip
             .names(time, |names, out| names.channel().withhold(out, addresses));
     }
@@ -113,10 +120,14 @@ impl Node {
         signer: PublicKey,
         message: Message,
     ) -> Option<Message> {
-        let space_of = |name| self.allocator().map(|allocator| allocator.fingerprint_of(name));
+        let space_of = |name| {
+            self.allocator()
+                .map(|allocator| allocator.fingerprint_of(name))
+        };
         let Some(lease) = ours.own()?.lease else {
             let host = ours.roster.member(signer)?;
-            host.lease.filter(|lease| lease.lessor == ours.key.public())?;
+            host.lease
+                .filter(|lease| lease.lessor == ours.key.public())?;
             let space = space_of(host.name);
             let ticket = self.rng.random();
             return self
@@ -126,7 +137,11 @@ impl Node {
         };
         match message {
             _ if signer != lease.lessor => None,
-            Message::Grant { asked, ticket, space } => {
+            Message::Grant {
+                asked,
+                ticket,
+                space,
+            } => {
                 // A lessor without an allocator takes nothing over.
                 let both = space.zip(space_of(self.identity.name));
                 let agrees = both.is_none_or(|(theirs, ours)| theirs == ours);
@@ -177,7 +192,9 @@ impl Node {
 fn log_change(old: Option<&AddressUse>, new: &AddressUse) {
     match (old, new) {
         (Some(AddressUse::Leased { .. }), AddressUse::Forbidden) => {
-            tracing::warn!("the lease of this ephemeral host has ended: disconnecting its containers");
+            tracing::warn!(
+                "the lease of this ephemeral host has ended: disconnecting its containers"
+            );
         }
         (Some(AddressUse::Forbidden), AddressUse::Leased { .. }) => {
             tracing::info!("this ephemeral host has a lease")

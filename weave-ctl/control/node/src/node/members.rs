@@ -58,7 +58,9 @@ impl Effects {
     /// Notes the ephemeral members of a changed roster. Returns the names of those that have expired.
     fn follow_ephemeral(&mut self, roster: &Roster) -> BTreeSet<PeerName> {
         let members = roster.hosts().values().filter(|host| host.is_member());
-        let ephemeral = members.filter(|host| host.lease.is_some()).map(|host| host.name);
+        let ephemeral = members
+            .filter(|host| host.lease.is_some())
+            .map(|host| host.name);
         let earlier = std::mem::replace(&mut self.ephemeral, ephemeral.collect());
         &earlier - &roster.names()
     }
@@ -68,7 +70,9 @@ impl Node {
     /// Applies a change of the roster, and saves the credentials. Nothing but answers waits for the disk.
     pub(super) fn follow_roster(&mut self, time: Time) {
         if self.gossip.parts.trust.is_changed()
-            && let Some(members) = self.gossip.trust(time, |trust, out| trust.take_changed(out))
+            && let Some(members) = self
+                .gossip
+                .trust(time, |trust, out| trust.take_changed(out))
         {
             let credentials = Arc::clone(members.credentials());
             self.is_allowed_stale = true;
@@ -87,7 +91,9 @@ impl Node {
             let mut is_incomplete = self.gossip.parts.policy.set_credentials(time, credentials);
             if members.is_locked() {
                 let lacks = self.gossip.addresses(time, |addresses, out| {
-                    addresses.allocator_mut().set_members(out, Arc::clone(&members))
+                    addresses
+                        .allocator_mut()
+                        .set_members(out, Arc::clone(&members))
                 });
                 is_incomplete |= lacks == Some(true);
                 is_incomplete |= self.gossip.names(time, |names, out| {
@@ -188,7 +194,9 @@ impl Node {
         if let Some(names) = &mut self.gossip.parts.names
             && let Some((members, allowed)) = members.zip(allowed.clone())
         {
-            names.channel().set_authority(Authority { members, allowed });
+            names
+                .channel()
+                .set_authority(Authority { members, allowed });
         }
         if self.allowed.as_ref() != Some(&allowed) {
             if let Some(allowed) = &allowed {
@@ -225,7 +233,8 @@ impl Node {
             let targets = known.iter().flat_map(|at| self.gossip.mesh.direct_at(*at));
             let targets = Vec::from_iter(targets.map(str::to_owned));
             if !targets.is_empty() && (evicted.contains(&name) || expired.contains(&name)) {
-                self.saving.retarget(INTERNAL, TargetChange::Forget(targets));
+                self.saving
+                    .retarget(INTERNAL, TargetChange::Forget(targets));
             }
         }
         if evicted != self.effects.evicted || !expired.is_empty() {
@@ -238,7 +247,9 @@ impl Node {
     /// Ends the sessions of a former member, and removes its next hops, IPsec states and names. Returns its known addresses.
     pub(super) fn cut_off(&mut self, time: Time, name: PeerName) -> Vec<SocketAddr> {
         let remembered = self.gossip.mesh.remembered(name);
-        let known = remembered.map(|peer| peer.addresses.clone()).unwrap_or_default();
+        let known = remembered
+            .map(|peer| peer.addresses.clone())
+            .unwrap_or_default();
         self.paths.evict(name, &known);
         self.gossip
             .names(time, |names, out| names.channel().mark_departed(out, name));
@@ -284,8 +295,10 @@ impl Node {
             tracing::error!(error = %why, "cannot save the key and the roster");
         }
         self.effects.has_failed = failure.is_some();
-        self.gossip.parts.trust.is_on_disk = failure.is_none() && !self.gossip.parts.trust.is_unsaved;
-        if failure.is_none() && !std::mem::replace(&mut self.gossip.parts.trust.is_key_saved, true) {
+        self.gossip.parts.trust.is_on_disk =
+            failure.is_none() && !self.gossip.parts.trust.is_unsaved;
+        if failure.is_none() && !std::mem::replace(&mut self.gossip.parts.trust.is_key_saved, true)
+        {
             self.gossip.trust(time, |trust, out| trust.enrol(out));
         }
         for client in waiting {
@@ -312,7 +325,8 @@ impl Node {
             ephemeral,
             ..
         } = &mut self.effects;
-        uninformed.retain(|name| ephemeral.contains(name) && self.gossip.mesh.peer(*name).is_none());
+        uninformed
+            .retain(|name| ephemeral.contains(name) && self.gossip.mesh.peer(*name).is_none());
         let owners = self.gossip.owners();
         let abandoned = &owners & &self.effects.evicted;
         let is_heir = !abandoned.is_empty() && self.hold.is_none() && self.is_heir(&owners);

@@ -46,7 +46,9 @@ impl Node {
     ) -> Result<(), RequestError> {
         self.saving.check()?;
         match (&mut self.gossip.parts.networks, request) {
-            (Some(registry), request) => registry.request(time.now, id, request).map_err(RequestError::bad),
+            (Some(registry), request) => registry
+                .request(time.now, id, request)
+                .map_err(RequestError::bad),
             (None, Request::Release(_)) => {
                 self.answer_all([id], Ok(()));
                 Ok(())
@@ -95,17 +97,21 @@ impl Node {
     /// Returns whether networks need an up-to-date ring. With host keys it is created as soon as there are two hosts, as
     /// either may be alone when it gets its first container. Other clusters wait until all their hosts are there.
     fn wants_ring(&self) -> bool {
-        let Some((registry, allocator)) = self.gossip.parts.networks.as_ref().zip(self.allocator()) else {
+        let Some((registry, allocator)) = self.gossip.parts.networks.as_ref().zip(self.allocator())
+        else {
             return false;
         };
-        let has_joined = self.gossip.parts.trust.locked().is_some() && self.mesh().peers().nth(1).is_some();
-        registry.table().pool().is_some() && (has_joined || allocator.has_ring() || registry.has_requests())
+        let has_joined =
+            self.gossip.parts.trust.locked().is_some() && self.mesh().peers().nth(1).is_some();
+        registry.table().pool().is_some()
+            && (has_joined || allocator.has_ring() || registry.has_requests())
     }
 
     /// Outputs the changes of the registry. The table goes before the answers, so that their clients find it changed.
     pub(super) fn output_networks(&mut self) {
         let parts = &mut self.gossip.parts;
-        let Some((registry, addresses)) = parts.networks.as_mut().zip(parts.addresses.as_mut()) else {
+        let Some((registry, addresses)) = parts.networks.as_mut().zip(parts.addresses.as_mut())
+        else {
             return;
         };
         addresses

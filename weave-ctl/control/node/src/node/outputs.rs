@@ -54,7 +54,12 @@ impl Node {
     fn on_mesh_output(&mut self, time: Time, output: mesh::Output) {
         match output {
             mesh::Output::Dial { target } => {
-                let names = self.gossip.mesh.direct_at(target).map(str::to_owned).collect();
+                let names = self
+                    .gossip
+                    .mesh
+                    .direct_at(target)
+                    .map(str::to_owned)
+                    .collect();
                 let effort = self.gossip.mesh.dial_effort(target);
                 self.connection(ConnectionCommand::Dial {
                     target,
@@ -63,8 +68,12 @@ impl Node {
                 });
             }
             mesh::Output::Resolve { name } => self.connection(ConnectionCommand::Resolve(name)),
-            mesh::Output::DialUdp { target } => self.connection(ConnectionCommand::DialUdp { target }),
-            mesh::Output::OpenUdp { target } => self.connection(ConnectionCommand::OpenUdp { target }),
+            mesh::Output::DialUdp { target } => {
+                self.connection(ConnectionCommand::DialUdp { target })
+            }
+            mesh::Output::OpenUdp { target } => {
+                self.connection(ConnectionCommand::OpenUdp { target })
+            }
             mesh::Output::Added {
                 conn,
                 conn_uid,
@@ -119,7 +128,12 @@ impl Node {
                     networks.topology_changed(time.now);
                 }
                 self.gossip.parts.multicast.topology_changed();
-                let reachable = self.gossip.mesh.unicast_routes().map(|(peer, _)| peer).collect();
+                let reachable = self
+                    .gossip
+                    .mesh
+                    .unicast_routes()
+                    .map(|(peer, _)| peer)
+                    .collect();
                 self.gossip
                     .names(time, |names, out| names.set_reachable(out, reachable));
                 self.announce_known_peers();
@@ -133,7 +147,9 @@ impl Node {
             mesh::Output::OwnShortIdChanged(id) => {
                 tracing::info!(short_id = id.get(), "this host has a new short ID");
                 self.out
-                    .push(Output::Path(PathCommand::Kernel(KernelCommand::ShortId(id))));
+                    .push(Output::Path(PathCommand::Kernel(KernelCommand::ShortId(
+                        id,
+                    ))));
                 self.paths.topology_changed();
                 self.identity.short_id = Some(id.get());
                 if matches!(self.stage, Stage::Starting { .. } | Stage::Running) {
@@ -142,9 +158,9 @@ impl Node {
                 self.publish_handshake_config();
             }
             mesh::Output::NameTaken(why) => self.take_new_name(time, &why),
-            mesh::Output::PeerRemoved(peer) => self
-                .out
-                .push(Output::Path(PathCommand::Sleeve(SleeveCommand::ForgetPeer(peer)))),
+            mesh::Output::PeerRemoved(peer) => self.out.push(Output::Path(PathCommand::Sleeve(
+                SleeveCommand::ForgetPeer(peer),
+            ))),
         }
     }
 }

@@ -38,7 +38,9 @@ impl Node {
     pub(super) fn on_request(&mut self, time: Time, id: RequestId, request: Request) {
         self.check_lease(time);
         let when = match &mut self.stage {
-            Stage::Starting { delayed, .. } if request.waits_for_start() && delayed.len() < MAX_PENDING => {
+            Stage::Starting { delayed, .. }
+                if request.waits_for_start() && delayed.len() < MAX_PENDING =>
+            {
                 return delayed.push((id, request));
             }
             Stage::Starting { .. } | Stage::Renamed if request.waits_for_start() => {
@@ -68,7 +70,12 @@ impl Node {
         self.gossip.parts.policy.cancel(id);
     }
 
-    fn execute(&mut self, time: Time, id: RequestId, request: Request) -> Result<When, RequestError> {
+    fn execute(
+        &mut self,
+        time: Time,
+        id: RequestId,
+        request: Request,
+    ) -> Result<When, RequestError> {
         self.check_hold(&request)?;
         match request {
             Request::Allocate {
@@ -79,7 +86,8 @@ impl Node {
                 early,
             } => {
                 if let Some((subnet, addresses)) = subnet.zip(self.config.addresses.as_ref()) {
-                    check_allocation(&self.networks(), addresses.range, subnet).map_err(RequestError::bad)?;
+                    check_allocation(&self.networks(), addresses.range, subnet)
+                        .map_err(RequestError::bad)?;
                     let gateway = self
                         .networks()
                         .at(subnet.ip())
@@ -108,7 +116,11 @@ impl Node {
                 let is_owned = allocator.has_address(&owner, cidr.addr);
                 is_owned.then_some(()).ok_or(IpamError::NotSaved)
             }),
-            Request::Claim { owner, cidr, options } => {
+            Request::Claim {
+                owner,
+                cidr,
+                options,
+            } => {
                 check_claim(&self.networks(), cidr).map_err(RequestError::bad)?;
                 self.ask_allocator(time, id, Timing::AfterSave, |allocator, out| {
                     allocator.claim(out, id, &owner, cidr, options)
@@ -131,7 +143,9 @@ impl Node {
             }
             Request::Owners => self.use_allocator(time, |allocator, _| Ok(allocator.owned())),
             Request::Release { owner, addr } => self.release_addresses(time, &owner, addr),
-            Request::TakeFree(cidr) => self.use_allocator(time, |allocator, _| allocator.take_free(cidr)),
+            Request::TakeFree(cidr) => {
+                self.use_allocator(time, |allocator, _| allocator.take_free(cidr))
+            }
             Request::Spare(addr, span) => {
                 self.with_addresses(time, |addresses, _| {
                     addresses.allocator_mut().spare(time.now, addr, span)
@@ -141,11 +155,15 @@ impl Node {
             Request::Prime => self.ask_allocator(time, id, Timing::AfterSave, |allocator, out| {
                 allocator.prime(out, id)
             }),
-            Request::Adopt(peer) => self.ask_allocator(time, id, Timing::AfterSave, |allocator, out| {
-                allocator.adopt(out, id, peer.as_deref())
-            }),
+            Request::Adopt(peer) => {
+                self.ask_allocator(time, id, Timing::AfterSave, |allocator, out| {
+                    allocator.adopt(out, id, peer.as_deref())
+                })
+            }
             Request::Network(request) => self.ask_networks(time, id, request).map(|()| When::Later),
-            Request::ConfirmRestore { force } => self.confirm_restore(time, force).map(|()| When::Updated),
+            Request::ConfirmRestore { force } => {
+                self.confirm_restore(time, force).map(|()| When::Updated)
+            }
             Request::Depart => self.depart(time),
             Request::Leave => {
                 self.leave(id);
@@ -156,7 +174,8 @@ impl Node {
             Request::Forget(peers) => Ok(self.queue_targets(id, TargetChange::Forget(peers))),
             Request::SetNodes(list) => {
                 let own = self.set_nodes(time, &list);
-                let own = own.ok_or_else(|| RequestError::bad("this host is not a Kubernetes node"))?;
+                let own =
+                    own.ok_or_else(|| RequestError::bad("this host is not a Kubernetes node"))?;
                 Ok(When::Now(own.into()))
             }
             Request::Trust(request) => {
@@ -216,7 +235,8 @@ impl Node {
             }
             Request::RemoveNames(filter) => {
                 self.saving.check()?;
-                self.gossip.names(time, |names, out| names.remove(out, &filter));
+                self.gossip
+                    .names(time, |names, out| names.remove(out, &filter));
                 Ok(When::Updated)
             }
             Request::Names => {
@@ -235,7 +255,8 @@ impl Node {
                 Ok(When::Updated)
             }
             Request::Flush => {
-                self.saving.update(self.gossip.parts.policy.take_unsaved(time));
+                self.saving
+                    .update(self.gossip.parts.policy.take_unsaved(time));
                 Ok(When::Updated)
             }
             Request::RetryDisk => {
@@ -294,8 +315,11 @@ impl Node {
         time: Time,
         act: impl FnOnce(&mut Allocator, &mut dyn ChannelContext) -> Result<T, IpamError>,
     ) -> Result<When, RequestError> {
-        let result = self.with_addresses(time, |addresses, out| act(addresses.allocator_mut(), out))?;
-        Ok(When::AddressesSaved(result.map(Into::into).map_err(Into::into)))
+        let result =
+            self.with_addresses(time, |addresses, out| act(addresses.allocator_mut(), out))?;
+        Ok(When::AddressesSaved(
+            result.map(Into::into).map_err(Into::into),
+        ))
     }
 
     /// Releases addresses with the names at them, which must not resolve to the next owner.
@@ -312,7 +336,10 @@ impl Node {
                 Some(addr) => allocator.free(owner, addr)?,
                 None => allocator.free_all(owner)?,
             }
-            released = addr.map_or_else(|| owned.iter().map(|cidr| cidr.addr).collect(), |addr| vec![addr]);
+            released = addr.map_or_else(
+                || owned.iter().map(|cidr| cidr.addr).collect(),
+                |addr| vec![addr],
+            );
             Ok(())
         });
         for addr in released {
@@ -321,7 +348,8 @@ impl Node {
                 addr: Some(Ipv4Addr::from(addr).into()),
                 name: None,
             };
-            self.gossip.names(time, |names, out| names.remove(out, &filter));
+            self.gossip
+                .names(time, |names, out| names.remove(out, &filter));
         }
         when
     }
@@ -360,7 +388,8 @@ impl Node {
         {
             return Err(IpamError::NotAdmin.into());
         }
-        let is_match = |known: &PeerSummary| known.nickname == peer || known.name.to_string() == peer;
+        let is_match =
+            |known: &PeerSummary| known.nickname == peer || known.name.to_string() == peer;
         if !self.mesh().peers().any(is_match) {
             // Stops dialling the peer, even if it has no address space to take over.
             self.gossip.mesh.mark_left(peer);
@@ -383,7 +412,12 @@ impl Node {
         When::Later
     }
 
-    fn change_password(&mut self, time: Time, id: RequestId, new: Password) -> Result<When, RequestError> {
+    fn change_password(
+        &mut self,
+        time: Time,
+        id: RequestId,
+        new: Password,
+    ) -> Result<When, RequestError> {
         for conn in self.keyring.change(new)? {
             self.prove_password(time, conn);
         }

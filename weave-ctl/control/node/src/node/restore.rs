@@ -94,7 +94,10 @@ impl Node {
     }
 
     fn on_restore_message(&mut self, time: Time, from: PeerName, message: &Message) {
-        let space_of = |peer| self.allocator().map(|allocator| allocator.fingerprint_of(peer));
+        let space_of = |peer| {
+            self.allocator()
+                .map(|allocator| allocator.fingerprint_of(peer))
+        };
         let has_uid = |peer, uid| self.mesh().peer(peer).is_some_and(|known| known.uid == uid);
         let own = self.identity.name;
         match *message {
@@ -149,12 +152,17 @@ impl Node {
             hosts.extend(&hold.hosts | &self.gossip.owners());
         }
         hosts.retain(|peer| *peer != self.identity.name && !self.mesh().has_left(*peer));
-        hosts.into_iter().partition(|peer| hold.agreed.contains(peer))
+        hosts
+            .into_iter()
+            .partition(|peer| hold.agreed.contains(peer))
     }
 
     fn has_caught_up(&self) -> bool {
         let (agreed, awaited) = self.agreed_and_awaited();
-        let witnesses = self.hold.iter().flat_map(|hold| hold.hosts.intersection(&agreed));
+        let witnesses = self
+            .hold
+            .iter()
+            .flat_map(|hold| hold.hosts.intersection(&agreed));
         let trust = &self.gossip.parts.trust;
         // A crash must not leave the old state on the disk without the hold.
         let is_roster_saved = trust.credentials().is_none() || trust.is_on_disk;

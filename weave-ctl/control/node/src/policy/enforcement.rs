@@ -10,8 +10,8 @@ use weave_policy::world::{LocalPort, World};
 use weave_types::address::IpNetwork;
 
 use super::{
-    Attempt, Context, DOCUMENTS_LOST, DOCUMENTS_TIMEOUT, DueReceipts, LABELS_TIMEOUT, Policy, PolicyOutput,
-    Snapshot, members,
+    Attempt, Context, DOCUMENTS_LOST, DOCUMENTS_TIMEOUT, DueReceipts, LABELS_TIMEOUT, Policy,
+    PolicyOutput, Snapshot, members,
 };
 use crate::Output;
 
@@ -23,7 +23,9 @@ impl Policy {
         } else {
             Some(self.channel.records.documents())
         };
-        all.into_iter().flatten().map(|published| published.document)
+        all.into_iter()
+            .flatten()
+            .map(|published| published.document)
     }
 
     /// Returns the documents with rules, from all sources.
@@ -52,9 +54,13 @@ impl Policy {
         }
         let now = context.time.now;
         let is_alone = || context.mesh.membership(now).neighbours.is_empty();
-        let known_from = *self
-            .known_from
-            .get_or_insert_with(|| if is_alone() { now } else { now + DOCUMENTS_TIMEOUT });
+        let known_from = *self.known_from.get_or_insert_with(|| {
+            if is_alone() {
+                now
+            } else {
+                now + DOCUMENTS_TIMEOUT
+            }
+        });
         let awaits_labels = now < known_from + LABELS_TIMEOUT
             && !self.last.result.is_enabled
             && self.has_policies()
@@ -78,14 +84,16 @@ impl Policy {
         world.documents.extend(self.published().cloned());
         let settled = cluster.fill(&mut world);
         // A node tells of a new pod before the API server does. It cannot contradict the API server.
-        let counts =
-            |endpoint: &Endpoint| !settled.is_claimed_by(endpoint) && !cluster.has_addresses(endpoint);
+        let counts = |endpoint: &Endpoint| {
+            !settled.is_claimed_by(endpoint) && !cluster.has_addresses(endpoint)
+        };
         for endpoint in self.members.remote_containers(context, records, counts) {
             world.set_holder(&endpoint.addresses, cluster.holder(&endpoint).as_ref());
             world.set_unfiltered(&endpoint.addresses, &endpoint.unfiltered);
         }
         self.members.add_unjoined(context, records, &mut world);
-        self.members.add_limited_hosts(self.own, records, &mut world);
+        self.members
+            .add_limited_hosts(self.own, records, &mut world);
         for (ifindex, port) in self.ports.iter() {
             let holder = self.enforced_holder(ifindex);
             let addresses = port.addresses();

@@ -82,7 +82,11 @@ impl History {
     }
 
     /// Returns the identities that an address has had, except that of `workload`.
-    pub(super) fn other_holders(&self, address: IpAddr, workload: Option<&Workload>) -> Vec<Identity> {
+    pub(super) fn other_holders(
+        &self,
+        address: IpAddr,
+        workload: Option<&Workload>,
+    ) -> Vec<Identity> {
         let own = workload.and_then(identity);
         let holders = self
             .entries
@@ -95,7 +99,10 @@ impl History {
 
     /// Returns the addresses that have had a container since they were last assigned.
     pub(super) fn held(&self) -> impl Iterator<Item = IpAddr> {
-        let held = self.entries.iter().filter(|(_, entry)| !entry.holders.is_empty());
+        let held = self
+            .entries
+            .iter()
+            .filter(|(_, entry)| !entry.holders.is_empty());
         held.map(|(address, _)| *address)
     }
 
@@ -201,7 +208,10 @@ impl History {
             let value = self.entries.get(&address).map(|entry| json!(entry));
             (format!("{PREFIX}{address}"), value)
         };
-        std::mem::take(&mut self.changes).into_iter().map(saved).collect()
+        std::mem::take(&mut self.changes)
+            .into_iter()
+            .map(saved)
+            .collect()
     }
 }
 

@@ -27,8 +27,9 @@ impl Policy {
         }
 
         let endpoints = self.ports.endpoints(&self.others);
-        let missing = endpoints
-            .filter(|(ifindex, endpoint)| !self.has_left && !records.has_published(*ifindex, endpoint));
+        let missing = endpoints.filter(|(ifindex, endpoint)| {
+            !self.has_left && !records.has_published(*ifindex, endpoint)
+        });
         let unpublished = missing.map(|(ifindex, _)| ifindex).collect();
 
         self.revision += u64::from(self.unpublished != unpublished);
@@ -42,7 +43,8 @@ impl Policy {
             return None;
         }
 
-        self.cluster.holder(self.ports.get(ifindex)?.endpoint.as_ref()?)
+        self.cluster
+            .holder(self.ports.get(ifindex)?.endpoint.as_ref()?)
     }
 
     pub(super) fn label(&mut self, context: &Context<'_>, ifindex: u32, labelling: Labelling) {
@@ -50,10 +52,17 @@ impl Policy {
         // if the clocks of their hosts are ahead. Hosts that are not present lose anyway.
         let port = self.ports.get(ifindex);
         let addresses = port.map(ports::Port::addresses).unwrap_or_default();
-        let earlier = self.channel.records.remote_endpoints().filter(|(host, other)| {
-            other.addresses.iter().any(|address| addresses.contains(address))
-                && context.mesh.peer(*host).is_some()
-        });
+        let earlier = self
+            .channel
+            .records
+            .remote_endpoints()
+            .filter(|(host, other)| {
+                other
+                    .addresses
+                    .iter()
+                    .any(|address| addresses.contains(address))
+                    && context.mesh.peer(*host).is_some()
+            });
         let since = earlier
             .map(|(_, other)| other.since.saturating_add(1))
             .fold(context.time.unix_ms, u64::max);
@@ -63,14 +72,17 @@ impl Policy {
 
     /// Labels the ports of pods that are known by their addresses only.
     pub(super) fn find_pods(&mut self, context: &Context<'_>) {
-        let found = self.ports.unlabelled().filter_map(|(ifindex, _, labelling)| {
-            let Labelling::PodAt(addresses) = labelling else {
-                return None;
-            };
-            let mut pod = self.cluster.endpoint_with(addresses)?;
-            pod.addresses.clone_from(addresses);
-            Some((ifindex, pod))
-        });
+        let found = self
+            .ports
+            .unlabelled()
+            .filter_map(|(ifindex, _, labelling)| {
+                let Labelling::PodAt(addresses) = labelling else {
+                    return None;
+                };
+                let mut pod = self.cluster.endpoint_with(addresses)?;
+                pod.addresses.clone_from(addresses);
+                Some((ifindex, pod))
+            });
         for (ifindex, pod) in Vec::from_iter(found) {
             self.label(context, ifindex, Labelling::Known(pod));
         }
@@ -90,7 +102,8 @@ impl Policy {
             }
         }
         for (id, state) in context.names.into_iter().flat_map(Names::names) {
-            let is_of_container = id.scope() == NameScope::WeaveNet && id.container() != "weave:extern";
+            let is_of_container =
+                id.scope() == NameScope::WeaveNet && id.container() != "weave:extern";
             if state.is_live() && (is_of_container || id.container() == EXPOSE) {
                 given.insert(id.ip());
             }

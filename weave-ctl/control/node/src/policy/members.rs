@@ -74,7 +74,10 @@ impl Members {
     }
 
     /// Returns a function that gives the standing of a host. Owners of address space are members too.
-    pub(super) fn standing<'a>(&'a self, context: &Context<'a>) -> impl Fn(PeerName) -> Standing + use<'a> {
+    pub(super) fn standing<'a>(
+        &'a self,
+        context: &Context<'a>,
+    ) -> impl Fn(PeerName) -> Standing + use<'a> {
         let mesh = context.mesh;
         let owners = context.owners();
         move |host| match mesh.peer(host) {
@@ -94,7 +97,11 @@ impl Members {
         let review = records.review(self.standing(context));
         self.dropped_documents += review.dropped_documents;
         self.is_stale = false;
-        for (host, _) in context.mesh.unicast_routes().filter(|(_, hop)| hop.is_some()) {
+        for (host, _) in context
+            .mesh
+            .unicast_routes()
+            .filter(|(_, hop)| hop.is_some())
+        {
             if self.hosts.insert(host) {
                 unsaved.insert(format!("{PREFIX}{host}"), Some(Value::Bool(true)));
             }
@@ -129,7 +136,9 @@ impl Members {
         let mut departed = Vec::new();
         for (host, run) in &hosts {
             let has_departed = match mesh.peer(*host) {
-                None => mesh.has_left(*host) || self.owners.contains(host) && !owners.contains(host),
+                None => {
+                    mesh.has_left(*host) || self.owners.contains(host) && !owners.contains(host)
+                }
                 Some(_) if mesh.is_weave_net(*host) => true,
                 // Only a neighbour says what it runs.
                 Some(peer) if is_in_use && ![0, peer.uid].contains(run) => {
@@ -152,15 +161,21 @@ impl Members {
 
     /// Returns the host in whose address space an address lies.
     pub(super) fn owner(&self, context: &Context<'_>, address: IpAddr) -> Option<PeerName> {
-        context.allocator?.ring().owner(match address.to_canonical() {
-            IpAddr::V4(address) => address.into(),
-            IpAddr::V6(address) => self.ipv6?.implied_by(address)?,
-        })
+        context
+            .allocator?
+            .ring()
+            .owner(match address.to_canonical() {
+                IpAddr::V4(address) => address.into(),
+                IpAddr::V6(address) => self.ipv6?.implied_by(address)?,
+            })
     }
 
     /// Adds the address space of the other hosts with a scope to a snapshot.
     pub(super) fn add_limited_hosts(&self, own: PeerName, records: &Records, world: &mut World) {
-        let mut limited = records.locked().map(Roster::scoped_members).unwrap_or_default();
+        let mut limited = records
+            .locked()
+            .map(Roster::scoped_members)
+            .unwrap_or_default();
         limited.remove(&own);
         for (space, owner) in self.allowed.iter().flat_map(|allowed| &allowed.owners) {
             if let Some(host) = limited.get(owner) {
@@ -171,14 +186,22 @@ impl Members {
 
     /// Adds the containers on the external networks that this host has not joined to a snapshot.
     pub(super) fn add_unjoined(&self, context: &Context<'_>, records: &Records, world: &mut World) {
-        let Some(networks) = &self.unjoined else { return };
-        let limited = records.locked().map(Roster::scoped_members).unwrap_or_default();
+        let Some(networks) = &self.unjoined else {
+            return;
+        };
+        let limited = records
+            .locked()
+            .map(Roster::scoped_members)
+            .unwrap_or_default();
         for (host, endpoint) in records.remote_endpoints() {
             let may_run = limited
                 .get(&host)
                 .is_none_or(|host| host.may_run(&endpoint.workload.namespace));
             for &address in &endpoint.addresses {
-                if may_run && networks.at(address).is_some() && self.owner(context, address) == Some(host) {
+                if may_run
+                    && networks.at(address).is_some()
+                    && self.owner(context, address) == Some(host)
+                {
                     let holder = Holder {
                         workload: Arc::clone(&endpoint.workload),
                         instance: endpoint.since,
@@ -191,10 +214,16 @@ impl Members {
 
     /// Returns the addresses of other hosts' containers, each with its host. A container has its address even if its labels
     /// don't count, as outside its host's scope. With host keys, a host can claim only the addresses that it may use.
-    pub(super) fn remote_addresses(&self, records: &Records) -> impl Iterator<Item = (PeerName, IpAddr)> {
-        let claims = records
-            .remote_endpoints()
-            .flat_map(|(host, endpoint)| endpoint.addresses.iter().map(move |address| (host, *address)));
+    pub(super) fn remote_addresses(
+        &self,
+        records: &Records,
+    ) -> impl Iterator<Item = (PeerName, IpAddr)> {
+        let claims = records.remote_endpoints().flat_map(|(host, endpoint)| {
+            endpoint
+                .addresses
+                .iter()
+                .map(move |address| (host, *address))
+        });
         let allowed = self.allowed.as_ref();
         claims.filter(move |(host, address)| {
             allowed.is_none_or(|allowed| allowed.allows(*host, address.to_canonical()))
@@ -247,7 +276,11 @@ pub(super) fn add_published_ports(context: &Context<'_>, records: &Records, worl
 }
 
 /// Returns the addresses of a host. Its own word counts only if it may change policies anyway, or it could close any server.
-fn underlay_addresses(context: &Context<'_>, records: &Records, host: PeerName) -> BTreeSet<IpAddr> {
+fn underlay_addresses(
+    context: &Context<'_>,
+    records: &Records,
+    host: PeerName,
+) -> BTreeSet<IpAddr> {
     let mut all = context.mesh.observed_addresses_of(host);
     let is_admin = |roster: &Roster| {
         roster

@@ -70,7 +70,10 @@ impl Port {
 
     pub(crate) fn addresses(&self) -> Vec<IpAddr> {
         let found = self.endpoint.as_ref().map(|endpoint| &endpoint.addresses);
-        self.listed_addresses().or(found).cloned().unwrap_or_default()
+        self.listed_addresses()
+            .or(found)
+            .cloned()
+            .unwrap_or_default()
     }
 
     /// Returns whether nobody has said anything about the port's container.
@@ -179,7 +182,8 @@ impl Ports {
                 // With other labels it counts as another container, which the hosts have to confirm.
                 let is_same = |known: &Endpoint| {
                     let (old, new) = (&known.workload, &new.workload);
-                    known.pod.is_some() || (&old.namespace, &old.labels) == (&new.namespace, &new.labels)
+                    known.pod.is_some()
+                        || (&old.namespace, &old.labels) == (&new.namespace, &new.labels)
                 };
                 let since = match &port.endpoint {
                     Some(known) if is_same(known) => known.since,
@@ -222,8 +226,9 @@ impl Ports {
 
     /// Returns index and name of the ports that could not be labelled, with what is known.
     pub(super) fn unlabelled(&self) -> impl Iterator<Item = (u32, &str, &Labelling)> {
-        self.iter()
-            .filter_map(|(ifindex, port)| Some((ifindex, port.info.name.as_str(), port.unresolved.as_ref()?)))
+        self.iter().filter_map(|(ifindex, port)| {
+            Some((ifindex, port.info.name.as_str(), port.unresolved.as_ref()?))
+        })
     }
 
     /// Returns what the containers may use of the networks that they are allowed. `elsewhere` returns the addresses of
@@ -254,7 +259,8 @@ impl Ports {
     /// Returns the interface index of the latest port with labels that leads into a network namespace.
     pub(super) fn labelled_in(&self, netns_id: i32) -> Option<u32> {
         let mut all = self.by_index.iter();
-        let found = all.rfind(|(_, port)| port.info.netns_id == Some(netns_id) && port.endpoint.is_some());
+        let found =
+            all.rfind(|(_, port)| port.info.netns_id == Some(netns_id) && port.endpoint.is_some());
         found.map(|(ifindex, _)| *ifindex)
     }
 
@@ -273,7 +279,9 @@ impl Ports {
             Some(endpoint) => endpoint.workload.name.clone(),
             None => port.info.name.clone(),
         };
-        self.iter().map(|(ifindex, port)| (ifindex, name(port))).collect()
+        self.iter()
+            .map(|(ifindex, port)| (ifindex, name(port)))
+            .collect()
     }
 
     /// Returns the IPv4 addresses of all containers.
@@ -286,7 +294,10 @@ impl Ports {
     }
 
     /// Returns the containers to publish to other hosts, with their interface indices.
-    pub(super) fn endpoints(&self, others: &OtherInterfaces) -> impl Iterator<Item = (u32, Endpoint)> {
+    pub(super) fn endpoints(
+        &self,
+        others: &OtherInterfaces,
+    ) -> impl Iterator<Item = (u32, Endpoint)> {
         self.iter().filter_map(|(ifindex, port)| {
             let mut endpoint = port.endpoint.clone()?;
             endpoint.addresses = port.addresses();

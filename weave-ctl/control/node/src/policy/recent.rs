@@ -15,7 +15,10 @@ impl Policy {
         let Some(port) = self.ports.get(ifindex) else {
             return;
         };
-        let holder = port.endpoint.as_ref().and_then(|own| self.cluster.holder(own));
+        let holder = port
+            .endpoint
+            .as_ref()
+            .and_then(|own| self.cluster.holder(own));
         let local = LocalPort {
             workload: holder.map(|holder| holder.workload),
             addresses: port.addresses(),
@@ -59,7 +62,12 @@ impl Policy {
                 .get(ifindex)
                 .is_none_or(|port| port.workload.is_none())
         };
-        let ended = self.recent.iter().filter(|(ifindex, _)| is_missing(*ifindex));
-        ended.map(|(ifindex, port)| (*ifindex, port.clone())).collect()
+        let ended = self
+            .recent
+            .iter()
+            .filter(|(ifindex, _)| is_missing(*ifindex));
+        ended
+            .map(|(ifindex, port)| (*ifindex, port.clone()))
+            .collect()
     }
 }

@@ -51,7 +51,8 @@ impl Policy {
             .allocator
             .is_some_and(|one| !one.addresses_of(EXPOSE).is_empty());
         let forwards = has_address && !self.is_kubernetes && !self.has_left;
-        let has_changed = std::mem::replace(&mut self.channel.records.forwards, forwards) != forwards;
+        let has_changed =
+            std::mem::replace(&mut self.channel.records.forwards, forwards) != forwards;
         if has_changed && self.ports.is_scanned() {
             self.publish_containers(context.time);
         }
@@ -61,14 +62,19 @@ impl Policy {
     fn new_holders(&self) -> Vec<(Claim, Arc<Workload>)> {
         let mut new = Vec::new();
         for (ifindex, port) in self.ports.iter() {
-            let Some(holder) = port.endpoint.as_ref().and_then(|own| self.cluster.holder(own)) else {
+            let Some(holder) = port
+                .endpoint
+                .as_ref()
+                .and_then(|own| self.cluster.holder(own))
+            else {
                 continue;
             };
             for address in port.addresses() {
                 let instance = holder.instance;
                 let claim = Claim { address, instance };
                 // Of two ports with one address, the later one has it.
-                if !self.history.is_assigned(claim) && self.ports.port_of(address) == Some(ifindex) {
+                if !self.history.is_assigned(claim) && self.ports.port_of(address) == Some(ifindex)
+                {
                     new.push((claim, Arc::clone(&holder.workload)));
                 }
             }
@@ -90,7 +96,8 @@ impl Policy {
             self.history.remember(context.time.unix_ms, address, former);
             // A container of this host with changed labels may end while no daemon runs.
             if let Some(present) = world.port_of(address).and(world.workload(address)) {
-                self.history.remember(context.time.unix_ms, address, present);
+                self.history
+                    .remember(context.time.unix_ms, address, present);
             }
         }
         for (claim, workload) in self.new_holders() {
@@ -104,7 +111,11 @@ impl Policy {
     /// Asks the hosts to confirm that the vacated addresses within containers' further sources belong to nobody. Until then no
     /// container may send from them.
     fn release_further_sources(&mut self, context: &Context<'_>, world: &World) {
-        let networks = Vec::from_iter(self.ports.iter().flat_map(|(_, port)| port.further_sources()));
+        let networks = Vec::from_iter(
+            self.ports
+                .iter()
+                .flat_map(|(_, port)| port.further_sources()),
+        );
         let is_vacated = |address: &IpAddr| {
             networks.iter().any(|network| network.contains(*address))
                 && world.workload(*address).is_none()
@@ -135,7 +146,9 @@ impl Policy {
                 addresses: vec![claim.address],
                 ..LocalPort::default()
             };
-            let enforced = world.policies_about(&former).filter(|policy| !policy.is_audit);
+            let enforced = world
+                .policies_about(&former)
+                .filter(|policy| !policy.is_audit);
             policies.extend(enforced.cloned());
         }
         let mut concerned = self.subject_hosts(context, world, &policies);
@@ -172,7 +185,9 @@ impl Policy {
         self.revision += u64::from(self.history.retain_hosts(|host| hosts.contains_key(host)));
         self.channel.claims = self.history.claims();
         let unconfirmed = self.channel.claims.keys().copied();
-        let present = unconfirmed.filter(|host| context.can_confirm(*host)).collect();
+        let present = unconfirmed
+            .filter(|host| context.can_confirm(*host))
+            .collect();
         self.channel.ask(present);
     }
 
@@ -218,7 +233,10 @@ impl Policy {
             }
         }
         let records = &self.channel.records;
-        for (_, endpoint) in records.remote_endpoints().filter(|(origin, _)| *origin == host) {
+        for (_, endpoint) in records
+            .remote_endpoints()
+            .filter(|(origin, _)| *origin == host)
+        {
             let holder = self.cluster.holder(endpoint);
             // A host must not get the containers of others blocked by claiming their addresses.
             let is_outside = |address: &&IpAddr| match self.members.owner(context, **address) {

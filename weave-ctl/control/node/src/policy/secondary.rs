@@ -57,9 +57,12 @@ impl Policy {
                 .map(|sender| sender.addresses.clone())
                 .unwrap_or_default();
             // WeaveDNS knows a sandbox by its addresses, so its port is closed until they are known.
-            let holder = holder.filter(|holder| holder.workload.egress.is_none() || !addresses.is_empty());
+            let holder =
+                holder.filter(|holder| holder.workload.egress.is_none() || !addresses.is_empty());
             if let Some(holder) = &holder {
-                let own = addresses.iter().filter(|address| !world.host.contains(address));
+                let own = addresses
+                    .iter()
+                    .filter(|address| !world.host.contains(address));
                 world
                     .secondary
                     .extend(own.map(|address| (*address, holder.clone())));

@@ -52,11 +52,17 @@ impl Policy {
         });
         let closed = Vec::from_iter(closed);
         for one in &closed {
-            problems.push(format!("{}/{}: {}", one.namespace, one.name, report::TOO_LARGE));
+            problems.push(format!(
+                "{}/{}: {}",
+                one.namespace,
+                one.name,
+                report::TOO_LARGE
+            ));
         }
         if self.is_kubernetes && !self.cluster.has_synced() {
             problems.push(
-                "the API server has not listed pods and policies yet; the stored ones apply".to_owned(),
+                "the API server has not listed pods and policies yet; the stored ones apply"
+                    .to_owned(),
             );
         }
         problems.extend(BTreeSet::from_iter(
@@ -92,7 +98,8 @@ impl Policy {
             errors: self.errors + self.channel.refused,
             usage: report::PolicyUsage::default(),
         };
-        (self.is_kubernetes || self.has_rules() || report != report::Policy::default()).then_some(report)
+        (self.is_kubernetes || self.has_rules() || report != report::Policy::default())
+            .then_some(report)
     }
 
     fn quarantines(&self) -> Vec<report::Quarantine> {
@@ -109,12 +116,15 @@ impl Policy {
     /// Returns the names of the containers of all hosts, by host and address.
     pub(crate) fn container_names(&self) -> BTreeMap<(PeerName, IpAddr), &str> {
         let ports = self.ports.iter().map(|(_, port)| port);
-        let local = ports.filter_map(|port| Some((self.own, port.addresses(), port.endpoint.as_ref()?)));
+        let local =
+            ports.filter_map(|port| Some((self.own, port.addresses(), port.endpoint.as_ref()?)));
         let remote = self.channel.records.remote_endpoints();
         let remote = remote.map(|(host, endpoint)| (host, endpoint.addresses.clone(), endpoint));
         let all = local.chain(remote).flat_map(|(host, addresses, endpoint)| {
             let name = endpoint.workload.name.as_str();
-            addresses.into_iter().map(move |address| ((host, address), name))
+            addresses
+                .into_iter()
+                .map(move |address| ((host, address), name))
         });
         all.collect()
     }
@@ -135,7 +145,8 @@ impl Policy {
         world.include_unjoined();
         let holders = records.remote_endpoints().flat_map(|(host, endpoint)| {
             let is_held = |address: &&IpAddr| {
-                world.workload(**address) == Some(&endpoint.workload) && world.port_of(**address).is_none()
+                world.workload(**address) == Some(&endpoint.workload)
+                    && world.port_of(**address).is_none()
             };
             endpoint
                 .addresses

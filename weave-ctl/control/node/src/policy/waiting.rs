@@ -88,16 +88,24 @@ impl Policy {
 
     /// Gives up all requests that wait, and returns them.
     pub(crate) fn take_waiting(&mut self) -> Vec<RequestId> {
-        self.waiters.drain(..).map(|waiter| waiter.request).collect()
+        self.waiters
+            .drain(..)
+            .map(|waiter| waiter.request)
+            .collect()
     }
 
     pub(super) fn answer_waiters(&mut self, context: &Context<'_>, out: &mut Vec<Output>) {
         let mut waiters = std::mem::take(&mut self.waiters);
-        self.channel
-            .check(waiters.iter_mut().filter_map(|waiter| waiter.delivery.as_mut()));
+        self.channel.check(
+            waiters
+                .iter_mut()
+                .filter_map(|waiter| waiter.delivery.as_mut()),
+        );
         for mut waiter in waiters {
             match self.result(context, &mut waiter).transpose() {
-                Some(result) => out.push(Output::Answer(waiter.request, result.map(Reply::Warnings))),
+                Some(result) => {
+                    out.push(Output::Answer(waiter.request, result.map(Reply::Warnings)))
+                }
                 None => self.waiters.push(waiter),
             }
         }
@@ -181,8 +189,9 @@ impl Policy {
         }
         for host in &unconfirmed {
             let host = context.nickname(*host);
-            let reason =
-                format!("host {host} may still take the container for an earlier holder of its address");
+            let reason = format!(
+                "host {host} may still take the container for an earlier holder of its address"
+            );
             if let Some(why) = &self.last.result.failure {
                 return Err(RequestError::Internal(format!(
                     "{reason}, and this host cannot enforce network policy: {why}"
@@ -198,7 +207,10 @@ impl Policy {
             (&delivery.failed, "cannot enforce network policy"),
         ] {
             for peer in hosts.iter().filter_map(|host| context.mesh.peer(*host)) {
-                warnings.push(format!("host {} {what}: run 'weave doctor' there", peer.nickname));
+                warnings.push(format!(
+                    "host {} {what}: run 'weave doctor' there",
+                    peer.nickname
+                ));
             }
         }
         Ok(Some(warnings))
@@ -253,7 +265,12 @@ impl Policy {
                 _ => {}
             }
             warnings.extend(self.problems_of(ifindex));
-            warnings.extend(result.too_large.contains(&ifindex).then(|| TOO_LARGE.to_owned()));
+            warnings.extend(
+                result
+                    .too_large
+                    .contains(&ifindex)
+                    .then(|| TOO_LARGE.to_owned()),
+            );
             let sources = port.map(|port| port.info.sender.as_ref().map(|sender| &sender.sources));
             if result.is_enabled && matches!(sources, Some(None | Some(Sources::Any))) {
                 warnings.push("the container's source addresses are not checked, so it can impersonate other containers to evade network policy".to_owned());

@@ -41,9 +41,14 @@ impl Sources<'_> {
     }
 
     /// Describes the peers that have a route or a connection over UDP, but no TCP connection, and are not idle.
-    pub(super) fn indirect_peers(&self, mesh: &Mesh, connections: &[ConnectionStatus]) -> Vec<IndirectPeer> {
+    pub(super) fn indirect_peers(
+        &self,
+        mesh: &Mesh,
+        connections: &[ConnectionStatus],
+    ) -> Vec<IndirectPeer> {
         let mut peers = BTreeSet::from_iter(routed(mesh));
-        peers.retain(|peer| mesh.connection_to(*peer).is_none() && !self.paths.is_idle(mesh, *peer));
+        peers
+            .retain(|peer| mesh.connection_to(*peer).is_none() && !self.paths.is_idle(mesh, *peer));
         let over_udp = connections.iter().filter(|one| one.is_over_udp);
         peers.extend(over_udp.filter_map(|one| Some(one.remote.as_ref()?.0)));
         Vec::from_iter(peers.into_iter().map(|name| self.indirect_peer(mesh, name)))
@@ -90,7 +95,10 @@ impl Sources<'_> {
         let Some(selected) = self.selected(name) else {
             return;
         };
-        if selected.address.is_some_and(|address| address.ip() == connected) {
+        if selected
+            .address
+            .is_some_and(|address| address.ip() == connected)
+        {
             return;
         }
         remote.relay = selected.relay.map(|hop| relay(mesh, hop));
@@ -99,7 +107,10 @@ impl Sources<'_> {
     }
 
     fn selected(&self, peer: PeerName) -> Option<PathEntry> {
-        self.paths.table(peer).into_iter().find(|entry| entry.is_selected)
+        self.paths
+            .table(peer)
+            .into_iter()
+            .find(|entry| entry.is_selected)
     }
 }
 

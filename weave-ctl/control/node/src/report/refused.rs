@@ -51,13 +51,22 @@ impl<'a> Refusals<'a> {
                 refusals.check_container(host, Some(&endpoint.workload), &endpoint.addresses);
             }
         }
-        for host in members.all().filter(|host| has_others || host.name == own.name) {
+        for host in members
+            .all()
+            .filter(|host| has_others || host.name == own.name)
+        {
             refusals.check_names(host);
         }
         refusals.found.into_values().take(MAX_LISTED).collect()
     }
 
-    fn add(&mut self, host: &Host, what: String, refusal: &Refusal, addresses: &[IpAddr]) -> &mut Refused {
+    fn add(
+        &mut self,
+        host: &Host,
+        what: String,
+        refusal: &Refusal,
+        addresses: &[IpAddr],
+    ) -> &mut Refused {
         let command = remedy(host, refusal);
         let entry = self.found.entry((command.clone(), what.clone()));
         let refused = entry.or_insert(Refused {
@@ -114,7 +123,9 @@ impl<'a> Refusals<'a> {
 
     fn check_names(&mut self, host: &Host) {
         let tables = self.parts.names.iter();
-        for (id, refusal) in tables.flat_map(|table| table.names().refused(self.authority, host.name)) {
+        for (id, refusal) in
+            tables.flat_map(|table| table.names().refused(self.authority, host.name))
+        {
             let name = id.hostname().trim_end_matches('.');
             // A scope for the project `default` would let the host take the name of any container there.
             let is_of_host = id.container() == EXPOSE && matches!(refusal, Refusal::Project(_));

@@ -24,7 +24,8 @@ use crate::Reply;
 
 const NO_KEYS: &str = "this cluster has no host keys: see 'weave init --help'";
 const NOT_LOCKED: &str = "anyone with the password can still join: run 'weave lock' first";
-const ADMIN_HAS_NO_SCOPE: &str = "an admin cannot be limited to projects, as it could lift the limit";
+const ADMIN_HAS_NO_SCOPE: &str =
+    "an admin cannot be limited to projects, as it could lift the limit";
 const FULL: &str = "the roster is full; only the recovery key can add to it";
 
 /// Request about host keys (control.md 10).
@@ -87,7 +88,11 @@ pub(crate) struct Surroundings<'a> {
 /// beginning of its key. A text that fits several members in any way therefore means none.
 /// Nor does one that fits several revoked hosts, as each revocation has its own confirmations.
 fn find(roster: &Roster, mesh: &Mesh, text: &str) -> Result<PublicKey, String> {
-    if let Some(key) = text.parse().ok().filter(|key| roster.hosts().contains_key(key)) {
+    if let Some(key) = text
+        .parse()
+        .ok()
+        .filter(|key| roster.hosts().contains_key(key))
+    {
         return Ok(key);
     }
     let is_in_roster = |key: &PublicKey, host: &Host| {
@@ -95,10 +100,14 @@ fn find(roster: &Roster, mesh: &Mesh, text: &str) -> Result<PublicKey, String> {
         is_key || host.nickname == text || host.name.to_string() == text
     };
     let fits = |(key, host): &(&PublicKey, &Host)| {
-        is_in_roster(key, host) || mesh.peer(host.name).is_some_and(|peer| peer.nickname == text)
+        is_in_roster(key, host)
+            || mesh
+                .peer(host.name)
+                .is_some_and(|peer| peer.nickname == text)
     };
     let fitting = roster.hosts().iter().filter(fits);
-    let (revoked, members): (Vec<_>, Vec<_>) = fitting.partition(|(_, host)| host.role == Role::Revoked);
+    let (revoked, members): (Vec<_>, Vec<_>) =
+        fitting.partition(|(_, host)| host.role == Role::Revoked);
     let found = if members.is_empty() { revoked } else { members };
     match found.as_slice() {
         [(key, host)] if !is_in_roster(key, host) => Err(format!(
@@ -131,14 +140,17 @@ fn find(roster: &Roster, mesh: &Mesh, text: &str) -> Result<PublicKey, String> {
 fn check_recovery(roster: &Roster, key: &SecretKey) -> Result<(), String> {
     let cluster = roster.root().fingerprint();
     let wrong = || format!("this is not the recovery key of the cluster {cluster:.16}");
-    (key.public() == roster.root()).then_some(()).ok_or_else(wrong)
+    (key.public() == roster.root())
+        .then_some(())
+        .ok_or_else(wrong)
 }
 
 fn check_admin(ours: &Credentials) -> Result<(), String> {
     if ours.roster.is_admin(ours.key.public()) {
         return Ok(());
     }
-    let admins = Vec::from_iter(ours.roster.admins().map(|host| host.nickname.as_str())).join(" or ");
+    let admins =
+        Vec::from_iter(ours.roster.admins().map(|host| host.nickname.as_str())).join(" or ");
     Err(if admins.is_empty() {
         "only an admin can do this, and none is left: run 'weave recover'".to_owned()
     } else {
@@ -152,7 +164,9 @@ fn check_absence(absence: Option<u32>, is_admin: bool) -> Result<(), String> {
     let least = MIN_ABSENCE.as_secs();
     match absence {
         Some(_) if is_admin => Err("an ephemeral host cannot be an admin".to_owned()),
-        Some(seconds) if u64::from(seconds) < least => Err(format!("the absence must be at least {least}s")),
+        Some(seconds) if u64::from(seconds) < least => {
+            Err(format!("the absence must be at least {least}s"))
+        }
         _ => Ok(()),
     }
 }
@@ -246,9 +260,9 @@ impl Trust {
                     absence,
                     grants: grants::scope(&projects, &networks)?,
                 };
-                let is_added = self
-                    .change()
-                    .is_some_and(|ours| new.add_to(&mut ours.invitations, around.now, &ours.roster));
+                let is_added = self.change().is_some_and(|ours| {
+                    new.add_to(&mut ours.invitations, around.now, &ours.roster)
+                });
                 is_added
                     .then_some(().into())
                     .ok_or("this host has too many valid tokens: withdraw some".to_owned())
@@ -259,7 +273,11 @@ impl Trust {
                     Some(cluster::Invitation {
                         id: one.id.to_string(),
                         uses: uses.try_into().unwrap_or(u32::MAX),
-                        seconds: one.expires.abs_diff(around.now).try_into().unwrap_or(u32::MAX),
+                        seconds: one
+                            .expires
+                            .abs_diff(around.now)
+                            .try_into()
+                            .unwrap_or(u32::MAX),
                         is_admin: one.is_admin,
                         absence_seconds: one.absence,
                         projects: one.grants.projects.iter().cloned().collect(),
@@ -270,7 +288,8 @@ impl Trust {
                 Ok(InvitationList { invitations }.into())
             }
             TrustRequest::Withdraw(id) => {
-                let is_meant = |one: &mut Invitation| id.len() >= 8 && one.id.to_string().starts_with(&id);
+                let is_meant =
+                    |one: &mut Invitation| id.len() >= 8 && one.id.to_string().starts_with(&id);
                 let invitations = self.change().map(|ours| &mut ours.invitations);
                 if invitations.is_none_or(|all| all.extract_if(.., is_meant).count() == 0) {
                     let why = "this host has issued no such token: see 'weave invite --list' on each admin";
@@ -278,7 +297,9 @@ impl Trust {
                 }
                 Ok(().into())
             }
-            TrustRequest::Revoke { host, recovery } => self.revoke(around, &ours, &host, recovery.as_ref()),
+            TrustRequest::Revoke { host, recovery } => {
+                self.revoke(around, &ours, &host, recovery.as_ref())
+            }
             TrustRequest::Grant(change) => self.grant(around, &ours, &change),
             TrustRequest::Lock { force } => self.lock(around, &ours, force),
             TrustRequest::Recover(_) if self.key.is_ephemeral() => {
@@ -306,8 +327,8 @@ impl Trust {
                 return Err(why.to_owned());
             }
         };
-        let roster =
-            Roster::create_unlocked(recovery, (key, self.own.clone())).ok_or("the nickname is not valid")?;
+        let roster = Roster::create_unlocked(recovery, (key, self.own.clone()))
+            .ok_or("the nickname is not valid")?;
         self.unsent = self.replace(roster);
         Ok(().into())
     }
@@ -335,9 +356,16 @@ impl Trust {
                     || around.owners.contains(&name)
             };
             let mut keeps = around.policies.signed_by(key);
-            keeps.extend(around.delegations.into_iter().flat_map(|all| all.signed_by(key)));
+            keeps.extend(
+                around
+                    .delegations
+                    .into_iter()
+                    .flat_map(|all| all.signed_by(key)),
+            );
             let revocation = roster.revocation(key, keeps, is_met);
-            self.add(&[recovery.unwrap_or(&ours.key).sign(Purpose::Roster, &revocation)]);
+            self.add(&[recovery
+                .unwrap_or(&ours.key)
+                .sign(Purpose::Roster, &revocation)]);
         }
         let after = self.roster().ok_or(NO_KEYS)?;
         let proof = after.proof_of_revocation(key);
@@ -400,7 +428,9 @@ impl Trust {
             .filter(|entry| entry.users.iter().any(|user| user.peer == host.name));
         let used = used.map(|entry| entry.network.name.to_string());
         let answer = HostGrants {
-            refused_networks: used.filter(|network| !changed.may_use_network(network)).collect(),
+            refused_networks: used
+                .filter(|network| !changed.may_use_network(network))
+                .collect(),
             nickname: host.nickname.clone(),
             projects: if host.role == Role::Admin {
                 Vec::new()
@@ -428,11 +458,19 @@ impl Trust {
             );
         };
         let host = roster.hosts().get(&proof.key);
-        let nickname = host.map_or_else(|| format!("{:.16}", proof.key), |host| host.nickname.clone());
+        let nickname = host.map_or_else(
+            || format!("{:.16}", proof.key),
+            |host| host.nickname.clone(),
+        );
         Ok(AppliedRevocation { nickname, changed }.into())
     }
 
-    fn lock(&mut self, around: &Surroundings<'_>, ours: &Credentials, force: bool) -> Result<Reply, String> {
+    fn lock(
+        &mut self,
+        around: &Surroundings<'_>,
+        ours: &Credentials,
+        force: bool,
+    ) -> Result<Reply, String> {
         if ours.is_locked() {
             return Ok(Locked::default().into());
         }
@@ -447,7 +485,9 @@ impl Trust {
             ));
         }
         let keeps = around.policies.unauthorised(&ours.roster);
-        self.sign(&Statement::Lock { keeps }).then_some(()).ok_or(FULL)?;
+        self.sign(&Statement::Lock { keeps })
+            .then_some(())
+            .ok_or(FULL)?;
         Ok(Locked {
             changed: true,
             unreachable: unreachable(around, &ours.roster),
@@ -462,7 +502,8 @@ impl Trust {
         };
         let owners = around.owners.iter().copied();
         let owners = owners.filter(|owner| !around.mesh.has_left(*owner));
-        let mut peers = BTreeSet::from_iter(around.mesh.peers().map(|peer| peer.name).chain(owners));
+        let mut peers =
+            BTreeSet::from_iter(around.mesh.peers().map(|peer| peer.name).chain(owners));
         for host in ours.roster.hosts().values() {
             peers.remove(&host.name);
         }
@@ -476,7 +517,11 @@ impl Trust {
 /// Returns the nickname of a peer, or its name if that is unknown.
 pub(crate) fn report_name(mesh: &Mesh, name: PeerName) -> String {
     let remembered = || Some(&mesh.remembered(name)?.nickname);
-    match mesh.peer(name).map(|peer| &peer.nickname).or_else(remembered) {
+    match mesh
+        .peer(name)
+        .map(|peer| &peer.nickname)
+        .or_else(remembered)
+    {
         Some(nickname) if !nickname.is_empty() => nickname.clone(),
         _ => name.to_string(),
     }
@@ -507,7 +552,8 @@ mod tests {
 
     #[test]
     fn a_name_that_several_revoked_hosts_had_means_no_host() {
-        let [recovery, admin, first, second] = [1, 2, 3, 4].map(|seed| SecretKey::from(Hex([seed; 32])));
+        let [recovery, admin, first, second] =
+            [1, 2, 3, 4].map(|seed| SecretKey::from(Hex([seed; 32])));
         let host = |number, nickname: &str| Applicant {
             name: PeerName::from_u64(number).unwrap(),
             nickname: nickname.to_owned(),
@@ -516,8 +562,9 @@ mod tests {
             let line = recovery.sign(Purpose::Roster, &statement);
             roster.with([line.as_str()].into_iter()).unwrap()
         };
-        let admit =
-            |roster, key: &SecretKey| add(roster, Statement::admit_member(key.public(), host(3, "db")));
+        let admit = |roster, key: &SecretKey| {
+            add(roster, Statement::admit_member(key.public(), host(3, "db")))
+        };
         let revoke = |roster: Roster, key: &SecretKey| {
             let revocation = roster.revocation(key.public(), BTreeSet::new(), |_| true);
             add(roster, revocation)
@@ -549,7 +596,8 @@ mod tests {
                 name,
                 nickname: nickname.to_owned(),
             };
-            let roster = Roster::create(&recovery, (victim.public(), host(victim_name, "db"))).unwrap();
+            let roster =
+                Roster::create(&recovery, (victim.public(), host(victim_name, "db"))).unwrap();
             let admission = Statement::admit_member(attacker.public(), host(name, joined_as));
             let line = recovery.sign(Purpose::Roster, &admission);
             let roster = roster.with([line.as_str()].into_iter()).unwrap();
@@ -561,6 +609,9 @@ mod tests {
             assert_eq!(find_beside(copied, "web", copied), None);
             assert_eq!(find_beside("web", copied, copied), None);
         }
-        assert_eq!(find_beside("web", &whole_key, &whole_key), Some(victim.public()));
+        assert_eq!(
+            find_beside("web", &whole_key, &whole_key),
+            Some(victim.public())
+        );
     }
 }

@@ -57,7 +57,9 @@ impl Trust {
         let ours = self.credentials()?.clone();
         let revocation = ours.roster.proof_of_revocation(key)?.digest;
         let confirmed = self.confirmations.collect(revocation);
-        let question = ours.key.sign(Purpose::Confirmation, &Message::Ask { revocation });
+        let question = ours
+            .key
+            .sign(Purpose::Confirmation, &Message::Ask { revocation });
         let mut unconfirmed = Vec::new();
         for (key, host) in ours.roster.hosts() {
             if host.is_member() && *key != ours.key.public() && !confirmed.contains(key) {

@@ -35,9 +35,19 @@ pub(super) fn changed(mut grants: Grants, change: &ChangeGrants) -> Result<Grant
     if !grants.projects.is_empty() {
         update(&mut grants.projects, &change.add_projects, &[], project)?;
     }
-    update(&mut grants.addresses, &add.addresses, &remove.addresses, prefix)?;
+    update(
+        &mut grants.addresses,
+        &add.addresses,
+        &remove.addresses,
+        prefix,
+    )?;
     update(&mut grants.domains, &add.domains, &remove.domains, domain)?;
-    update(&mut grants.networks, &add.networks, &remove.networks, network)?;
+    update(
+        &mut grants.networks,
+        &add.networks,
+        &remove.networks,
+        network,
+    )?;
     grants.has_no_quota = (grants.has_no_quota || add.no_quota) && !remove.no_quota;
     Ok(grants)
 }
@@ -77,8 +87,9 @@ fn project(text: &str) -> Result<String, String> {
 }
 
 fn prefix(text: &str) -> Result<IpNetwork, String> {
-    let invalid =
-        |_| format!("{text:?} is neither an address nor a prefix, such as 192.0.2.7 or 192.0.2.0/24");
+    let invalid = |_| {
+        format!("{text:?} is neither an address nor a prefix, such as 192.0.2.7 or 192.0.2.0/24")
+    };
     let prefix: IpNetwork = text.parse().map_err(invalid)?;
     if prefix.ip() != prefix.network() {
         let (address, network, length) = (prefix.ip(), prefix.network(), prefix.prefix());
@@ -91,12 +102,14 @@ fn prefix(text: &str) -> Result<IpNetwork, String> {
 
 fn domain(text: &str) -> Result<String, String> {
     let bare = text.strip_suffix('.').unwrap_or(text);
-    bare.parse::<Hostname>().map_err(|error| error.to_string())?;
+    bare.parse::<Hostname>()
+        .map_err(|error| error.to_string())?;
     Ok(bare.to_ascii_lowercase())
 }
 
 fn network(text: &str) -> Result<String, String> {
-    text.parse::<NetworkName>().map_err(|error| error.to_string())?;
+    text.parse::<NetworkName>()
+        .map_err(|error| error.to_string())?;
     Ok(text.to_owned())
 }
 
@@ -149,8 +162,14 @@ mod tests {
         };
         let limited = scope(&["Shop".to_owned()], &[]).unwrap();
         let granted = change(&limited, &["192.0.2.7", "fd00::/64"], &[]).unwrap();
-        assert_eq!(describe(&granted), addresses(&["192.0.2.7/32", "fd00::/64"]));
-        assert_eq!(change(&granted, &[], &["192.0.2.7/32", "fd00::/64"]), Ok(limited));
+        assert_eq!(
+            describe(&granted),
+            addresses(&["192.0.2.7/32", "fd00::/64"])
+        );
+        assert_eq!(
+            change(&granted, &[], &["192.0.2.7/32", "fd00::/64"]),
+            Ok(limited)
+        );
         assert!(
             change(&granted, &["10.32.0.7/12"], &[])
                 .unwrap_err()

@@ -22,7 +22,11 @@ impl Trust {
         }
     }
 
-    pub(crate) fn report(&self, around: &Surroundings<'_>, lease_left: Duration) -> Option<Cluster> {
+    pub(crate) fn report(
+        &self,
+        around: &Surroundings<'_>,
+        lease_left: Duration,
+    ) -> Option<Cluster> {
         let ours = self.credentials()?;
         let mesh = around.mesh;
         let roster = &ours.roster;
@@ -89,8 +93,7 @@ impl Trust {
         if !ours.is_locked() {
             warnings.push("anyone with the password can still join: run 'weave lock' on an admin when all hosts are enrolled".to_owned());
         } else if roster.admins().next().is_none() {
-            let advice =
-                "no admin is left: run 'weave recover' on a member, and then apply the policies again";
+            let advice = "no admin is left: run 'weave recover' on a member, and then apply the policies again";
             warnings.push(advice.to_owned());
         }
         Some(Cluster {

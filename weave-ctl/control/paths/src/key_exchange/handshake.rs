@@ -90,7 +90,10 @@ pub(super) struct Handshake {
 
 impl Handshake {
     /// Begins as the initiator. Returns `hello`.
-    pub(super) fn initiate(names: Names, credentials: &Credentials) -> Result<(Self, String), Failure> {
+    pub(super) fn initiate(
+        names: Names,
+        credentials: &Credentials,
+    ) -> Result<(Self, String), Failure> {
         let config = tls::client_config(&credentials.key(), provider())?;
         // TLS sends no server name that is an address.
         let client = ClientConnection::new(Arc::new(config), Ipv4Addr::UNSPECIFIED.into())?;
@@ -143,7 +146,11 @@ impl Handshake {
     }
 
     /// Authenticates the responder.
-    pub(super) fn finish(&mut self, credentials: &Credentials, accept: &str) -> Result<Agreement, Failure> {
+    pub(super) fn finish(
+        &mut self,
+        credentials: &Credentials,
+        accept: &str,
+    ) -> Result<Agreement, Failure> {
         let (theirs, _) = self.authenticate(credentials, accept)?;
         self.agreement(theirs)
     }
@@ -153,7 +160,9 @@ impl Handshake {
         if records.len() > MAX_RECORDS {
             return Err(Failure::Invalid);
         }
-        let records = BASE64.decode(records.as_bytes()).map_err(|_| Failure::Invalid)?;
+        let records = BASE64
+            .decode(records.as_bytes())
+            .map_err(|_| Failure::Invalid)?;
         // The buffer of TLS has room for more than a flight.
         if self.tls.read_tls(&mut records.as_slice())? != records.len() {
             return Err(Failure::Invalid);
@@ -217,9 +226,11 @@ impl Handshake {
         }
         // A binding is tried only once, so the time of the comparison gives nothing away.
         let binding: [u8; 32] = self.export("password", [peer, own])?;
-        let password = credentials
-            .passwords()
-            .find(|password| greeting.proofs.contains(&exchange_proof(password, &binding)));
+        let password = credentials.passwords().find(|password| {
+            greeting
+                .proofs
+                .contains(&exchange_proof(password, &binding))
+        });
         // Keys count only if both ends know them: a responder must not agree to what the initiator will refuse.
         let has_keys = greeting.knows_key && self.knows_key(credentials);
         if password.is_none() && !has_keys {
@@ -234,12 +245,18 @@ impl Handshake {
     }
 
     /// Derives bytes that are bound to this handshake, and to the names in this order (RFC 8446 section 7.5).
-    fn export<const N: usize>(&self, purpose: &str, names: [PeerName; 2]) -> Result<[u8; N], Failure> {
+    fn export<const N: usize>(
+        &self,
+        purpose: &str,
+        names: [PeerName; 2],
+    ) -> Result<[u8; N], Failure> {
         let label = format!("EXPORTER-weave-{purpose}");
         let context = names.map(PeerName::to_bytes);
-        Ok(self
-            .tls
-            .export_keying_material([0_u8; N], label.as_bytes(), Some(context.as_flattened()))?)
+        Ok(self.tls.export_keying_material(
+            [0_u8; N],
+            label.as_bytes(),
+            Some(context.as_flattened()),
+        )?)
     }
 
     fn session_id(&self, from: PeerName, to: PeerName) -> Result<PeerName, Failure> {
@@ -252,7 +269,11 @@ impl Handshake {
     fn agreement(&self, theirs: Parameters) -> Result<Agreement, Failure> {
         let Names { own, peer } = self.names;
         let is_initiator = matches!(*self.tls, Connection::Client(_));
-        let names = if is_initiator { [own, peer] } else { [peer, own] };
+        let names = if is_initiator {
+            [own, peer]
+        } else {
+            [peer, own]
+        };
         Ok(Agreement {
             is_initiator,
             theirs,

@@ -234,7 +234,8 @@ impl KeyExchange {
             initiator.interval = MAX_RETRY.min(initiator.interval * 2);
             steps.extend(self.initiate(credentials));
         }
-        self.responder.take_if(|responder| responder.expires_at <= now);
+        self.responder
+            .take_if(|responder| responder.expires_at <= now);
         if let Some(responder) = &mut self.responder
             && responder.retry_at <= now
         {
@@ -286,7 +287,9 @@ impl KeyExchange {
                     };
                     initiator.attempt = Some(Attempt { handshake, sent });
                 }
-                Err(error) => tracing::warn!(peer = %names.peer, %error, "cannot begin a key exchange"),
+                Err(error) => {
+                    tracing::warn!(peer = %names.peer, %error, "cannot begin a key exchange")
+                }
             }
         }
         Some(Step::Send(initiator.attempt.as_ref()?.sent.clone()))
@@ -380,15 +383,24 @@ impl KeyExchange {
         let Some(Responder { mut attempt, .. }) = responder else {
             return Ok(proof.abort());
         };
-        let (agreement, records) = attempt.handshake.accept(credentials, ours, &proof.records)?;
+        let (agreement, records) = attempt
+            .handshake
+            .accept(credentials, ours, &proof.records)?;
         let accept = proof.next(Kind::Accept, records);
         self.accepted = Some(accept.clone());
         self.initiator = None;
         Ok(vec![Step::Agreed(agreement), Step::Send(accept)])
     }
 
-    fn on_accept(&mut self, credentials: &Credentials, accept: &Flight) -> Result<Vec<Step>, Failure> {
-        let Some(attempt) = self.initiated(accept).filter(|one| one.sent.kind == Kind::Proof) else {
+    fn on_accept(
+        &mut self,
+        credentials: &Credentials,
+        accept: &Flight,
+    ) -> Result<Vec<Step>, Failure> {
+        let Some(attempt) = self
+            .initiated(accept)
+            .filter(|one| one.sent.kind == Kind::Proof)
+        else {
             return Ok(Vec::new());
         };
         let agreement = attempt.handshake.finish(credentials, &accept.records)?;

@@ -117,7 +117,8 @@ impl Pair {
 
     fn deliver(&mut self, index: usize) {
         let (_, host, flight) = self.flights[index].clone();
-        let steps = self.hosts[host].on_flight(self.now, &self.credentials[host], parameters(host), flight);
+        let steps =
+            self.hosts[host].on_flight(self.now, &self.credentials[host], parameters(host), flight);
         self.apply(host, steps);
     }
 
@@ -134,7 +135,10 @@ impl Pair {
                 self.gone += 1;
             }
             for host in [0, 1] {
-                if self.hosts[host].next_deadline().is_some_and(|at| at <= self.now) {
+                if self.hosts[host]
+                    .next_deadline()
+                    .is_some_and(|at| at <= self.now)
+                {
                     let steps = self.hosts[host].tick(self.now, &self.credentials[host]);
                     self.apply(host, steps);
                 }
@@ -187,7 +191,11 @@ fn an_exchange_has_four_flights_of_constant_length_and_gives_new_keys() {
             .map(|(.., flight)| serde_json::to_vec(flight).unwrap().len()),
     );
     assert_eq!(lengths[..4], lengths[4..]);
-    assert!(lengths.iter().all(|length| *length < handshake::MAX_RECORDS));
+    assert!(
+        lengths
+            .iter()
+            .all(|length| *length < handshake::MAX_RECORDS)
+    );
     assert_ne!(pair.agreed[0][0].sleeve_key, pair.agreed[0][1].sleeve_key);
 }
 

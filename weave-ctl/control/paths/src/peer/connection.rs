@@ -19,7 +19,8 @@ use crate::mtu::MIN_MTU;
 use crate::prober::PathId;
 use crate::sleeve::SLEEVE;
 use crate::{
-    FASTDP, KernelCommand, NewConnection, NewPath, PathOutput, Protection, SessionId, SleeveCommand, feature,
+    FASTDP, KernelCommand, NewConnection, NewPath, PathOutput, Protection, SessionId,
+    SleeveCommand, feature,
 };
 
 /// Longest time without a direct path. Then the connection is closed, and dialled again.
@@ -83,7 +84,9 @@ pub(crate) fn announced(host: &Host, new: &NewConnection<'_>) -> Parameters {
     Parameters {
         uid: new.features.uid,
         aes: false,
-        mtu: mtu.filter(|mtu| u32::from(*mtu) >= MIN_MTU).unwrap_or(host.mtu()),
+        mtu: mtu
+            .filter(|mtu| u32::from(*mtu) >= MIN_MTU)
+            .unwrap_or(host.mtu()),
         // Both ends of unencrypted VXLAN use the port of the host that was dialled (wire.md 8.2).
         port: if new.outbound {
             new.remote.port()
@@ -210,7 +213,11 @@ impl Peer {
     /// this end would send its answers into a dead one until TCP gives up. A relay can replay unicasts, so a probe gets its chance.
     pub(crate) fn on_unicast(&mut self, cx: &mut Context<'_>, message: Message) {
         let now = cx.now();
-        if let Some(connection) = self.connection.as_mut().filter(|one| one.since + SETTLED <= now) {
+        if let Some(connection) = self
+            .connection
+            .as_mut()
+            .filter(|one| one.since + SETTLED <= now)
+        {
             let round_trip = self
                 .prober
                 .iter()

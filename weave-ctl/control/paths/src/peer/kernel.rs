@@ -95,11 +95,22 @@ impl Peer {
         (underlay.id == id).then_some(underlay)
     }
 
-    pub(crate) fn on_route(&mut self, now: Now, id: SessionId, route: Result<UnderlayRoute, String>) {
+    pub(crate) fn on_route(
+        &mut self,
+        now: Now,
+        id: SessionId,
+        route: Result<UnderlayRoute, String>,
+    ) {
         let Some(underlay) = self.underlay_mut(id) else {
             return;
         };
-        let key = |route: &UnderlayRoute| (route.ifindex, route.vxlan_ifindex, route.bypass.is_allowed());
+        let key = |route: &UnderlayRoute| {
+            (
+                route.ifindex,
+                route.vxlan_ifindex,
+                route.bypass.is_allowed(),
+            )
+        };
         let before = underlay.route.as_ref().map(key);
         let was_known = before.is_some() || underlay.problem.is_some();
         underlay.problem = route.clone().err().map(|error| Fallback::NoRoute { error });
@@ -110,7 +121,10 @@ impl Peer {
     }
 
     pub(crate) fn on_heartbeat_sent(&mut self, id: SessionId, result: Result<(), SendError>) {
-        let Some(underlay) = self.underlay_mut(id).filter(|underlay| underlay.route.is_some()) else {
+        let Some(underlay) = self
+            .underlay_mut(id)
+            .filter(|underlay| underlay.route.is_some())
+        else {
             return;
         };
         underlay.problem = match result {
@@ -163,7 +177,9 @@ impl Peer {
 
     /// Returns the largest inner packet that is worth trying on a path, in bytes.
     pub(super) fn ceiling(&self, host: &Host, id: PathId) -> u16 {
-        let by_route = self.route_limit(id).and_then(|limit| u16::try_from(limit).ok());
+        let by_route = self
+            .route_limit(id)
+            .and_then(|limit| u16::try_from(limit).ok());
         self.pair_mtu(host).min(by_route.unwrap_or(u16::MAX))
     }
 
@@ -172,7 +188,8 @@ impl Peer {
         let route = self.underlay().and_then(|underlay| underlay.route.as_ref());
         let has_device = route.is_some_and(|route| route.vxlan_ifindex.is_some());
         let may_bypass = route.is_some_and(|route| route.bypass.is_allowed());
-        let is_ready = has_device && self.short_id.is_some() && self.fast_path_obstacle(cx.host).is_none();
+        let is_ready =
+            has_device && self.short_id.is_some() && self.fast_path_obstacle(cx.host).is_none();
         for id in KERNEL_PATHS {
             let is_possible = match id {
                 PathId::Esp(encapsulation) => self
@@ -201,7 +218,9 @@ impl Peer {
             local: route.map_or_else(|| self.local_for(underlay.remote), |route| route.local),
             port: underlay.remote.port(),
             ifindex: route.map_or(0, |route| route.ifindex),
-            vxlan_ifindex: route.and_then(|route| route.vxlan_ifindex).unwrap_or_default(),
+            vxlan_ifindex: route
+                .and_then(|route| route.vxlan_ifindex)
+                .unwrap_or_default(),
             mtu: mtu.into(),
             // No probe shows that fragments arrive, and the VXLAN device does not fragment IPv6.
             mtu_limited: host.config.has_sleeve && (underlay.remote.is_ipv6() || mtu < host.mtu()),
@@ -257,7 +276,10 @@ impl Peer {
             .any(|(id, path)| id.is_kernel() && (path.mtu.is_suspect() || path.mtu.is_limited()));
         let id = self.underlay()?.id;
         let underlay = self.underlay_mut(id)?;
-        if is_held_back && underlay.remote.ip() == address.ip() && underlay.next_correction <= cx.now() {
+        if is_held_back
+            && underlay.remote.ip() == address.ip()
+            && underlay.next_correction <= cx.now()
+        {
             underlay.next_correction = cx.now() + CORRECTION_INTERVAL;
             cx.host.kernel(KernelCommand::Carries(id, bytes));
         }

@@ -150,7 +150,8 @@ impl Peer {
 
     /// Returns whether the peer has to [advance](Self::advance) after a change of the topology.
     pub(crate) fn depends_on_topology(&self, now: Now, short_id: Option<ShortId>) -> bool {
-        self.short_id != short_id || self.is_encrypted && (self.tcp().is_none() || self.needs_relay(now))
+        self.short_id != short_id
+            || self.is_encrypted && (self.tcp().is_none() || self.needs_relay(now))
     }
 
     /// Releases all that the data path holds for the peer.
@@ -214,7 +215,11 @@ impl Peer {
 
     /// Returns the smaller of both hosts' overlay MTUs, in bytes.
     fn pair_mtu(&self, host: &Host) -> u16 {
-        let theirs = self.sessions.current.as_ref().map(|session| session.theirs.mtu);
+        let theirs = self
+            .sessions
+            .current
+            .as_ref()
+            .map(|session| session.theirs.mtu);
         host.mtu().min(theirs.unwrap_or(u16::MAX))
     }
 
@@ -245,23 +250,29 @@ impl Peer {
                 .min(MAX_PAYLOAD)
         };
         let full = self.pair_mtu(host);
-        let (transport, mtu, max_payload) =
-            match in_use.sleeve.and_then(|id| Some((id, self.prober.get(id)?))) {
-                None => (Transport::Udp, full, payload(full)),
-                Some((PathId::Tcp, _)) => (Transport::Tcp, full, payload(full).max(STREAM_PAYLOAD)),
-                Some((PathId::Relay(_), _)) => (Transport::Relay, full, payload(full)),
-                Some((_, path)) if self.tcp().is_some() || path.mtu.found() == Some(full) => {
-                    (Transport::Udp, path.mtu.expected(), payload(path.mtu.expected()))
-                }
-                // Containers keep the MTU that they had through the relay.
-                Some((_, path)) => (
-                    Transport::MtuLimited,
-                    full,
-                    payload(path.mtu.expected()).min(SAFE_PAYLOAD),
-                ),
-            };
+        let (transport, mtu, max_payload) = match in_use
+            .sleeve
+            .and_then(|id| Some((id, self.prober.get(id)?)))
+        {
+            None => (Transport::Udp, full, payload(full)),
+            Some((PathId::Tcp, _)) => (Transport::Tcp, full, payload(full).max(STREAM_PAYLOAD)),
+            Some((PathId::Relay(_), _)) => (Transport::Relay, full, payload(full)),
+            Some((_, path)) if self.tcp().is_some() || path.mtu.found() == Some(full) => (
+                Transport::Udp,
+                path.mtu.expected(),
+                payload(path.mtu.expected()),
+            ),
+            // Containers keep the MTU that they had through the relay.
+            Some((_, path)) => (
+                Transport::MtuLimited,
+                full,
+                payload(path.mtu.expected()).min(SAFE_PAYLOAD),
+            ),
+        };
         PathState {
-            local: remote.map_or(Ipv4Addr::UNSPECIFIED.into(), |remote| self.local_for(remote)),
+            local: remote.map_or(Ipv4Addr::UNSPECIFIED.into(), |remote| {
+                self.local_for(remote)
+            }),
             remote,
             limits: Limits {
                 mtu,
@@ -273,8 +284,8 @@ impl Peer {
     }
 
     fn compute_adjacency(&self, host: &Host) -> Adjacency {
-        let tries_fast_path =
-            self.fast_path_obstacle(host).is_none() && self.tunnels().and_then(Tunnels::refusal).is_none();
+        let tries_fast_path = self.fast_path_obstacle(host).is_none()
+            && self.tunnels().and_then(Tunnels::refusal).is_none();
         let first_choice = if self.is_encrypted {
             PathId::Esp(Encapsulation::Native)
         } else {
@@ -390,7 +401,9 @@ impl Peer {
         let address = self.prober.in_use.direct.and_then(PathId::udp_address);
         if self.is_encrypted && self.direct_address != address {
             self.direct_address = address;
-            cx.host.out.push(PathOutput::DirectAddress(self.name, address));
+            cx.host
+                .out
+                .push(PathOutput::DirectAddress(self.name, address));
         }
     }
 }

@@ -54,7 +54,10 @@ impl Peer {
                 cx.host.suspect_relays.extend(request.path.relay());
             }
             if request.path.is_kernel() {
-                let is_variant = matches!(request.path, PathId::Bypass | PathId::Esp(Encapsulation::Udp));
+                let is_variant = matches!(
+                    request.path,
+                    PathId::Bypass | PathId::Esp(Encapsulation::Udp)
+                );
                 let variant = if is_variant { VARIANT } else { 0 };
                 self.send_heartbeat(cx, request.path, request.nonce | variant, request.size);
             } else if let Some(session) = &self.sessions.current {
@@ -100,7 +103,13 @@ impl Peer {
         });
     }
 
-    fn send_heartbeat(&self, cx: &mut Context<'_>, id: PathId, payload: u32, size: u16) -> Option<()> {
+    fn send_heartbeat(
+        &self,
+        cx: &mut Context<'_>,
+        id: PathId,
+        payload: u32,
+        size: u16,
+    ) -> Option<()> {
         let session = self.sessions.current.as_ref()?;
         let dst = self.short_id?;
         let src = cx.mesh.short_id_of(cx.host.config.name)?;
@@ -117,11 +126,18 @@ impl Peer {
         } else {
             0
         };
-        cx.host.out.push(PathOutput::Command(PathCommand::Heartbeat {
-            session: session.id,
-            hop: path.next_hop(dst),
-            packet: heartbeat::packet((dst.get(), src.get()), session.token(payload), size.into(), kind),
-        }));
+        cx.host
+            .out
+            .push(PathOutput::Command(PathCommand::Heartbeat {
+                session: session.id,
+                hop: path.next_hop(dst),
+                packet: heartbeat::packet(
+                    (dst.get(), src.get()),
+                    session.token(payload),
+                    size.into(),
+                    kind,
+                ),
+            }));
         Some(())
     }
 
@@ -162,13 +178,20 @@ impl Peer {
             return self.prober.on_request(cx.now(), path);
         }
         match path {
-            PathId::Udp(address) if payload & HOP_COUNT != 0 => self.on_hop_count(address, payload as u8),
+            PathId::Udp(address) if payload & HOP_COUNT != 0 => {
+                self.on_hop_count(address, payload as u8)
+            }
             PathId::Udp(address) => self.on_udp_reply(cx, address, payload, probe.observed),
             // Beyond the first relay, the two directions may take different routes.
             PathId::Relay(_) => {
-                let relays: Vec<_> = self.prober.iter().filter_map(|(id, _)| id.relay()).collect();
+                let relays: Vec<_> = self
+                    .prober
+                    .iter()
+                    .filter_map(|(id, _)| id.relay())
+                    .collect();
                 for relay in relays {
-                    self.prober.on_reply(cx.now(), PathId::Relay(relay), payload);
+                    self.prober
+                        .on_reply(cx.now(), PathId::Relay(relay), payload);
                 }
             }
             _ => {
@@ -228,7 +251,11 @@ impl Peer {
             && connection.remote.ip() == address.ip()
         {
             let routers = ttl.saturating_sub(1);
-            connection.routers = Some(connection.routers.map_or(routers, |known| known.min(routers)));
+            connection.routers = Some(
+                connection
+                    .routers
+                    .map_or(routers, |known| known.min(routers)),
+            );
         }
     }
 
@@ -251,7 +278,11 @@ impl Peer {
             self.prober.on_reply(cx.now(), id, payload & (REPLY - 1));
         } else {
             // Each end decides on stack bypass for its own direction.
-            let back = if id == PathId::Bypass { PathId::Vxlan } else { id };
+            let back = if id == PathId::Bypass {
+                PathId::Vxlan
+            } else {
+                id
+            };
             self.send_heartbeat(cx, back, payload | REPLY, 0);
             self.prober.on_request(cx.now(), id);
         }

@@ -69,7 +69,8 @@ impl Punching {
     /// Returns whether it is too early to call or to answer. Without its reflexive address this host cannot tell the peer what
     /// to open, and with a guessed TTL its own opening probe may reach the peer's router.
     fn awaits_gathering(&self, cx: &mut Context<'_>) -> bool {
-        cx.host.gatherer.is_gathering() && !cx.clock.has_reached(self.resumed_at + GATHERING_TIMEOUT)
+        cx.host.gatherer.is_gathering()
+            && !cx.clock.has_reached(self.resumed_at + GATHERING_TIMEOUT)
     }
 
     fn is_attempting(&self, now: Now) -> bool {
@@ -89,7 +90,8 @@ impl Peer {
             .prober
             .silent_since()
             .is_some_and(|since| since + RECALL <= now);
-        let is_needed = is_silent && self.is_encrypted && self.tcp().is_some() && self.prober.is_active(now);
+        let is_needed =
+            is_silent && self.is_encrypted && self.tcp().is_some() && self.prober.is_active(now);
         if !is_needed || now < self.punching.next_search {
             return;
         }
@@ -131,7 +133,10 @@ impl Peer {
             None if is_active => now,
             None => punching.resumed_at + IDLE_DELAY,
         };
-        if is_wanted && cx.clock.has_reached(due.max(punching.next_call)) && !punching.awaits_gathering(cx) {
+        if is_wanted
+            && cx.clock.has_reached(due.max(punching.next_call))
+            && !punching.awaits_gathering(cx)
+        {
             punching.next_call = now + RECALL * (1 << punching.unanswered_calls);
             punching.unanswered_calls = doublings.min(punching.unanswered_calls + 1);
             cx.clock.wake_at(punching.next_call);
@@ -144,16 +149,29 @@ impl Peer {
         self.send(host, Message::Candidates(step, candidates));
     }
 
-    pub(super) fn on_candidates(&mut self, cx: &mut Context<'_>, step: PunchStep, theirs: Candidates) {
+    pub(super) fn on_candidates(
+        &mut self,
+        cx: &mut Context<'_>,
+        step: PunchStep,
+        theirs: Candidates,
+    ) {
         let now = cx.now();
-        if !self.is_encrypted || !self.has_sleeve(cx.host) || !self.punching.messages.take(now, MESSAGES) {
+        if !self.is_encrypted
+            || !self.has_sleeve(cx.host)
+            || !self.punching.messages.take(now, MESSAGES)
+        {
             return;
         }
         self.punching.theirs = Some(theirs.nat);
         let mut addresses = theirs.addresses;
         addresses.truncate(MAX_CANDIDATES);
         if theirs.nat != Nat::Hidden {
-            addresses.extend(cx.mesh.addresses_of(self.name).into_iter().take(MAX_CANDIDATES));
+            addresses.extend(
+                cx.mesh
+                    .addresses_of(self.name)
+                    .into_iter()
+                    .take(MAX_CANDIDATES),
+            );
         }
         addresses.sort_unstable();
         addresses.dedup();
@@ -176,7 +194,9 @@ impl Peer {
             self.try_address(cx, address);
         }
         let punching = &mut self.punching;
-        let is_new_attempt = punching.attempted_at.is_none_or(|at| at + SLOW_ATTEMPT <= now);
+        let is_new_attempt = punching
+            .attempted_at
+            .is_none_or(|at| at + SLOW_ATTEMPT <= now);
         if is_new_attempt && punching.attempted_at.replace(now).is_some() {
             punching.repetitions = punching.repetitions.saturating_add(1);
         }
@@ -188,13 +208,15 @@ impl Peer {
 
     /// Returns why frames do not take a direct path; `None` if they do.
     pub(crate) fn relay_reason(&self, now: Now, host: &Host) -> Option<RelayReason> {
-        let is_direct = self.selected().map_or(self.tcp().is_some(), PathId::is_direct);
+        let is_direct = self
+            .selected()
+            .map_or(self.tcp().is_some(), PathId::is_direct);
         if is_direct {
             return None;
         }
         let punching = &self.punching;
-        let has_failed =
-            punching.attempted_at.is_some() && (punching.repetitions > 0 || !punching.is_attempting(now));
+        let has_failed = punching.attempted_at.is_some()
+            && (punching.repetitions > 0 || !punching.is_attempting(now));
         let has_direct = self
             .prober
             .iter()

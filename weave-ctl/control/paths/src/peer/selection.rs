@@ -70,10 +70,14 @@ fn is_eligible(prober: &Prober, id: PathId) -> bool {
     match id {
         // Floods take the stack, and a firewall there must be obeyed.
         PathId::Bypass => {
-            let stack_mtu = prober.get(PathId::Vxlan).and_then(|stack| stack.mtu.found());
+            let stack_mtu = prober
+                .get(PathId::Vxlan)
+                .and_then(|stack| stack.mtu.found());
             is_eligible(prober, PathId::Vxlan) && path.mtu.found() >= stack_mtu
         }
-        PathId::Vxlan | PathId::Esp(_) => path.mtu.found().is_some() && !is_too_narrow(prober, path),
+        PathId::Vxlan | PathId::Esp(_) => {
+            path.mtu.found().is_some() && !is_too_narrow(prober, path)
+        }
         // A stream hides loss from the probes, but not from the containers.
         PathId::Tcp => prober.in_use.direct.is_none(),
         PathId::Udp(_) | PathId::Relay(_) => true,
@@ -156,7 +160,8 @@ impl Peer {
         for address in addresses {
             let id = PathId::Udp(address);
             // NAT may have replaced the port.
-            let is_superseded = best.is_some_and(|best| best != address && best.ip() == address.ip());
+            let is_superseded =
+                best.is_some_and(|best| best != address && best.ip() == address.ip());
             let is_known = self
                 .tcp_at(address)
                 .is_some_and(|tcp| tcp.remote == address || !is_superseded);
@@ -198,7 +203,8 @@ impl Peer {
 
     fn add_relays(&mut self, cx: &Context<'_>) {
         let listed = || self.prober.iter().filter(|(id, _)| id.relay().is_some());
-        let lacking = MAX_RELAYS.saturating_sub(listed().filter(|(_, path)| !path.is_down()).count());
+        let lacking =
+            MAX_RELAYS.saturating_sub(listed().filter(|(_, path)| !path.is_down()).count());
         let room = lacking.min((2 * MAX_RELAYS).saturating_sub(listed().count()));
         if room == 0 || !self.is_encrypted || !self.has_sleeve(cx.host) {
             return;
@@ -231,7 +237,8 @@ impl Peer {
                 .filter(|(id, path)| *id != PathId::Mesh && path.is_working())
         };
         let is_overruled = working().any(|(other, _)| other.transport() < id.transport());
-        let samples = if is_overruled && working().any(|(_, path)| path.quality.loss_percent() > 0) {
+        let samples = if is_overruled && working().any(|(_, path)| path.quality.loss_percent() > 0)
+        {
             // Only new samples displace the losses of a path that was left.
             MAX_OUTCOMES
         } else if self.prober.get(id)?.quality.certain_loss() > 0 {
@@ -246,7 +253,9 @@ impl Peer {
         } else {
             self.surveys.interval
         };
-        if !(is_overruled || self.is_poor(id)) || self.surveys.latest.is_some_and(|at| now < at + interval) {
+        if !(is_overruled || self.is_poor(id))
+            || self.surveys.latest.is_some_and(|at| now < at + interval)
+        {
             return None;
         }
         self.add_relays(cx);
@@ -256,10 +265,9 @@ impl Peer {
             cost,
         };
         let route = |id: PathId| (self.address_of(id).map(|address| address.ip()), id.relay());
-        let has_rival = self
-            .prober
-            .iter()
-            .any(|(other, path)| other != PathId::Mesh && !path.is_down() && route(other) != route(id));
+        let has_rival = self.prober.iter().any(|(other, path)| {
+            other != PathId::Mesh && !path.is_down() && route(other) != route(id)
+        });
         if has_rival {
             self.prober.survey(samples);
         }
@@ -291,12 +299,14 @@ impl Peer {
             .rank(now, &self.contenders(|id| id.udp_address().is_some()));
         self.prober.in_use.direct = direct;
         let is_indirect = |id| matches!(id, PathId::Tcp | PathId::Relay(_));
-        let sleeve = choices
-            .sleeve
-            .rank(now, &self.contenders(|id| Some(id) == direct || is_indirect(id)));
-        let frames = choices
-            .frames
-            .rank(now, &self.contenders(|id| Some(id) == sleeve || id.is_kernel()));
+        let sleeve = choices.sleeve.rank(
+            now,
+            &self.contenders(|id| Some(id) == direct || is_indirect(id)),
+        );
+        let frames = choices.frames.rank(
+            now,
+            &self.contenders(|id| Some(id) == sleeve || id.is_kernel()),
+        );
         self.choices = choices;
         let if_listed = |id: Option<PathId>| id.filter(|id| self.prober.get(*id).is_some());
         let last_address = || {

@@ -85,7 +85,11 @@ impl Sessions {
 
     fn renew_by(&mut self, deadline: Now) {
         if let Some(session) = &mut self.current {
-            session.expires = Some(session.expires.map_or(deadline, |earlier| earlier.min(deadline)));
+            session.expires = Some(
+                session
+                    .expires
+                    .map_or(deadline, |earlier| earlier.min(deadline)),
+            );
         }
     }
 
@@ -168,7 +172,11 @@ impl Peer {
             retired.remove(0);
             remove(cx.host, id);
         }
-        let expires = self.sessions.current.as_ref().and_then(|session| session.expires);
+        let expires = self
+            .sessions
+            .current
+            .as_ref()
+            .and_then(|session| session.expires);
         if expires.is_some_and(|at| cx.clock.has_reached(at)) {
             self.end_sessions(cx.host);
         }
@@ -212,10 +220,10 @@ impl Peer {
         if self.is_encrypted
             && let Some(credentials) = &cx.host.credentials
         {
-            let steps = self
-                .sessions
-                .exchange
-                .on_flight(cx.now(), credentials, cx.parameters(), flight);
+            let steps =
+                self.sessions
+                    .exchange
+                    .on_flight(cx.now(), credentials, cx.parameters(), flight);
             self.take_steps(cx, steps);
         }
     }
@@ -268,7 +276,11 @@ impl Peer {
     }
 
     /// Makes the pending session current, if the peer has been seen to use it.
-    pub(super) fn confirm_pending(&mut self, cx: &mut Context<'_>, is_used: impl Fn(&Session) -> bool) {
+    pub(super) fn confirm_pending(
+        &mut self,
+        cx: &mut Context<'_>,
+        is_used: impl Fn(&Session) -> bool,
+    ) {
         if let Some(session) = self.sessions.pending.take_if(|session| is_used(session)) {
             self.adopt(cx, session);
         }

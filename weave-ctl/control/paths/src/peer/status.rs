@@ -43,7 +43,10 @@ impl Peer {
                 error: error.to_owned(),
             };
         }
-        if let Some(problem) = self.underlay().and_then(|underlay| underlay.problem.clone()) {
+        if let Some(problem) = self
+            .underlay()
+            .and_then(|underlay| underlay.problem.clone())
+        {
             return problem;
         }
         if self.short_id.is_none() {
@@ -112,13 +115,16 @@ impl Peer {
     fn detour(&self) -> Option<String> {
         match self.selected()? {
             PathId::Esp(Encapsulation::Udp) => Some(
-                "ESP uses NAT-T, because native ESP (IP protocol 50) is blocked for this host".to_owned(),
+                "ESP uses NAT-T, because native ESP (IP protocol 50) is blocked for this host"
+                    .to_owned(),
             ),
             PathId::Vxlan => {
                 let has_failed = self.prober.get(PathId::Bypass).is_some_and(Path::is_down);
                 let why = match &self.route_of(PathId::Vxlan)?.bypass {
                     StackBypass::Forbidden(why) => why,
-                    StackBypass::Allowed if has_failed => "packets that skip it do not reach the peer",
+                    StackBypass::Allowed if has_failed => {
+                        "packets that skip it do not reach the peer"
+                    }
                     StackBypass::Allowed | StackBypass::Unsupported => return None,
                 };
                 Some(format!("through the host's stack: {why}"))
@@ -141,7 +147,10 @@ impl Peer {
         } else {
             ""
         };
-        Some(format!("the path's MTU is {}{note}", mtu + self.overhead(id)))
+        Some(format!(
+            "the path's MTU is {}{note}",
+            mtu + self.overhead(id)
+        ))
     }
 
     /// Returns the MTU of the underlay on the selected path, in bytes.

@@ -116,14 +116,20 @@ impl Tunnels {
 
     /// Returns the bits for a probe on this path.
     pub(super) fn bits(&self, path: PathId) -> u8 {
-        if self.anchor.as_ref().is_none_or(|anchor| anchor.path != path) {
+        if self
+            .anchor
+            .as_ref()
+            .is_none_or(|anchor| anchor.path != path)
+        {
             return 0;
         }
         let bit = |encapsulation| match self.stage(encapsulation) {
             Stage::Closed | Stage::Opening | Stage::Lost => 0,
             Stage::Unusable(_) => refusing_bit(encapsulation),
             Stage::Decrypting | Stage::Activating => decrypting_bit(encapsulation),
-            Stage::Encrypting { .. } => decrypting_bit(encapsulation) | encrypting_bit(encapsulation),
+            Stage::Encrypting { .. } => {
+                decrypting_bit(encapsulation) | encrypting_bit(encapsulation)
+            }
         };
         bit(Encapsulation::Native) | bit(Encapsulation::Udp)
     }
@@ -188,7 +194,8 @@ impl Peer {
             .filter_map(|one| self.tunnel_path(one))
             .any(is_measured);
         let has_address = self.prober.in_use.direct.is_some() || self.tcp().is_some();
-        let native_may_work = !tunnels.is_refused(Encapsulation::Native) && !is_down(Encapsulation::Native);
+        let native_may_work =
+            !tunnels.is_refused(Encapsulation::Native) && !is_down(Encapsulation::Native);
         let udp_may_work = tunnels.allows_udp() && !is_down(Encapsulation::Udp);
         !has_tunnel
             && has_address
@@ -247,7 +254,9 @@ impl Peer {
     }
 
     fn open_tunnels(&mut self, host: &mut Host) -> Option<()> {
-        let is_native_down = self.tunnel_path(Encapsulation::Native).is_some_and(Path::is_down);
+        let is_native_down = self
+            .tunnel_path(Encapsulation::Native)
+            .is_some_and(Path::is_down);
         let session = self.sessions.current.as_mut()?;
         let tunnels = session.tunnels.as_mut()?;
         if tunnels.refusal().is_some() {
@@ -268,7 +277,8 @@ impl Peer {
                 session: session.id,
                 encapsulation,
             };
-            let is_wanted = encapsulation == Encapsulation::Native || needs_udp && tunnels.allows_udp();
+            let is_wanted =
+                encapsulation == Encapsulation::Native || needs_udp && tunnels.allows_udp();
             match tunnels.stage(encapsulation) {
                 Stage::Closed if is_wanted => {
                     let anchor = tunnels.anchor.as_ref()?;
@@ -300,7 +310,8 @@ impl Peer {
         };
         let healths = BOTH.map(|one| self.tunnel_path(one).map(|path| path.health));
         let best = self.prober.in_use.direct.and_then(PathId::udp_address);
-        let has_better_route = self.is_leader && best.is_some_and(|best| best.ip() != anchor.remote.ip());
+        let has_better_route =
+            self.is_leader && best.is_some_and(|best| best.ip() != anchor.remote.ip());
         if has_better_route || self.short_id.is_some_and(|id| id != anchor.short_id) {
             return true;
         }
@@ -336,7 +347,9 @@ impl Peer {
                 Stage::Lost
             }
         };
-        let Some(tunnels) = self.tunnels_mut() else { return };
+        let Some(tunnels) = self.tunnels_mut() else {
+            return;
+        };
         tunnels.set_stage(id.encapsulation, stage);
         if let Some(anchor) = tunnels.anchor.as_ref().map(|anchor| anchor.path) {
             self.prober.check(now, anchor);

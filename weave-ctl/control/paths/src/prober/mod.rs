@@ -156,7 +156,8 @@ impl Prober {
         let addresses = || self.iter().filter(|(id, _)| id.udp_address().is_some());
         if addresses().count() >= MAX_ADDRESSES {
             let spare = addresses().filter(|(id, _)| Some(*id) != self.in_use.direct);
-            let worst = spare.min_by_key(|(_, path)| (!path.is_guess, !path.is_down(), path.answered_at));
+            let worst =
+                spare.min_by_key(|(_, path)| (!path.is_guess, !path.is_down(), path.answered_at));
             let worst = worst.map(|(id, _)| id);
             self.remove_if(|id, _| Some(id) == worst);
         }
@@ -195,7 +196,8 @@ impl Prober {
     /// Probes the paths in use, because there is a sign that one of them may have failed.
     pub(crate) fn check_in_use(&mut self, now: Now) {
         for (id, path) in &mut self.paths {
-            if (self.in_use.keeps_alive(*id) || self.in_use.contains(*id)) && path.awaited.is_none() {
+            if (self.in_use.keeps_alive(*id) || self.in_use.contains(*id)) && path.awaited.is_none()
+            {
                 path.want_probe(now.max(path.probed_at + 2 * INTERVAL));
             }
         }
@@ -318,7 +320,10 @@ impl Prober {
                 });
             }
         }
-        for at in self.iter().filter_map(|(id, path)| self.due_at(now, id, path)) {
+        for at in self
+            .iter()
+            .filter_map(|(id, path)| self.due_at(now, id, path))
+        {
             clock.wake_at(at);
         }
         requests
@@ -351,11 +356,13 @@ impl Prober {
         for id in self.due_paths(now) {
             let Some(path) = self.get(id) else { continue };
             let is_expected = path.is_working() || !(path.is_guess || path.is_down());
-            if is_expected && path.unanswered > 0 && path.wanted_at.is_none() && id != PathId::Mesh {
+            if is_expected && path.unanswered > 0 && path.wanted_at.is_none() && id != PathId::Mesh
+            {
                 needs_mesh = true;
                 needs_alternatives |= self.in_use.contains(id) && self.in_use.frames.is_some();
             }
-            let has_small_mtu = path.mtu.is_suspect() || path.mtu.is_limited() && path.mtu.is_testing();
+            let has_small_mtu =
+                path.mtu.is_suspect() || path.mtu.is_limited() && path.mtu.is_testing();
             needs_sleeve_mtu |= id.is_kernel() && path.is_working() && has_small_mtu;
         }
         for (id, path) in &mut self.paths {
@@ -397,7 +404,11 @@ impl Prober {
     /// Returns the interval between rounds on a path that is not down. It grows while the peer is silent, which may be overloaded.
     fn repeat_interval(&self, now: Now, id: PathId, path: &Path) -> Duration {
         let any_round_trip = || self.paths.values().find_map(|other| other.quality.recent());
-        let round_trip = path.quality.recent().or_else(any_round_trip).unwrap_or_default();
+        let round_trip = path
+            .quality
+            .recent()
+            .or_else(any_round_trip)
+            .unwrap_or_default();
         let base = (round_trip * 3 / 2).clamp(INTERVAL, URGENT_INTERVAL);
         let silence = path
             .probed_at

@@ -214,7 +214,10 @@ impl Path {
 
     /// Handles a reply, and returns its probe; `None` if this path has sent no such probe.
     pub(super) fn on_reply(&mut self, now: Now, nonce: u32) -> Option<InFlight> {
-        let index = self.in_flight.iter().position(|probe| probe.nonce == nonce)?;
+        let index = self
+            .in_flight
+            .iter()
+            .position(|probe| probe.nonce == nonce)?;
         let probe = self.in_flight.remove(index)?;
         if !self.is_working() {
             // An outage says nothing about the rate of loss, but the route may be another one now.

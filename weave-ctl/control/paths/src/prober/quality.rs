@@ -48,7 +48,12 @@ impl Quality {
 
     /// Returns the shorter of the latest two round trips: a single long one may come from a busy processor.
     pub(crate) fn recent(&self) -> Option<Duration> {
-        self.round_trips.iter().rev().take(2).map(|(_, time)| *time).min()
+        self.round_trips
+            .iter()
+            .rev()
+            .take(2)
+            .map(|(_, time)| *time)
+            .min()
     }
 
     /// Returns the median round trip during the period that `other` covers, if both have enough samples. Queues come and go, so

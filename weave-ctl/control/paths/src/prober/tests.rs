@@ -31,7 +31,10 @@ impl Fixture {
     fn poll(&mut self) -> Vec<Request> {
         let mut clock = Clock::new(self.now);
         let requests = self.prober.poll(&mut clock, &mut self.secrets);
-        assert!(clock.deadline.is_none_or(|at| at > self.now), "the timer spins");
+        assert!(
+            clock.deadline.is_none_or(|at| at > self.now),
+            "the timer spins"
+        );
         requests
     }
 

@@ -48,7 +48,9 @@ impl TrafficWatch {
             self.unanswered_since.get_or_insert(now);
         }
         self.frames = self.frames.saturating_add(sample.sent_packets);
-        self.frames_since_mtu_check = self.frames_since_mtu_check.saturating_add(sample.sent_packets);
+        self.frames_since_mtu_check = self
+            .frames_since_mtu_check
+            .saturating_add(sample.sent_packets);
         self.has_large_frames |= sample.sent_bytes / SMALL_FRAME > sample.sent_packets;
     }
 
@@ -69,7 +71,8 @@ impl TrafficWatch {
         } else {
             MTU_INTERVAL
         };
-        let needs_full_size = (self.has_large_frames || self.frames_since_mtu_check >= FRAMES_PER_MTU_CHECK)
+        let needs_full_size = (self.has_large_frames
+            || self.frames_since_mtu_check >= FRAMES_PER_MTU_CHECK)
             && clock.has_reached(self.mtu_checked_at + mtu_interval);
         let interval = if self.frames >= FRAMES_PER_PROBE {
             MIN_INTERVAL

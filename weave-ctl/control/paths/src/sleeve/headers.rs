@@ -20,7 +20,11 @@ pub const MAX_PAYLOAD: u16 = 65507;
 /// Returns the number of bytes in front of the first record.
 #[must_use]
 pub const fn packet_overhead(sealed: bool) -> usize {
-    if sealed { SEALED_OVERHEAD } else { PLAIN_OVERHEAD }
+    if sealed {
+        SEALED_OVERHEAD
+    } else {
+        PLAIN_OVERHEAD
+    }
 }
 
 /// Kind of the headers of a path's packets.

@@ -172,12 +172,18 @@ impl Forwarder {
         self.track_changes(|this, actions| match event {
             // Packets are sent from the local address of the TCP connection, so a heartbeat from the other address
             // family could not be answered.
-            PathEvent::Heartbeat { conn_uid, from } if conn_uid == this.conn_uid && from.is_ipv4() => {
+            PathEvent::Heartbeat { conn_uid, from }
+                if conn_uid == this.conn_uid && from.is_ipv4() =>
+            {
                 this.on_heartbeat(now, from, actions);
             }
             PathEvent::Heartbeat { .. } | PathEvent::Probe(..) => {}
-            PathEvent::FragmentationTest => this.reply(now, CONTROL_FRAGMENTATION, Vec::new(), actions),
-            PathEvent::MtuTest { mtu } => this.reply(now, CONTROL_MTU, mtu.to_be_bytes().to_vec(), actions),
+            PathEvent::FragmentationTest => {
+                this.reply(now, CONTROL_FRAGMENTATION, Vec::new(), actions)
+            }
+            PathEvent::MtuTest { mtu } => {
+                this.reply(now, CONTROL_MTU, mtu.to_be_bytes().to_vec(), actions)
+            }
             PathEvent::MtuHint { path_mtu } => {
                 let test = this.search.on_hint(now, path_mtu);
                 actions.extend(test.map(|mtu| Action::Send(SpecialFrame::MtuTest { mtu })));
@@ -291,7 +297,8 @@ mod tests {
 
     const UID: u64 = 0x0123_4567_89ab_cdef;
     const ADDRESS: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::new(172, 31, 0, 2)), 6783);
-    const OTHER_ADDRESS: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::new(172, 31, 9, 9)), 1024);
+    const OTHER_ADDRESS: SocketAddr =
+        SocketAddr::new(IpAddr::V4(Ipv4Addr::new(172, 31, 9, 9)), 1024);
     const SEALED: Headers = Headers {
         ipv6: false,
         sealed: true,
@@ -311,7 +318,10 @@ mod tests {
     }
 
     fn beat(from: SocketAddr) -> PathEvent {
-        PathEvent::Heartbeat { conn_uid: UID, from }
+        PathEvent::Heartbeat {
+            conn_uid: UID,
+            from,
+        }
     }
 
     fn test(mtu: u16) -> Action {
@@ -354,9 +364,18 @@ mod tests {
         let [fragmentation, provocation] = TESTS;
         assert_eq!(
             forwarder.on_control(at(0.3), CONTROL_ACK, &[]),
-            [Action::Established, fragmentation, provocation, Action::Changed]
+            [
+                Action::Established,
+                fragmentation,
+                provocation,
+                Action::Changed
+            ]
         );
-        assert_eq!(forwarder.on_control(at(0.3), CONTROL_ACK, &[]), [], "once only");
+        assert_eq!(
+            forwarder.on_control(at(0.3), CONTROL_ACK, &[]),
+            [],
+            "once only"
+        );
         assert_eq!(
             forwarder.on_event(at(0.3), PathEvent::TooBig { path_mtu: 1500 }),
             [test(1438), Action::Limits]
@@ -376,7 +395,11 @@ mod tests {
         );
         assert_eq!(forwarder.tick(at(0.5)), [BEAT]);
         let verify = at(0.31) + Duration::from_secs(10);
-        assert_eq!(forwarder.next_deadline(), at(10.0), "the interval is longer now");
+        assert_eq!(
+            forwarder.next_deadline(),
+            at(10.0),
+            "the interval is longer now"
+        );
         assert_eq!(forwarder.tick(at(10.0)), [BEAT]);
         assert_eq!(forwarder.next_deadline(), verify);
         assert!(forwarder.usable());
@@ -385,7 +408,11 @@ mod tests {
     #[test]
     fn the_accepting_end_learns_the_address_from_the_first_heartbeat() {
         let mut forwarder = Forwarder::new(at(0.0), UID, None, SEALED);
-        assert_eq!(forwarder.tick(at(0.0)), [], "the remote's address is not known");
+        assert_eq!(
+            forwarder.tick(at(0.0)),
+            [],
+            "the remote's address is not known"
+        );
         let wrong_uid = PathEvent::Heartbeat {
             conn_uid: 1,
             from: OTHER_ADDRESS,
@@ -520,7 +547,11 @@ mod tests {
             (CONTROL_MTU, &[0xff, 0xff]),
             (CONTROL_MTU, &1438u16.to_be_bytes()),
         ] {
-            assert_eq!(forwarder.on_control(at(1.0), tag, data), [], "{tag} {data:?}");
+            assert_eq!(
+                forwarder.on_control(at(1.0), tag, data),
+                [],
+                "{tag} {data:?}"
+            );
         }
         assert_eq!(forwarder.limits().mtu, 1438);
     }

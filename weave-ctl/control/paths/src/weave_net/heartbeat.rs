@@ -206,7 +206,10 @@ mod tests {
             path.tick(at(200.0)).contains(&Action::SendHeartbeat),
             "heartbeats are still sent"
         );
-        assert_eq!(path.on_heartbeat(at(201.0), good(ADDRESS)), [Action::Changed]);
+        assert_eq!(
+            path.on_heartbeat(at(201.0), good(ADDRESS)),
+            [Action::Changed]
+        );
         assert!(path.usable());
     }
 

@@ -84,8 +84,9 @@ impl HeartbeatTiming {
     /// Time at which [`HeartbeatTiming::tick`] is due.
     #[must_use]
     pub(crate) fn next_deadline(&self) -> Now {
-        self.timeout
-            .map_or(self.next_heartbeat, |timeout| timeout.min(self.next_heartbeat))
+        self.timeout.map_or(self.next_heartbeat, |timeout| {
+            timeout.min(self.next_heartbeat)
+        })
     }
 
     /// Handles the timers that have expired by `now`. Returns whether a heartbeat is due.
@@ -97,7 +98,8 @@ impl HeartbeatTiming {
         let is_due = self.next_heartbeat <= now;
         if is_due {
             let is_new = self.healthy && !self.established;
-            self.next_heartbeat = next_multiple(now, if is_new { FAST_INTERVAL } else { SLOW_INTERVAL });
+            self.next_heartbeat =
+                next_multiple(now, if is_new { FAST_INTERVAL } else { SLOW_INTERVAL });
         }
         is_due
     }

@@ -105,6 +105,10 @@ mod tests {
         liveness.on_acknowledged(1399);
         assert!(liveness.has_failed() && run(&mut liveness).is_some());
         liveness.on_acknowledged(1400);
-        assert!(!liveness.has_failed() && run(&mut liveness).is_none() && liveness.next_deadline().is_none());
+        assert!(
+            !liveness.has_failed()
+                && run(&mut liveness).is_none()
+                && liveness.next_deadline().is_none()
+        );
     }
 }

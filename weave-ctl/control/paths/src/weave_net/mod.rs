@@ -161,7 +161,9 @@ impl Adapter {
         {
             self.kernel(KernelCommand::Carries(SessionId::Connection(conn), bytes));
         }
-        self.drive(now, mesh, conn, |switch| switch.on_control(now, index, tag, data));
+        self.drive(now, mesh, conn, |switch| {
+            switch.on_control(now, index, tag, data)
+        });
     }
 
     /// Handles an observation of the data path that concerns this connection.
@@ -187,7 +189,9 @@ impl Adapter {
                     self.drive(now, mesh, conn, |switch| switch.on_sleeve(now, event));
                 }
             }
-            PathInput::Sleeve(_, event) => self.drive(now, mesh, conn, |switch| switch.on_sleeve(now, event)),
+            PathInput::Sleeve(_, event) => {
+                self.drive(now, mesh, conn, |switch| switch.on_sleeve(now, event))
+            }
             PathInput::Traffic(samples) => {
                 let source = TrafficSource::Sleeve(neighbour.remote);
                 if samples
@@ -202,7 +206,10 @@ impl Adapter {
                 self.is_changed = true;
                 let limit = route.limit();
                 let may_bypass = route.bypass.is_allowed();
-                let is_measured = neighbour.switch.sleeve().is_some_and(Forwarder::established);
+                let is_measured = neighbour
+                    .switch
+                    .sleeve()
+                    .is_some_and(Forwarder::established);
                 let earlier = neighbour.route.replace(route);
                 if is_measured && earlier.as_ref().map(UnderlayRoute::limit) != Some(limit) {
                     self.drive(now, mesh, conn, |switch| switch.on_sleeve(now, limit));
@@ -234,15 +241,23 @@ impl Adapter {
     }
 
     fn kernel(&mut self, command: KernelCommand) {
-        self.out.push(PathOutput::Command(PathCommand::Kernel(command)));
+        self.out
+            .push(PathOutput::Command(PathCommand::Kernel(command)));
     }
 
     fn sleeve(&mut self, command: SleeveCommand) {
-        self.out.push(PathOutput::Command(PathCommand::Sleeve(command)));
+        self.out
+            .push(PathOutput::Command(PathCommand::Sleeve(command)));
     }
 
     /// Passes an event to the switch of a connection, if that still exists, and carries out its actions.
-    fn drive(&mut self, now: Now, mesh: &Mesh, conn: ConnId, event: impl FnOnce(&mut Switch) -> Vec<Action>) {
+    fn drive(
+        &mut self,
+        now: Now,
+        mesh: &Mesh,
+        conn: ConnId,
+        event: impl FnOnce(&mut Switch) -> Vec<Action>,
+    ) {
         let Some(neighbour) = self.neighbours.get_mut(&conn) else {
             return;
         };

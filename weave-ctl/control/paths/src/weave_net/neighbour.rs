@@ -18,7 +18,9 @@ use crate::forwarding::{FastPath, Overlay, SleevePath};
 use crate::mtu::{ESP_OVERHEAD, WEAVE_NET_MTU};
 use crate::sleeve::headers::Headers;
 use crate::sleeve::{Limits, PathState, SLEEVE, Transport};
-use crate::{Config, FASTDP, NewConnection, NewPath, Protection, SessionId, StackBypass, UnderlayRoute};
+use crate::{
+    Config, FASTDP, NewConnection, NewPath, Protection, SessionId, StackBypass, UnderlayRoute,
+};
 
 /// Result of [`Neighbour::vxlan_limit`].
 pub(crate) struct VxlanLimit {
@@ -71,7 +73,11 @@ pub(crate) struct Neighbour {
 
 impl Neighbour {
     /// Chooses the overlays that a new connection tries.
-    pub(crate) fn new(now: Now, config: &Config, new: &NewConnection<'_>) -> Result<Self, Unusable> {
+    pub(crate) fn new(
+        now: Now,
+        config: &Config,
+        new: &NewConnection<'_>,
+    ) -> Result<Self, Unusable> {
         let local = new.local;
         let remote = new.remote;
         if remote.is_ipv6() {
@@ -95,7 +101,11 @@ impl Neighbour {
                 sealed: new.key.is_some(),
             },
         };
-        let tcp_port = if new.outbound { remote.port() } else { config.port };
+        let tcp_port = if new.outbound {
+            remote.port()
+        } else {
+            config.port
+        };
         let switch = Switch::new(now, switch)?;
         Ok(Self {
             remote: new.features.name,
@@ -105,7 +115,10 @@ impl Neighbour {
                 remote: SocketAddr::new(remote.ip(), tcp_port.wrapping_add(1)),
                 zone: None,
                 has_fast_path: switch.fastdp().is_some(),
-                protection: new.key.clone().map_or(Protection::None, Protection::WeaveNet),
+                protection: new
+                    .key
+                    .clone()
+                    .map_or(Protection::None, Protection::WeaveNet),
             },
             switch,
             remote_mtu: config.mtu.of_weave_net(),
@@ -171,7 +184,11 @@ impl Neighbour {
     /// Returns the maximum inner packet size for an outer one, in bytes. ESP pads packets to a multiple of four.
     fn inner_mtu(&self, outer: u32) -> u32 {
         let inner = outer.saturating_sub(self.overhead());
-        if self.is_encrypted() { inner & !3 } else { inner }
+        if self.is_encrypted() {
+            inner & !3
+        } else {
+            inner
+        }
     }
 
     /// Maximum inner packet size according to the route, in bytes.
@@ -250,7 +267,12 @@ impl Neighbour {
 
     /// Returns the length of the IP packet whose arrival a control message confirms, if the host has to know it: the VXLAN
     /// device believes every ICMP error, so a forged one may be what stops the fast path.
-    pub(crate) fn validated_length(&mut self, now: Now, message: (u8, u8), data: &[u8]) -> Option<u32> {
+    pub(crate) fn validated_length(
+        &mut self,
+        now: Now,
+        message: (u8, u8),
+        data: &[u8],
+    ) -> Option<u32> {
         /// Interval at which the same length is told again.
         const INTERVAL: Duration = Duration::from_secs(2);
         let mtu = self.switch.acknowledged_mtu(message, data)?;
@@ -268,7 +290,11 @@ impl Neighbour {
 
     /// Returns whether the host's owner allows stack bypass. Weave Net cannot validate it, so it is then used.
     fn may_skip_stack(&self) -> bool {
-        !self.is_encrypted() && self.route.as_ref().is_some_and(|route| route.bypass.is_allowed())
+        !self.is_encrypted()
+            && self
+                .route
+                .as_ref()
+                .is_some_and(|route| route.bypass.is_allowed())
     }
 
     /// Explains why the fast path takes this host's stack.
@@ -295,7 +321,8 @@ impl Neighbour {
             ifindex,
             vxlan_ifindex,
             mtu: self.mtu(local_mtu),
-            mtu_limited: self.switch.sleeve().is_some() && !self.vxlan_limit(local_mtu).may_fragment,
+            mtu_limited: self.switch.sleeve().is_some()
+                && !self.vxlan_limit(local_mtu).may_fragment,
             tunnel: 0,
             encrypted: self.is_encrypted(),
             bypasses_on_receive: self.may_skip_stack(),

@@ -142,7 +142,9 @@ impl Search {
     /// Handles the certain knowledge that the route carries IP packets of at most `path_mtu` bytes. Like the
     /// other handlers, returns the overlay MTU to test now, if any.
     pub(crate) fn on_too_big(&mut self, now: Now, path_mtu: u16) -> Option<u16> {
-        let mtu = path_mtu.saturating_sub(self.headers.mtu_overhead()).max(MIN_MTU);
+        let mtu = path_mtu
+            .saturating_sub(self.headers.mtu_overhead())
+            .max(MIN_MTU);
         self.ceiling = mtu;
         self.upper = self.upper.min(mtu + 1);
         let known = match self.test {
@@ -180,7 +182,9 @@ impl Search {
     /// Handles an unvalidated claim that the path carries IP packets of at most `path_mtu` bytes. That size is used only if
     /// its test overtakes several tests of the MTU in use.
     pub(crate) fn on_hint(&mut self, now: Now, path_mtu: u16) -> Option<u16> {
-        let mtu = path_mtu.saturating_sub(self.headers.mtu_overhead()).max(MIN_MTU);
+        let mtu = path_mtu
+            .saturating_sub(self.headers.mtu_overhead())
+            .max(MIN_MTU);
         if mtu >= self.mtu {
             None
         } else if self.confirmed && self.test.is_none() {
@@ -379,7 +383,9 @@ mod tests {
         tested.dedup();
         assert_eq!(
             tested,
-            [1438, 995, 1216, 1327, 1271, 1243, 1229, 1236, 1239, 1237, 1238]
+            [
+                1438, 995, 1216, 1327, 1271, 1243, 1229, 1236, 1239, 1237, 1238
+            ]
         );
         assert_eq!((search.mtu(), search.max_payload()), (1238, 1272));
         assert_eq!(
@@ -428,9 +434,16 @@ mod tests {
             let (search, _, _) = confirmed(path_mtu.max(614), path_mtu.max(614));
             assert_eq!(search.mtu(), MIN_MTU);
             let mut fresh = Search::new(HEADERS);
-            assert_eq!(fresh.on_too_big(Now::ZERO, path_mtu), Some(MIN_MTU), "{path_mtu}");
+            assert_eq!(
+                fresh.on_too_big(Now::ZERO, path_mtu),
+                Some(MIN_MTU),
+                "{path_mtu}"
+            );
         }
-        assert_eq!(Search::new(HEADERS).on_too_big(Now::ZERO, u16::MAX), Some(65473));
+        assert_eq!(
+            Search::new(HEADERS).on_too_big(Now::ZERO, u16::MAX),
+            Some(65473)
+        );
     }
 
     #[test]
@@ -517,7 +530,10 @@ mod tests {
     fn a_path_that_has_become_wider_is_noticed() {
         let (mut search, mut now, _) = confirmed(1300, 1500);
         search.set_standby(now, true);
-        assert_eq!(search.next_deadline(), Some(now + MTU_LIMITED_VERIFY_INTERVAL));
+        assert_eq!(
+            search.next_deadline(),
+            Some(now + MTU_LIMITED_VERIFY_INTERVAL)
+        );
         verify(&mut search, &mut now, 1500, 1500);
         assert_eq!(search.path_mtu(), Some(1500));
     }

@@ -108,8 +108,9 @@ impl Switch {
     ///
     /// Returns [`NoCommonOverlay`] if neither overlay is available.
     pub(crate) fn new(now: Now, config: SwitchConfig<'_>) -> Result<Self, NoCommonOverlay> {
-        let common =
-            |name: &str| config.ours.contains(&name) && config.theirs.iter().any(|theirs| theirs == name);
+        let common = |name: &str| {
+            config.ours.contains(&name) && config.theirs.iter().any(|theirs| theirs == name)
+        };
         // An overlay that both peers offer keeps its index even if it cannot be used on this connection.
         let mut index = 0;
         let mut slot = |name: &str| {
@@ -189,7 +190,9 @@ impl Switch {
             Overlay::Sleeve if self.liveness.has_failed() => {
                 Some("full-size packets do not reach the peer by sleeve")
             }
-            Overlay::Sleeve => (!self.sleeve()?.usable()).then_some("no heartbeats arrive by sleeve"),
+            Overlay::Sleeve => {
+                (!self.sleeve()?.usable()).then_some("no heartbeats arrive by sleeve")
+            }
         }
     }
 
@@ -289,9 +292,13 @@ impl Switch {
             .as_mut()
             .map(|(_, path)| path.tick(now))
             .unwrap_or_default();
-        let mut sleeve = self.sleeve.as_mut().map(|(_, f)| f.tick(now)).unwrap_or_default();
-        let is_tested =
-            self.overlay == Some(Overlay::Sleeve) && self.sleeve().is_some_and(Forwarder::established);
+        let mut sleeve = self
+            .sleeve
+            .as_mut()
+            .map(|(_, f)| f.tick(now))
+            .unwrap_or_default();
+        let is_tested = self.overlay == Some(Overlay::Sleeve)
+            && self.sleeve().is_some_and(Forwarder::established);
         if self.liveness.tick(now, is_tested) {
             sleeve.push(forwarder::Action::Send(SpecialFrame::MtuTest {
                 mtu: self.liveness.mtu,
@@ -342,7 +349,9 @@ impl Switch {
                     let actions = path.on_ack();
                     self.apply(now, actions, Vec::new())
                 }
-                _ if self.encrypted => Vec::from_iter(key_message::decode(tag, data).map(Action::UseKey)),
+                _ if self.encrypted => {
+                    Vec::from_iter(key_message::decode(tag, data).map(Action::UseKey))
+                }
                 _ => Vec::new(),
             };
         }
@@ -373,7 +382,9 @@ impl Switch {
             match action {
                 heartbeat::Action::SendHeartbeat if self.awaits_keys => {}
                 heartbeat::Action::SendHeartbeat => actions.push(Action::FastdpHeartbeat),
-                heartbeat::Action::SendAck => actions.push(control(fastdp_index, CONTROL_ACK, Vec::new())),
+                heartbeat::Action::SendAck => {
+                    actions.push(control(fastdp_index, CONTROL_ACK, Vec::new()))
+                }
                 heartbeat::Action::Established => established = true,
                 heartbeat::Action::Changed => changed = true,
                 heartbeat::Action::Moved => actions.push(Action::FastdpMoved),
@@ -382,7 +393,9 @@ impl Switch {
         for action in sleeve {
             match action {
                 forwarder::Action::Send(special) => actions.push(Action::Sleeve(special)),
-                forwarder::Action::Control { tag, data } => actions.push(control(sleeve_index, tag, data)),
+                forwarder::Action::Control { tag, data } => {
+                    actions.push(control(sleeve_index, tag, data))
+                }
                 forwarder::Action::Established => established = true,
                 forwarder::Action::Changed => changed = true,
                 // The new address must be known before the next packet is sent.

@@ -114,7 +114,11 @@ fn the_path_mtu_measured_by_sleeve_is_used_when_the_fast_path_fails() {
     assert_eq!(switch.path_mtu(), Some(1400));
     switch.on_heartbeat(at(62_000), beat());
     measured(&mut switch, at(62_100), 1300);
-    assert_eq!(switch.path_mtu(), Some(1400), "heartbeats of that size arrive");
+    assert_eq!(
+        switch.path_mtu(),
+        Some(1400),
+        "heartbeats of that size arrive"
+    );
     let actions = measured(&mut switch, at(62_200), 1500);
     assert!(actions.contains(&Action::Changed));
     assert_eq!(switch.path_mtu(), Some(1500), "a larger size is adopted");
@@ -144,7 +148,11 @@ fn control_messages_use_the_index_in_the_common_overlays() {
     let mut switch = Switch::new(at(0), new(Ok(PEER), &theirs)).unwrap();
     assert_eq!(switch.reason(), Some(Fallback::NotOffered));
     switch.on_control(at(1), 0, 1, &[]);
-    assert_eq!(switch.overlay(), Some(Overlay::Sleeve), "sleeve is index 0 here");
+    assert_eq!(
+        switch.overlay(),
+        Some(Overlay::Sleeve),
+        "sleeve is index 0 here"
+    );
 
     let theirs = ["fastdp".to_owned(), "sleeve".to_owned()];
     let mut switch = Switch::new(at(0), new(Err(Fallback::LinkLocal), &theirs)).unwrap();

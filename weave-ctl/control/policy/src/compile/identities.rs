@@ -81,7 +81,12 @@ impl Criteria {
         };
         IdentityProperties {
             block: enclosing(remote.addresses),
-            aliases: Vec::from_iter(remote.aliases.iter().map(|alias| enclosing((*alias).into()))),
+            aliases: Vec::from_iter(
+                remote
+                    .aliases
+                    .iter()
+                    .map(|alias| enclosing((*alias).into())),
+            ),
             workload: remote.workload.map(|workload| Workload {
                 name: String::new(),
                 egress: None,
@@ -170,15 +175,19 @@ impl<'a> Identities<'a> {
 
     fn matched_by(&mut self, peer: &'a Peer) -> &BTreeSet<u32> {
         self.matched.entry(peer).or_insert_with(|| {
-            let matches =
-                |identity: &u32| self.world.matches(peer, &self.representatives[identity]) != Match::No;
+            let matches = |identity: &u32| {
+                self.world.matches(peer, &self.representatives[identity]) != Match::No
+            };
             match peer {
                 Peer::Addresses { block, .. } => {
                     let inside = self.addresses.range(*block..=block.last());
                     let bridges = self.world.bridges.keys();
-                    let bridges = bridges.filter_map(|bridge| self.addresses.get(&(*bridge).into()));
+                    let bridges =
+                        bridges.filter_map(|bridge| self.addresses.get(&(*bridge).into()));
                     let all = inside.map(|(_, address)| address).chain(bridges);
-                    all.map(|address| address.identity).filter(matches).collect()
+                    all.map(|address| address.identity)
+                        .filter(matches)
+                        .collect()
                 }
                 _ => self.known.iter().copied().filter(matches).collect(),
             }

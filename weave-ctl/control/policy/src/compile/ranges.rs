@@ -17,7 +17,11 @@ impl Decisions {
     }
 
     /// Evaluates the rules at the positions `matching`, whose peers include `remote`.
-    pub(super) fn new(set: &RuleSet<'_>, remote: &Remote<'_>, matching: impl Iterator<Item = usize>) -> Self {
+    pub(super) fn new(
+        set: &RuleSet<'_>,
+        remote: &Remote<'_>,
+        matching: impl Iterator<Item = usize>,
+    ) -> Self {
         let ranges = matching.flat_map(|position| {
             let ranges = set.rules[position].ports(set.subject, remote);
             ranges.into_iter().map(move |range| (position, range))
@@ -43,7 +47,8 @@ impl Decisions {
                     inside.insert(*range);
                 }
             }
-            let decision = set.first_match(inside.iter().map(|(position, _)| *position), remote, *port);
+            let decision =
+                set.first_match(inside.iter().map(|(position, _)| *position), remote, *port);
             if decisions.values().next_back() != Some(&decision) {
                 decisions.insert(*port, decision);
             }
@@ -70,7 +75,8 @@ impl Decisions {
     /// Returns the ranges for which `other` does not have the same decision throughout.
     pub(super) fn differences(&self, other: &Self) -> impl Iterator<Item = (Range<u32>, Decision)> {
         self.ranges().filter(|(range, decision)| {
-            other.at(range.start) != *decision || other.0.range(range.start + 1..range.end).next().is_some()
+            other.at(range.start) != *decision
+                || other.0.range(range.start + 1..range.end).next().is_some()
         })
     }
 }
@@ -80,8 +86,13 @@ impl Decisions {
 pub(super) fn prefixes(mut range: Range<u32>) -> impl Iterator<Item = (Port, u8)> {
     std::iter::from_fn(move || {
         let first = range.start;
-        let free_bits = (range.end - first).checked_ilog2()?.min(first.trailing_zeros());
+        let free_bits = (range.end - first)
+            .checked_ilog2()?
+            .min(first.trailing_zeros());
         range.start += 1 << free_bits;
-        Some((Port::from_index(first), (ALL_PORTS.end.ilog2() - free_bits) as u8))
+        Some((
+            Port::from_index(first),
+            (ALL_PORTS.end.ilog2() - free_bits) as u8,
+        ))
     })
 }

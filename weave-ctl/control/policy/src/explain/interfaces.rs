@@ -71,7 +71,9 @@ pub(super) fn warnings(
         for target in secondary_addresses(world, destination) {
             if let Some(bridge) = secondary_addresses(world, source)
                 .into_iter()
-                .filter(|own| own.is_ipv4() == target.is_ipv4() && is_allowed(world, [*own, target], port))
+                .filter(|own| {
+                    own.is_ipv4() == target.is_ipv4() && is_allowed(world, [*own, target], port)
+                })
                 .find_map(|own| open_bridge([own, target]))
             {
                 warnings.push(format!(

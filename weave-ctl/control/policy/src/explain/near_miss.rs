@@ -27,7 +27,11 @@ pub(super) fn closest(
         .flat_map(|document| PlacedRule::all(document, set.direction));
     let rules = rules.filter(|placed| placed.rule.action == Action::Accept);
     let misses = rules.filter_map(|placed| {
-        let mut differences = pod_differences(world, &placed.document.policy.as_ref()?.subject, set.subject);
+        let mut differences = pod_differences(
+            world,
+            &placed.document.policy.as_ref()?.subject,
+            set.subject,
+        );
         let is_foreign = !differences.is_empty();
         // No change to the other end makes an unsupported peer match.
         let peers = placed
@@ -51,12 +55,9 @@ pub(super) fn closest(
         // Another port is another connection. All other differences are changes of labels, addresses or documents.
         let opens_more = differences.len() > harmless;
         // A rule that matches in every respect was skipped by a `Pass` rule, and is not suggested.
-        (1..=MAX_DIFFERENCES).contains(&differences.len()).then_some((
-            differences,
-            is_foreign,
-            opens_more,
-            placed,
-        ))
+        (1..=MAX_DIFFERENCES)
+            .contains(&differences.len())
+            .then_some((differences, is_foreign, opens_more, placed))
     });
     let (differences, _, opens_more, placed) =
         misses.min_by_key(|(differences, is_foreign, opens_more, _)| {
@@ -72,26 +73,37 @@ pub(super) fn closest(
 
 fn pod_differences(world: &World, wanted: &Pods, workload: &Workload) -> Vec<String> {
     if world.selects(wanted, workload) == Match::Maybe {
-        return vec![format!("the labels of {workload} did not come from its image")];
+        return vec![format!(
+            "the labels of {workload} did not come from its image"
+        )];
     }
     let namespaces = wanted
         .namespaces
         .unmet(world.namespace_labels(&workload.namespace))
         .map(|unmet| match unmet.required_value(NAME_LABEL) {
             Some(name) => format!("{workload} were in namespace {name}"),
-            None => format!("the labels of namespace {} matched {unmet}", workload.namespace),
+            None => format!(
+                "the labels of namespace {} matched {unmet}",
+                workload.namespace
+            ),
         });
-    let labels = wanted
-        .labels
-        .unmet(&workload.labels)
-        .map(|unmet| match unmet.required_value(&unmet.key) {
-            Some(_) => format!("{workload} had the label {unmet}"),
-            None => format!("the labels of {workload} matched {unmet}"),
-        });
+    let labels =
+        wanted
+            .labels
+            .unmet(&workload.labels)
+            .map(|unmet| match unmet.required_value(&unmet.key) {
+                Some(_) => format!("{workload} had the label {unmet}"),
+                None => format!("the labels of {workload} matched {unmet}"),
+            });
     namespaces.chain(labels).collect()
 }
 
-fn peer_differences(world: &World, wanted: &Peer, remote: &Remote<'_>, direction: Direction) -> Vec<String> {
+fn peer_differences(
+    world: &World,
+    wanted: &Peer,
+    remote: &Remote<'_>,
+    direction: Direction,
+) -> Vec<String> {
     let end = match direction {
         Direction::Ingress => "source",
         Direction::Egress => "destination",
@@ -100,7 +112,10 @@ fn peer_differences(world: &World, wanted: &Peer, remote: &Remote<'_>, direction
         _ if world.matches(wanted, remote) == Match::Yes => Vec::new(),
         (Peer::Pods(wanted), Some(workload)) => pod_differences(world, wanted, workload),
         (Peer::Addresses { block, except }, _) => {
-            match except.iter().find(|except| except.contains(remote.addresses)) {
+            match except
+                .iter()
+                .find(|except| except.contains(remote.addresses))
+            {
                 Some(except) => vec![format!("{except} were not excepted")],
                 None => vec![format!("the {end} were in {block}")],
             }
@@ -126,7 +141,10 @@ fn port_difference(
         (first.protocol, first.number..=last.number)
     });
     let mut ranges: Vec<_> = ranges.collect();
-    if let Some((protocol, _)) = ranges.iter().find(|(_, range)| range.contains(&port.number)) {
+    if let Some((protocol, _)) = ranges
+        .iter()
+        .find(|(_, range)| range.contains(&port.number))
+    {
         let protocol = protocol_name(*protocol).to_uppercase();
         return Some(format!("the protocol were {protocol}"));
     }
@@ -134,7 +152,12 @@ fn port_difference(
         let names = join(&placed.rule.ports, " or ");
         return Some(format!("the destination had a port named {names}"));
     }
-    ranges.sort_by_key(|(protocol, range)| (*protocol != port.protocol, range.start().abs_diff(port.number)));
+    ranges.sort_by_key(|(protocol, range)| {
+        (
+            *protocol != port.protocol,
+            range.start().abs_diff(port.number),
+        )
+    });
     let texts = ranges.into_iter().take(MAX_PORTS).map(|(protocol, range)| {
         if protocol == port.protocol {
             range_text(&range)

@@ -13,14 +13,11 @@ use crate::rules::RuleSet;
 use crate::workload::Port;
 use crate::world::{Frontend, Remote, World};
 
-const NO_LOCAL_BACKEND: &str =
-    "blocked, because the Service has internalTrafficPolicy: Local, and no ready endpoint on its node";
+const NO_LOCAL_BACKEND: &str = "blocked, because the Service has internalTrafficPolicy: Local, and no ready endpoint on its node";
 
-const NO_BACKEND_THERE: &str =
-    "blocked, because the Service has externalTrafficPolicy: Local, and no ready endpoint on that node";
+const NO_BACKEND_THERE: &str = "blocked, because the Service has externalTrafficPolicy: Local, and no ready endpoint on that node";
 
-const UNKNOWN_BACKENDS: &str =
-    "blocked, because a Deny rule applies to it, and the pods behind this port of another node are unknown";
+const UNKNOWN_BACKENDS: &str = "blocked, because a Deny rule applies to it, and the pods behind this port of another node are unknown";
 
 /// Way of a connection through kube-proxy or portmap.
 pub(super) struct Translation {
@@ -31,7 +28,12 @@ pub(super) struct Translation {
 }
 
 /// Follows a connection to its backends.
-pub(super) fn follow(world: &World, source: IpAddr, destination: IpAddr, port: Port) -> Translation {
+pub(super) fn follow(
+    world: &World,
+    source: IpAddr,
+    destination: IpAddr,
+    port: Port,
+) -> Translation {
     let node_port = world.directory.node_ports_at(destination, port).next();
     let backends = match (node_port, world.services.get(&(destination, port))) {
         (Some(_), _) if other_node(world, source, destination).is_some() => None,
@@ -41,14 +43,21 @@ pub(super) fn follow(world: &World, source: IpAddr, destination: IpAddr, port: P
         (None, None) => None,
     };
     // A backend may itself be a port of another node.
-    let targets = backends.clone().unwrap_or_else(|| vec![(destination, port)]);
+    let targets = backends
+        .clone()
+        .unwrap_or_else(|| vec![(destination, port)]);
     let mut sides = Vec::from_iter(
         targets
             .iter()
             .flat_map(|&(target, port)| at_other_node(world, source, target, port)),
     );
     if targets.is_empty() {
-        sides.push(blocked(world, [source, destination], port, NO_LOCAL_BACKEND));
+        sides.push(blocked(
+            world,
+            [source, destination],
+            port,
+            NO_LOCAL_BACKEND,
+        ));
     }
     Translation { backends, sides }
 }
@@ -85,7 +94,12 @@ fn at_other_node(world: &World, source: IpAddr, destination: IpAddr, port: Port)
             Vec::from_iter(judge(world, direction, [source, server], port))
         }
         (Some(Obstacle::UnknownBackends), _) => {
-            vec![blocked(world, [source, destination], port, UNKNOWN_BACKENDS)]
+            vec![blocked(
+                world,
+                [source, destination],
+                port,
+                UNKNOWN_BACKENDS,
+            )]
         }
         (None, Some(node_port)) => arrivals(world, [source, destination], node, node_port),
         (None, None) => Vec::new(),
@@ -163,7 +177,12 @@ fn arrivals(
 }
 
 /// Returns the verdict of the client's egress rules or of the server's ingress rules; `None` if that end is no pod.
-fn judge(world: &World, direction: Direction, [client, server]: [IpAddr; 2], port: Port) -> Option<Side> {
+fn judge(
+    world: &World,
+    direction: Direction,
+    [client, server]: [IpAddr; 2],
+    port: Port,
+) -> Option<Side> {
     let [own, other] = match direction {
         Direction::Egress => [client, server],
         Direction::Ingress => [server, client],
@@ -178,7 +197,13 @@ fn judge(world: &World, direction: Direction, [client, server]: [IpAddr; 2], por
     Some(side(world, direction, [own, other], port, ruling))
 }
 
-fn side(world: &World, direction: Direction, [own, other]: [IpAddr; 2], port: Port, ruling: Ruling) -> Side {
+fn side(
+    world: &World,
+    direction: Direction,
+    [own, other]: [IpAddr; 2],
+    port: Port,
+    ruling: Ruling,
+) -> Side {
     let peer = match world.directory.node(other) {
         Some((node, _)) => format!("node {} ({other})", node.name),
         None => name_of(world, other),

@@ -89,7 +89,10 @@ impl Directory {
     #[must_use]
     pub fn resolve(&self, text: &str, near: &str) -> Option<&Service> {
         if let Ok(address) = text.parse() {
-            return self.services.iter().find(|one| one.addresses.contains(&address));
+            return self
+                .services
+                .iter()
+                .find(|one| one.addresses.contains(&address));
         }
         let text = text.to_ascii_lowercase();
         if let Some((namespace, name)) = text.split_once('/') {
@@ -137,8 +140,10 @@ impl Service {
     /// As [`Self::port`], but the number may also be that of a node port.
     #[must_use]
     pub fn any_port(&self, port: Port) -> Option<&ServicePort> {
-        let is_node_port =
-            |own: &&ServicePort| own.port.protocol == port.protocol && own.node_port == Some(port.number);
-        self.port(port).or_else(|| self.ports.iter().find(is_node_port))
+        let is_node_port = |own: &&ServicePort| {
+            own.port.protocol == port.protocol && own.node_port == Some(port.number)
+        };
+        self.port(port)
+            .or_else(|| self.ports.iter().find(is_node_port))
     }
 }

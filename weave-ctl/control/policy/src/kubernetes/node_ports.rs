@@ -45,7 +45,12 @@ impl<'a> Denials<'a> {
     }
 
     /// Returns what keeps `client` from an address and port of another node, as the rules of [`chains`] do.
-    pub(crate) fn obstacle_at(&mut self, client: IpAddr, node: IpAddr, port: Port) -> Option<Obstacle> {
+    pub(crate) fn obstacle_at(
+        &mut self,
+        client: IpAddr,
+        node: IpAddr,
+        port: Port,
+    ) -> Option<Obstacle> {
         if !self.restricts(client) {
             return None;
         }
@@ -67,12 +72,16 @@ impl<'a> Denials<'a> {
             Direction::Egress => world.is_subject(placed.document, workload),
             Direction::Ingress => {
                 let peers = &placed.rule.peers;
-                peers.is_empty() || peers.iter().any(|peer| world.matches(peer, &remote) != Match::No)
+                peers.is_empty()
+                    || peers
+                        .iter()
+                        .any(|peer| world.matches(peer, &remote) != Match::No)
             }
         };
         let enforced = world.policies().filter(|document| !document.is_audit);
-        let sections = enforced
-            .flat_map(|document| Direction::BOTH.map(|direction| PlacedRule::all(document, direction)));
+        let sections = enforced.flat_map(|document| {
+            Direction::BOTH.map(|direction| PlacedRule::all(document, direction))
+        });
         sections
             .flatten()
             .filter(|placed| is_deny(placed.rule))
@@ -128,14 +137,19 @@ impl<'a> Denials<'a> {
         // `goto` sorts before `return`, so a denial wins.
         let mut sets = BTreeMap::<(&str, String), BTreeSet<String>>::new();
         for one in &self.world.directory.node_ports {
-            let verdict = self.obstacle(client, one).map_or("return", |_| "goto denied");
+            let verdict = self
+                .obstacle(client, one)
+                .map_or("return", |_| "goto denied");
             let mut add = |key, element| sets.entry((verdict, key)).or_default().insert(element);
             let port = format!("{} . {}", one.port.protocol, one.port.number);
             let Some(addresses) = &one.addresses else {
                 add(String::new(), port);
                 continue;
             };
-            for address in addresses.iter().filter(|node| node.is_ipv4() == client.is_ipv4()) {
+            for address in addresses
+                .iter()
+                .filter(|node| node.is_ipv4() == client.is_ipv4())
+            {
                 add(format!("{ip} daddr . "), format!("{address} . {port}"));
             }
         }
@@ -165,7 +179,13 @@ fn is_in_range(port: Port) -> bool {
 #[must_use]
 pub fn chains(world: &World, bridge: &str) -> Option<String> {
     world.policies().next()?;
-    let pods = Vec::from_iter(world.ports.values().flat_map(|port| &port.addresses).copied());
+    let pods = Vec::from_iter(
+        world
+            .ports
+            .values()
+            .flat_map(|port| &port.addresses)
+            .copied(),
+    );
     Some(own_node(&pods, bridge) + &other_nodes(world, &pods) + &ipvs::chains(world, bridge))
 }
 

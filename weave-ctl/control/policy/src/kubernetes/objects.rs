@@ -134,12 +134,19 @@ fn pod(value: &Value) -> Option<Pod> {
     let metadata = &value["metadata"];
     let spec = &value["spec"];
     let status = &value["status"];
-    if spec["hostNetwork"] == true || matches!(status["phase"].as_str(), Some("Succeeded" | "Failed")) {
+    if spec["hostNetwork"] == true
+        || matches!(status["phase"].as_str(), Some("Succeeded" | "Failed"))
+    {
         return None;
     }
     let containers = items(&spec["containers"]).chain(items(&spec["initContainers"]));
     let ports = Vec::from_iter(containers.flat_map(|container| items(&container["ports"])));
-    let named = |item: &Value| Some((item["name"].as_str()?.to_owned(), port(item, "containerPort")?));
+    let named = |item: &Value| {
+        Some((
+            item["name"].as_str()?.to_owned(),
+            port(item, "containerPort")?,
+        ))
+    };
     let workload = Workload {
         name: text(&metadata["name"]),
         namespace: text(&metadata["namespace"]),
@@ -191,7 +198,9 @@ fn service(value: &Value) -> Service {
         addresses: addresses(items(&spec["clusterIPs"]).chain([&spec["clusterIP"]])),
         external: addresses(items(&spec["externalIPs"]).chain(balancers.map(|item| &item["ip"]))),
         is_local: spec["externalTrafficPolicy"] == "Local",
-        is_manual: spec["selector"].as_object().is_none_or(serde_json::Map::is_empty),
+        is_manual: spec["selector"]
+            .as_object()
+            .is_none_or(serde_json::Map::is_empty),
         is_node_local: spec["internalTrafficPolicy"] == "Local",
         external_name: (spec["type"] == "ExternalName").then(|| text(&spec["externalName"])),
         ports: if is_proxied {
@@ -241,7 +250,9 @@ fn port(item: &Value, field: &str) -> Option<Port> {
 }
 
 fn addresses<'a>(values: impl Iterator<Item = &'a Value>) -> Vec<IpAddr> {
-    let mut all: Vec<IpAddr> = values.filter_map(|value| value.as_str()?.parse().ok()).collect();
+    let mut all: Vec<IpAddr> = values
+        .filter_map(|value| value.as_str()?.parse().ok())
+        .collect();
     all.sort();
     all.dedup();
     all

@@ -43,7 +43,9 @@ impl Records {
         let entry = |content: Content| {
             let (name, competing_keys) = match &content {
                 Content::Document { id, .. } => (id.to_string(), self.by_document.get(id)),
-                Content::Endpoints { .. } => ("the labels of this host's containers".to_owned(), None),
+                Content::Endpoints { .. } => {
+                    ("the labels of this host's containers".to_owned(), None)
+                }
             };
             let competing_keys = competing_keys.into_iter().flatten().copied();
             let competing = competing_keys
@@ -116,8 +118,12 @@ impl Records {
         files: &BTreeMap<String, Option<Vec<Document>>>,
     ) -> Result<(), PolicyError> {
         let own = self.own_entries();
-        let before =
-            own.filter_map(|entry| Some((entry.document_id()?, (entry.file()?, entry.document.as_deref()?))));
+        let before = own.filter_map(|entry| {
+            Some((
+                entry.document_id()?,
+                (entry.file()?, entry.document.as_deref()?),
+            ))
+        });
         let mut before: BTreeMap<_, _> = before.collect();
         let content = |id: &DocumentId, file: &str, source| Content::Document {
             id: id.clone(),
@@ -132,9 +138,9 @@ impl Records {
                 }
             }
         }
-        let removed = before
-            .into_iter()
-            .filter(|(_, (file, _))| !matches!(files.get(*file), Some(None)) && self.may_administer());
+        let removed = before.into_iter().filter(|(_, (file, _))| {
+            !matches!(files.get(*file), Some(None)) && self.may_administer()
+        });
         contents.extend(removed.map(|(id, (file, _))| content(id, file, None)));
         self.publish(now, self.own, contents)
     }
@@ -168,7 +174,9 @@ impl Records {
             let known = self.entries.get(&content.key(self.own));
             let is_due = known.map_or(has_any, |Entry { record, signer, .. }| {
                 let is_unsigned = signer.is_none() && self.credentials.is_some();
-                record.content != content || is_unsigned || now.saturating_sub(record.version) > DAY_MS
+                record.content != content
+                    || is_unsigned
+                    || now.saturating_sub(record.version) > DAY_MS
             });
             is_due.then_some(content)
         });
@@ -181,6 +189,8 @@ impl Records {
         let entry = self.entries.get(&bucket_key(self.own, bucket_of(number)));
         let mut published = entry.into_iter().flat_map(Entry::endpoints);
 
-        published.any(|other| other.addresses == endpoint.addresses && other.workload == endpoint.workload)
+        published.any(|other| {
+            other.addresses == endpoint.addresses && other.workload == endpoint.workload
+        })
     }
 }

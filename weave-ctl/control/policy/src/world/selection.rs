@@ -27,7 +27,11 @@ impl World {
             return true;
         };
         let is_egress = placed.direction == Direction::Egress;
-        let contains = |block: &Block| port.addresses.iter().any(|own| block.contains((*own).into()));
+        let contains = |block: &Block| {
+            port.addresses
+                .iter()
+                .any(|own| block.contains((*own).into()))
+        };
         let names_it = |peer: &Peer| match peer {
             Peer::Pods(pods) => self.may_select(pods, workload),
             // A flood is denied if it would reach a known container at a forbidden address.
@@ -38,7 +42,8 @@ impl World {
             Peer::Nodes(_) | Peer::Unsupported | Peer::Domain(_) => false,
         };
         let names_ports = !workload.ports.is_empty() || !workload.inherited.ports.is_empty();
-        placed.rule.peers.iter().any(names_it) || is_egress && names_ports && placed.has_named_ports()
+        placed.rule.peers.iter().any(names_it)
+            || is_egress && names_ports && placed.has_named_ports()
     }
 
     /// Returns whether a container may be among `pods`. If it has ended, its namespace may be gone, with unknown labels.
@@ -71,7 +76,12 @@ impl World {
     /// Returns whether a container would be among `pods` if it were in this namespace.
     pub(crate) fn selects_in(&self, pods: &Pods, workload: &Workload, namespace: &str) -> Match {
         match pods.labels.selects(workload) {
-            found if found != Match::No && pods.namespaces.matches(self.namespace_labels(namespace)) => found,
+            found
+                if found != Match::No
+                    && pods.namespaces.matches(self.namespace_labels(namespace)) =>
+            {
+                found
+            }
             _ => Match::No,
         }
     }
@@ -86,13 +96,18 @@ impl World {
 
     pub(crate) fn matches(&self, peer: &Peer, remote: &Remote<'_>) -> Match {
         let is_match = match peer {
-            Peer::Pods(pods) => return remote.workload.map_or(Match::No, |one| self.selects(pods, one)),
+            Peer::Pods(pods) => {
+                return remote
+                    .workload
+                    .map_or(Match::No, |one| self.selects(pods, one));
+            }
             Peer::Nodes(selector) => remote.node.is_some_and(|labels| selector.matches(labels)),
             Peer::Addresses { block, except } => {
                 let is_excepted = |one: Block| except.iter().any(|except| except.contains(one));
                 let is_inside = |one: Block| block.contains(one) && !is_excepted(one);
                 let mut aliases = remote.aliases.iter().map(|alias| Block::from(*alias));
-                is_inside(remote.addresses) || !is_excepted(remote.addresses) && aliases.any(is_inside)
+                is_inside(remote.addresses)
+                    || !is_excepted(remote.addresses) && aliases.any(is_inside)
             }
             Peer::Unsupported => false,
             Peer::Domain(pattern) => remote.names.iter().any(|name| pattern.matches(name)),

@@ -53,7 +53,14 @@ impl Answer {
     fn parse(text: &str) -> Self {
         let (head, body) = text.split_once("\n\n").unwrap_or((text.trim_end(), ""));
         let mut lines = head.lines();
-        let status = lines.next().unwrap().split(' ').nth(1).unwrap().parse().unwrap();
+        let status = lines
+            .next()
+            .unwrap()
+            .split(' ')
+            .nth(1)
+            .unwrap()
+            .parse()
+            .unwrap();
         let mut headers: BTreeMap<String, String> = lines
             .map(|l| l.split_once(": ").unwrap())
             .map(|(name, value)| (name.to_lowercase(), value.to_owned()))
@@ -61,7 +68,9 @@ impl Answer {
         for name in ["date", "connection", "allow"] {
             headers.remove(name);
         }
-        let length = headers.remove("content-length").map_or(0, |l| l.parse().unwrap());
+        let length = headers
+            .remove("content-length")
+            .map_or(0, |l| l.parse().unwrap());
         Self {
             status,
             headers,
@@ -122,7 +131,14 @@ async fn report_of(control: &Control) -> Report {
 
 /// Waits until this number of requests for addresses is pending.
 async fn wait_for_pending(control: &Control, count: usize) {
-    let pending = async || report_of(control).await.ipam.unwrap().pending_allocates.len();
+    let pending = async || {
+        report_of(control)
+            .await
+            .ipam
+            .unwrap()
+            .pending_allocates
+            .len()
+    };
     let reached = async {
         while pending().await != count {
             tokio::time::sleep(Duration::from_millis(5)).await;
@@ -182,7 +198,8 @@ async fn new_password_arrives_byte_for_byte() {
         ..config()
     });
     let server = server(router(&control)).await;
-    let change = |password: &[u8]| serde_json::json!({"password": Secret::new(password)}).to_string();
+    let change =
+        |password: &[u8]| serde_json::json!({"password": Secret::new(password)}).to_string();
     for (path, body, status, is_changing) in [
         ("/v1/password/change", change(b"a&b=%20\n"), 200, false),
         ("/v1/password/change", change(b"a&b=%20"), 200, true),
@@ -211,7 +228,9 @@ async fn a_host_that_can_create_the_ring_is_ready() {
 
 #[tokio::test]
 async fn errors_under_v1_are_json_with_a_code() {
-    use ErrorCode::{Forbidden, InvalidRequest, MethodNotAllowed, NotFound, NotReady, Rejected, TooLarge};
+    use ErrorCode::{
+        Forbidden, InvalidRequest, MethodNotAllowed, NotFound, NotReady, Rejected, TooLarge,
+    };
     let server = server(router(&without_ring())).await;
     let lock = "/v1/cluster/lock";
     let large = " ".repeat((64 << 10) + 1);
@@ -229,7 +248,11 @@ async fn errors_under_v1_are_json_with_a_code() {
     ] {
         let answer = ask(&server, method, path, headers, body).await;
         let error: weave_api_types::v1::Error = serde_json::from_str(&answer.body).unwrap();
-        assert_eq!((answer.status, error.code), (code.status(), code), "{error}");
+        assert_eq!(
+            (answer.status, error.code),
+            (code.status(), code),
+            "{error}"
+        );
         assert_eq!(answer.headers["content-type"], "application/json");
         assert!(!error.message.contains("hunter2"), "{error}");
     }
@@ -254,22 +277,33 @@ async fn names_are_registered_and_removed() {
         ("PUT", "/name/c1/10.32.0.1?fqdn=b.weave.local", 204, 2),
         ("PUT", "/name/c2/10.32.0.2?fqdn=a.weave.local", 204, 3),
         ("PUT", "/name/c3/10.32.0.3?fqdn=c.weave.local", 204, 4),
-        ("PUT", "/name/weave:extern/10.0.0.1?fqdn=d.weave.local", 204, 5),
+        (
+            "PUT",
+            "/name/weave:extern/10.0.0.1?fqdn=d.weave.local",
+            204,
+            5,
+        ),
         ("DELETE", "/name/c1/10.32.0.1?fqdn=a", 204, 4),
         ("DELETE", "/name/weave:extern/bad", 400, 4),
         ("DELETE", "/name/weave:extern", 204, 3),
         ("DELETE", "/name?fqdn=a", 204, 2),
         ("DELETE", "/name?fqdn=", 204, 0),
     ] {
-        assert_eq!(ask(&server, method, path, "", "").await.status, status, "{path}");
         assert_eq!(
-            get(&server, "/name").await.matches("\"Tombstone\":0").count(),
+            ask(&server, method, path, "", "").await.status,
+            status,
+            "{path}"
+        );
+        assert_eq!(
+            get(&server, "/name")
+                .await
+                .matches("\"Tombstone\":0")
+                .count(),
             live,
             "{path}"
         );
     }
-    let entry =
-        r#"{"ContainerID":"c3","Origin":1,"Addr":"10.32.0.3","Hostname":"c.weave.local.","Version":1,"#;
+    let entry = r#"{"ContainerID":"c3","Origin":1,"Addr":"10.32.0.3","Hostname":"c.weave.local.","Version":1,"#;
     assert!(get(&server, "/name").await.contains(entry));
     assert_eq!(get(&server, "/dns-address-port").await, "172.17.0.1:53");
 }
@@ -279,7 +313,14 @@ async fn parameters_come_from_query_and_form() {
     let control = start(config());
     let server = server(router(&control)).await;
     let targets = async || report_of(&control).await.router.targets;
-    ask(&server, "POST", "/connect?peer=replaced", "", "peer=not-a-form").await;
+    ask(
+        &server,
+        "POST",
+        "/connect?peer=replaced",
+        "",
+        "peer=not-a-form",
+    )
+    .await;
     assert_eq!(targets().await, ["replaced"]);
     let answer = ask(
         &server,
@@ -327,10 +368,24 @@ async fn errors_have_their_status() {
 #[tokio::test]
 async fn report_is_json_or_formatted() {
     let server = server(router_with(recorded())).await;
-    let json = ask(&server, "GET", "/report", "Accept: application/json\r\n", "").await;
+    let json = ask(
+        &server,
+        "GET",
+        "/report",
+        "Accept: application/json\r\n",
+        "",
+    )
+    .await;
     assert_eq!(json.body, golden::text("04-three-dns.h1.report.json"));
     assert_eq!(json.headers["content-type"], "application/json");
-    let other = ask(&server, "GET", "/report", "Accept: application/json, */*\r\n", "").await;
+    let other = ask(
+        &server,
+        "GET",
+        "/report",
+        "Accept: application/json, */*\r\n",
+        "",
+    )
+    .await;
     assert_eq!(other.status, 400);
     let text = ask(
         &server,
@@ -401,14 +456,22 @@ async fn not_ready_is_503_with_the_body() {
         assert_eq!((early.status, late.status), (503, 200));
         assert_eq!(early.body, late.body);
     }
-    assert_eq!(ask(&server, "GET", "/report?format=x", "", "").await.status, 200);
+    assert_eq!(
+        ask(&server, "GET", "/report?format=x", "", "").await.status,
+        200
+    );
 }
 
 #[tokio::test]
 async fn status_and_metrics_listeners_have_fewer_routes() {
     let status = server(status_router(for_tests::recorded(recorded()))).await;
     let metrics = server(metrics_router(for_tests::recorded(recorded()).status)).await;
-    assert_eq!(ask(&status, "POST", "/connect", FORM, "peer=a").await.status, 404);
+    assert_eq!(
+        ask(&status, "POST", "/connect", FORM, "peer=a")
+            .await
+            .status,
+        404
+    );
     assert_eq!(ask(&status, "GET", "/ip", "", "").await.status, 404);
     assert_eq!(ask(&status, "GET", "/metrics", "", "").await.status, 200);
     assert_eq!(ask(&metrics, "GET", "/status", "", "").await.status, 404);
@@ -438,15 +501,23 @@ async fn a_pending_request_may_end_after_the_stop_signal() {
     let control = without_ring();
     let server = server(router(&control)).await;
     let stream = TcpStream::connect(server.addr).await.unwrap();
-    let asked = tokio::spawn(ask_on(stream, "POST /ip/forever HTTP/1.1\r\nHost: weave\r\n\r\n"));
+    let asked = tokio::spawn(ask_on(
+        stream,
+        "POST /ip/forever HTTP/1.1\r\nHost: weave\r\n\r\n",
+    ));
     wait_for_pending(&control, 1).await;
     server.stop.send(()).unwrap();
     control
         .node
-        .tell(weave_node::Input::Stop { will_restart: false })
+        .tell(weave_node::Input::Stop {
+            will_restart: false,
+        })
         .await;
     assert_eq!(asked.await.unwrap().body, "cancelled");
-    tokio::time::timeout(TIMEOUT, server.task).await.unwrap().unwrap();
+    tokio::time::timeout(TIMEOUT, server.task)
+        .await
+        .unwrap()
+        .unwrap();
     assert!(TcpStream::connect(server.addr).await.is_err());
 }
 
@@ -481,7 +552,9 @@ async fn invalid_addresses_fail_and_blank_ones_are_ignored() {
     let addr = taken.local_addr().unwrap().to_string();
     let error = Listener::bind(&addr).await.unwrap_err().to_string();
     assert!(
-        error.starts_with(&format!("Unable to create http listener socket: listen {addr}: ")),
+        error.starts_with(&format!(
+            "Unable to create http listener socket: listen {addr}: "
+        )),
         "{error}"
     );
 }
@@ -503,8 +576,19 @@ async fn status_pages_are_json_or_aligned() {
             page.render(&report, Layout::Aligned),
             "{path}"
         );
-        let other = ask(&server, "GET", path, "Accept: application/json, */*\r\n", "").await;
-        assert_eq!(Some(other.body), page.render(&report, Layout::Fixed), "{path}");
+        let other = ask(
+            &server,
+            "GET",
+            path,
+            "Accept: application/json, */*\r\n",
+            "",
+        )
+        .await;
+        assert_eq!(
+            Some(other.body),
+            page.render(&report, Layout::Fixed),
+            "{path}"
+        );
     }
     let server = self::server(router(&start(bare_config()))).await;
     let off = ask(&server, "GET", "/status/ipam", json, "").await;
@@ -521,7 +605,11 @@ async fn requests_of_web_pages_are_refused() {
     for (method, path, headers) in [
         ("POST", "/connect?peer=a", "Origin: http://evil.example\r\n"),
         ("POST", "/forget", "Origin: null\r\n"),
-        ("GET", "/report?format=x", "Origin: http://127.0.0.1:6784\r\n"),
+        (
+            "GET",
+            "/report?format=x",
+            "Origin: http://127.0.0.1:6784\r\n",
+        ),
     ] {
         let answer = ask(&server, method, path, headers, "").await;
         assert_eq!((answer.status, answer.body.as_str()), refused, "{headers}");

@@ -12,12 +12,20 @@ pub(super) fn membership(page: &mut Page, cluster: &Cluster) {
     let mut counts: BTreeMap<_, u64> = BTreeMap::new();
     for host in &cluster.hosts {
         let reachable = if is_reachable(host) { "yes" } else { "no" };
-        *counts.entry((reachable, host.role.to_string())).or_default() += 1;
+        *counts
+            .entry((reachable, host.role.to_string()))
+            .or_default() += 1;
     }
-    let counts = counts
-        .iter()
-        .map(|((reachable, role), count)| (vec![("reachable", *reachable), ("role", role.as_str())], count));
-    page.samples(("weave_hosts", "Number of hosts in the roster.", GAUGE), counts);
+    let counts = counts.iter().map(|((reachable, role), count)| {
+        (
+            vec![("reachable", *reachable), ("role", role.as_str())],
+            count,
+        )
+    });
+    page.samples(
+        ("weave_hosts", "Number of hosts in the roster.", GAUGE),
+        counts,
+    );
 
     // Ephemeral hosts are expected to disappear, and each would leave a series behind.
     let permanent = cluster
@@ -40,7 +48,11 @@ pub(super) fn membership(page: &mut Page, cluster: &Cluster) {
     page.samples(("weave_host_unreachable", help, GAUGE), absent);
 
     let help = "1 while the cluster does not accept this host.";
-    page.gauge("weave_host_excluded", help, u8::from(cluster.shut_out.is_some()));
+    page.gauge(
+        "weave_host_excluded",
+        help,
+        u8::from(cluster.shut_out.is_some()),
+    );
     let help = "1 if only host keys are accepted, 0 while the password is too.";
     page.gauge("weave_cluster_locked", help, u8::from(cluster.locked));
     if let Some(lease) = &cluster.lease {

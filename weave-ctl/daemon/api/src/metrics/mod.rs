@@ -25,7 +25,11 @@ pub(crate) fn render(report: &Report) -> String {
     process::process(&mut page);
     if let Some(process) = &report.process {
         let help = "1 while nothing can be saved: the disk is full, read-only or failing.";
-        page.gauge("weave_disk_refuses", help, u8::from(process.unsaved.is_some()));
+        page.gauge(
+            "weave_disk_refuses",
+            help,
+            u8::from(process.unsaved.is_some()),
+        );
     }
     router(&mut page, report);
     neighbours(&mut page, report);
@@ -33,24 +37,41 @@ pub(crate) fn render(report: &Report) -> String {
     paths(&mut page, report);
     if let Some(dns) = &report.dns {
         let us = &report.router.name;
-        let ours = || dns.entries.iter().filter(|e| e.tombstone == 0 && e.origin == *us);
+        let ours = || {
+            dns.entries
+                .iter()
+                .filter(|e| e.tombstone == 0 && e.origin == *us)
+        };
         let count = dns.own_live.unwrap_or_else(|| ours().count());
         page.gauge("weave_dns_entries", "Number of DNS entries.", count);
-        let queries = dns.queries.iter().map(|(outcome, n)| (outcome.as_str(), *n));
+        let queries = dns
+            .queries
+            .iter()
+            .map(|(outcome, n)| (outcome.as_str(), *n));
         let help = "DNS queries by outcome.";
-        page.labelled(("weave_dns_queries_total", help, COUNTER), "outcome", queries);
+        page.labelled(
+            ("weave_dns_queries_total", help, COUNTER),
+            "outcome",
+            queries,
+        );
     }
     if let Some(fastdp) = &report.fast_datapath {
         fast_datapath(&mut page, fastdp);
     }
     if let Some(sleeve) = &report.sleeve {
         let help = "Number of packets seen by sleeve.";
-        let counters = sleeve.counters.iter().map(|(verdict, n)| (verdict.as_str(), *n));
-        page.labelled(("weave_sleeve_packets_total", help, COUNTER), "verdict", counters);
+        let counters = sleeve
+            .counters
+            .iter()
+            .map(|(verdict, n)| (verdict.as_str(), *n));
+        page.labelled(
+            ("weave_sleeve_packets_total", help, COUNTER),
+            "verdict",
+            counters,
+        );
     }
     if let Some(repairs) = &report.repairs {
-        let help =
-            "Settings of weave on this host that another program changed or deleted, and that were restored.";
+        let help = "Settings of weave on this host that another program changed or deleted, and that were restored.";
         let counts = repairs.counts.iter().map(|(kind, n)| (kind.as_str(), *n));
         page.labelled(("weave_repairs_total", help, COUNTER), "kind", counts);
     }
@@ -64,15 +85,21 @@ pub(crate) fn render(report: &Report) -> String {
     }
     if let Some((_, percent)) = report.network_pool() {
         let help = "Share of the pool of named networks that is in use.";
-        page.gauge("weave_network_pool_used_ratio", help, f64::from(percent) / 100.0);
+        page.gauge(
+            "weave_network_pool_used_ratio",
+            help,
+            f64::from(percent) / 100.0,
+        );
     }
     if let Some(cluster) = &report.cluster {
         membership::membership(&mut page, cluster);
     }
     if !report.services.is_empty() {
-        let help = "Errors of a service of 'weave service', and addresses of its targets that are down.";
+        let help =
+            "Errors of a service of 'weave service', and addresses of its targets that are down.";
         let services = report.services.iter();
-        let counts = services.map(|service| (service.listen.as_str(), service.problems().count() as u64));
+        let counts =
+            services.map(|service| (service.listen.as_str(), service.problems().count() as u64));
         page.labelled(("weave_service_problems", help, GAUGE), "port", counts);
     }
     if let Some(gossip_report) = &report.gossip {
@@ -96,14 +123,21 @@ fn router(page: &mut Page, report: &Report) {
     let mut counts: BTreeMap<(State, &str), [u64; 2]> = BTreeMap::new();
     for connection in &router.connections {
         let overlay = connection.overlay().unwrap_or("unknown");
-        let encrypted = connection.attrs.as_ref().and_then(|attrs| attrs.get("encrypted"));
+        let encrypted = connection
+            .attrs
+            .as_ref()
+            .and_then(|attrs| attrs.get("encrypted"));
         let encrypted = encrypted.is_some_and(|value| *value == true);
         counts.entry((connection.state, overlay)).or_default()[usize::from(encrypted)] += 1;
     }
     if counts.is_empty() {
         return;
     }
-    page.family("weave_connections", "Number of peer-to-peer connections.", GAUGE);
+    page.family(
+        "weave_connections",
+        "Number of peer-to-peer connections.",
+        GAUGE,
+    );
     for ((state, overlay), [clear, encrypted]) in counts {
         for (encryption, count) in [("", clear), ("yes", encrypted)] {
             let labels = [
@@ -186,8 +220,16 @@ fn paths(page: &mut Page, report: &Report) {
     let mut round_trips = Vec::new();
     let mut losses = Vec::new();
     let mut working = Vec::new();
-    for table in report.router.paths.iter().filter(|table| !table.paths.is_empty()) {
-        let mut labels = vec![("nickname", table.name.as_str()), ("peer", table.peer.as_str())];
+    for table in report
+        .router
+        .paths
+        .iter()
+        .filter(|table| !table.paths.is_empty())
+    {
+        let mut labels = vec![
+            ("nickname", table.name.as_str()),
+            ("peer", table.peer.as_str()),
+        ];
         let usable = table
             .paths
             .iter()
@@ -214,7 +256,11 @@ fn paths(page: &mut Page, report: &Report) {
         counts,
     );
     page.samples(
-        ("weave_working_paths", "Number of working paths to a peer.", GAUGE),
+        (
+            "weave_working_paths",
+            "Number of working paths to a peer.",
+            GAUGE,
+        ),
         working,
     );
     let help = "Shortest recent round-trip time of probes on the selected path to a peer.";
@@ -225,13 +271,24 @@ fn paths(page: &mut Page, report: &Report) {
 
 fn fast_datapath(page: &mut Page, fastdp: &FastDatapath) {
     let help = "Number of packets seen by the fast path.";
-    let counters = fastdp.counters.iter().map(|(verdict, n)| (verdict.as_str(), *n));
-    page.labelled(("weave_fastdp_packets_total", help, COUNTER), "verdict", counters);
+    let counters = fastdp
+        .counters
+        .iter()
+        .map(|(verdict, n)| (verdict.as_str(), *n));
+    page.labelled(
+        ("weave_fastdp_packets_total", help, COUNTER),
+        "verdict",
+        counters,
+    );
     if let Some(ovs) = &fastdp.open_vswitch {
         page.gauge("weave_flows", "Number of FastDP flows.", ovs.flows);
         let help = "Number of packets that Open vSwitch has looked up.";
         let lookups = [("hit", ovs.hit), ("missed", ovs.missed), ("lost", ovs.lost)].into_iter();
-        page.labelled(("weave_ovs_lookups_total", help, COUNTER), "result", lookups);
+        page.labelled(
+            ("weave_ovs_lookups_total", help, COUNTER),
+            "result",
+            lookups,
+        );
         let help = "Flows that another program deleted or added, and that were repaired.";
         page.counter("weave_ovs_flow_repairs_total", help, ovs.repairs);
     }
@@ -243,8 +300,15 @@ fn fast_datapath(page: &mut Page, fastdp: &FastDatapath) {
     let most = maps().map(|map| (map.name.as_str(), map.most));
     page.labelled(("weave_bpf_map_max_entries", help, GAUGE), "map", most);
     let help = "Entries of BPF maps that another program changed, and that were restored.";
-    let repairs = fastdp.repairs.iter().map(|map| (map.name.as_str(), map.entries));
-    page.labelled(("weave_bpf_map_repairs_total", help, COUNTER), "map", repairs);
+    let repairs = fastdp
+        .repairs
+        .iter()
+        .map(|map| (map.name.as_str(), map.entries));
+    page.labelled(
+        ("weave_bpf_map_repairs_total", help, COUNTER),
+        "map",
+        repairs,
+    );
 }
 
 fn gossip(page: &mut Page, gossip: &Gossip) {
@@ -271,10 +335,21 @@ fn gossip(page: &mut Page, gossip: &Gossip) {
     let skipped = gossip.channels.iter();
     let skipped = skipped.map(|(name, channel)| (name.as_str(), channel.skipped));
     let help = "Invalid gossip messages.";
-    page.labelled(("weave_gossip_skipped_total", help, COUNTER), "channel", skipped);
-    let refused = gossip.refused.iter().map(|(reason, n)| (reason.as_str(), *n));
+    page.labelled(
+        ("weave_gossip_skipped_total", help, COUNTER),
+        "channel",
+        skipped,
+    );
+    let refused = gossip
+        .refused
+        .iter()
+        .map(|(reason, n)| (reason.as_str(), *n));
     let help = "Gossip refused or dropped, in messages or, where the reason says so, entries.";
-    page.labelled(("weave_gossip_refused_total", help, COUNTER), "reason", refused);
+    page.labelled(
+        ("weave_gossip_refused_total", help, COUNTER),
+        "reason",
+        refused,
+    );
 }
 
 fn ipam(page: &mut Page, ipam: &Ipam) {
@@ -286,7 +361,11 @@ fn ipam(page: &mut Page, ipam: &Ipam) {
     let help = "Number of addresses in use here and on another host.";
     page.gauge("weave_ipam_duplicate_addresses", help, ipam.lost.len());
     let help = "Number of pending allocates.";
-    page.gauge("weave_ipam_pending_allocates", help, ipam.pending_allocates.len());
+    page.gauge(
+        "weave_ipam_pending_allocates",
+        help,
+        ipam.pending_allocates.len(),
+    );
     let help = "Number of pending claims.";
     page.gauge("weave_ipam_pending_claims", help, ipam.pending_claims.len());
     let help = "Number of unreachable peers.";
@@ -302,15 +381,17 @@ fn ipam(page: &mut Page, ipam: &Ipam) {
 
 /// Number of addresses in the ring by owner.
 fn owners(page: &mut Page, ipam: &Ipam) {
-    let samples = weave_compat::status::shares(ipam, "").into_iter().map(|share| {
-        let reachable = if share.known { "yes" } else { "no" };
-        let labels = vec![
-            ("nickname", share.nickname),
-            ("peer", share.peer),
-            ("reachable", reachable),
-        ];
-        (labels, share.addresses)
-    });
+    let samples = weave_compat::status::shares(ipam, "")
+        .into_iter()
+        .map(|share| {
+            let reachable = if share.known { "yes" } else { "no" };
+            let labels = vec![
+                ("nickname", share.nickname),
+                ("peer", share.peer),
+                ("reachable", reachable),
+            ];
+            (labels, share.addresses)
+        });
     let help = "Addresses of the range that each peer owns.";
     page.samples(("weave_ipam_owned_ips", help, GAUGE), samples);
 }

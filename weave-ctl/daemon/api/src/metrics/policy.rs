@@ -8,7 +8,11 @@ use super::page::Page;
 pub(super) fn policy(page: &mut Page, policy: &Policy) {
     let usage = &policy.usage;
     let name = "weavenpc_blocked_connections_total";
-    page.family(name, "Connection attempts blocked by policy controller.", COUNTER);
+    page.family(
+        name,
+        "Connection attempts blocked by policy controller.",
+        COUNTER,
+    );
     for (protocol, port, count) in &usage.blocked {
         let port = port.to_string();
         page.sample(name, &[("dport", &port), ("protocol", protocol)], count);
@@ -18,7 +22,11 @@ pub(super) fn policy(page: &mut Page, policy: &Policy) {
     let help = "Number of network policies.";
     page.gauge("weave_policy_documents", help, policy.documents);
     let help = "1 while the kernel does not have the current rules.";
-    page.gauge("weave_policy_failing", help, u8::from(policy.failure.is_some()));
+    page.gauge(
+        "weave_policy_failing",
+        help,
+        u8::from(policy.failure.is_some()),
+    );
     let help = "Entries in the kernel's map of rules.";
     page.gauge("weave_policy_rule_entries", help, usage.rule_entries);
     let help = "Entries in the fullest table of flows of any container.";

@@ -18,7 +18,9 @@ pub(crate) fn process(page: &mut Page) {
         let help = "Total user and system CPU time spent in seconds.";
         page.counter("process_cpu_seconds_total", help, seconds(user + system));
     }
-    if let Ok((soft, _)) = nix::sys::resource::getrlimit(nix::sys::resource::Resource::RLIMIT_NOFILE) {
+    if let Ok((soft, _)) =
+        nix::sys::resource::getrlimit(nix::sys::resource::Resource::RLIMIT_NOFILE)
+    {
         let help = "Maximum number of open file descriptors.";
         page.gauge("process_max_fds", help, soft);
     }
@@ -34,7 +36,11 @@ pub(crate) fn process(page: &mut Page) {
     }
     if let (Some(since_boot), Some(boot)) = (field(22), boot_time()) {
         let help = "Start time of the process since unix epoch in seconds.";
-        page.gauge("process_start_time_seconds", help, seconds(since_boot) + boot);
+        page.gauge(
+            "process_start_time_seconds",
+            help,
+            seconds(since_boot) + boot,
+        );
     }
     if let Some(bytes) = field(23) {
         let help = "Virtual memory size in bytes.";

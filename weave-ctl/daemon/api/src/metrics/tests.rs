@@ -30,7 +30,11 @@ fn comparable(text: &str) -> Vec<String> {
 
 #[test]
 fn weave_net_metrics_are_unchanged() {
-    for scenario in ["04-three-dns.h1", "06-connect-unreachable.h1", "08-h3-gone.h1"] {
+    for scenario in [
+        "04-three-dns.h1",
+        "06-connect-unreachable.h1",
+        "08-h3-gone.h1",
+    ] {
         let ours = render(&golden::report(scenario));
         let theirs = golden::text(&format!("{scenario}_metrics.txt"));
         let mut ours = comparable(&ours);
@@ -44,16 +48,21 @@ fn weave_net_metrics_are_unchanged() {
 #[test]
 fn connections_are_counted_by_encryption() {
     let text = render(&golden::report("12-encrypted-seed-observer.h1"));
-    assert!(
-        text.contains("\nweave_connections{encryption=\"yes\",state=\"established\",type=\"sleeve\"} 2\n")
-    );
-    assert!(text.contains("\nweave_connections{encryption=\"\",state=\"established\",type=\"sleeve\"} 0\n"));
+    assert!(text.contains(
+        "\nweave_connections{encryption=\"yes\",state=\"established\",type=\"sleeve\"} 2\n"
+    ));
+    assert!(text.contains(
+        "\nweave_connections{encryption=\"\",state=\"established\",type=\"sleeve\"} 0\n"
+    ));
 }
 
 #[test]
 fn ipam_metrics_need_ipam() {
     let text = render(&Report::default());
-    assert!(!text.contains("ipam") && !text.contains("weave_ips"), "{text}");
+    assert!(
+        !text.contains("ipam") && !text.contains("weave_ips"),
+        "{text}"
+    );
     assert!(text.contains("weave_connection_terminations_total 0\n"));
 }
 
@@ -110,20 +119,24 @@ fn full() -> Report {
     report.process = Some(Process::default());
     report.cluster = Some(cluster());
     report.ipam.as_mut().unwrap().default_subnet = "10.32.0.0/13".to_owned();
-    report.networks.push(weave_api_types::network::NamedNetwork {
-        name: "shop".to_owned(),
-        subnet: "10.40.0.0/15".parse().unwrap(),
-        internal: false,
-        state: weave_api_types::network::NetworkState::Active,
-        affected: Vec::new(),
-    });
-    report.services.push(weave_api_types::service::ServiceStatus {
-        kind: weave_api_types::v1::services::ServiceKind::Export,
-        listen: "eth0:80".to_owned(),
-        targets: Vec::new(),
-        errors: Vec::new(),
-        notes: Vec::new(),
-    });
+    report
+        .networks
+        .push(weave_api_types::network::NamedNetwork {
+            name: "shop".to_owned(),
+            subnet: "10.40.0.0/15".parse().unwrap(),
+            internal: false,
+            state: weave_api_types::network::NetworkState::Active,
+            affected: Vec::new(),
+        });
+    report
+        .services
+        .push(weave_api_types::service::ServiceStatus {
+            kind: weave_api_types::v1::services::ServiceKind::Export,
+            listen: "eth0:80".to_owned(),
+            targets: Vec::new(),
+            errors: Vec::new(),
+            notes: Vec::new(),
+        });
     let usage = &mut report.policy.get_or_insert_default().usage;
     usage
         .denied
@@ -143,7 +156,10 @@ fn full() -> Report {
         traffic: ["fastdp", "sleeve"].map(|o| (o.to_owned(), traffic)).into(),
         ..Remote::default()
     });
-    let attrs = [("name", "sleeve"), ("reason", "no heartbeat for 3 s, \"why\"")];
+    let attrs = [
+        ("name", "sleeve"),
+        ("reason", "no heartbeat for 3 s, \"why\""),
+    ];
     connection.attrs = Some(attrs.map(|(k, v)| (k.to_owned(), v.into())).into());
     let paths = serde_json::json!([{"name": "h2", "peer": "2", "paths": [
         {"transport": "esp", "health": "blocked", "selected": false, "loss_percent": 100},
@@ -190,7 +206,9 @@ fn full() -> Report {
 
 /// True for a valid metric or label name.
 fn is_name(text: &str) -> bool {
-    let fits = |(i, c): (usize, char)| c == '_' || c.is_ascii_alphabetic() || (i > 0 && c.is_ascii_digit());
+    let fits = |(i, c): (usize, char)| {
+        c == '_' || c.is_ascii_alphabetic() || (i > 0 && c.is_ascii_digit())
+    };
     !text.is_empty() && text.chars().enumerate().all(fits)
 }
 
@@ -352,7 +370,8 @@ fn dashboard_panels_are_valid() {
         "{}/../../../contrib/grafana-dashboard.json",
         env!("CARGO_MANIFEST_DIR")
     );
-    let json: serde_json::Value = serde_json::from_str(&std::fs::read_to_string(path).unwrap()).unwrap();
+    let json: serde_json::Value =
+        serde_json::from_str(&std::fs::read_to_string(path).unwrap()).unwrap();
     assert!(json["schemaVersion"].as_u64().unwrap() >= 36, "Grafana 9");
     let panels = json["panels"].as_array().unwrap();
     let mut ids = BTreeSet::new();
@@ -362,7 +381,11 @@ fn dashboard_panels_are_valid() {
         if panel["type"] == "row" {
             continue;
         }
-        assert_eq!(panel["datasource"]["uid"], "${datasource}", "{}", panel["title"]);
+        assert_eq!(
+            panel["datasource"]["uid"], "${datasource}",
+            "{}",
+            panel["title"]
+        );
         let targets = panel["targets"].as_array().unwrap();
         assert!(!targets.is_empty());
     }

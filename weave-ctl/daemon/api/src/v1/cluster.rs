@@ -6,8 +6,9 @@ use tokio::time::{Instant, sleep};
 use weave_api_types::v1::addresses::{AdoptRing, AdoptedRing, OwnedAddress};
 use weave_api_types::v1::cluster::{
     AppliedRevocation, ApplyRevocation, ChangeGrants, ChangePassword, FinishPassword, HostGrants,
-    InitCluster, Invitation, InvitationList, ListInvitations, LockCluster, Locked, PasswordFinished,
-    PasswordProgress, Recover, Recovered, RevokeHost, Revoked, Secret, WithdrawInvitation,
+    InitCluster, Invitation, InvitationList, ListInvitations, LockCluster, Locked,
+    PasswordFinished, PasswordProgress, Recover, Recovered, RevokeHost, Revoked, Secret,
+    WithdrawInvitation,
 };
 use weave_api_types::v1::restore::ConfirmRestore;
 use weave_api_types::v1::{Done, Error};
@@ -49,7 +50,8 @@ fn recovery_key(secret: &Secret) -> Result<SecretKey, Error> {
 }
 
 async fn init(node: NodeHandle, request: InitCluster) -> Result<Done, Error> {
-    node.init_cluster(recovery_key(&request.recovery_key)?).await?;
+    node.init_cluster(recovery_key(&request.recovery_key)?)
+        .await?;
     Ok(Done {})
 }
 
@@ -62,7 +64,11 @@ async fn recover(node: NodeHandle, request: Recover) -> Result<Recovered, Error>
 }
 
 async fn revoke(node: NodeHandle, request: RevokeHost) -> Result<Revoked, Error> {
-    let key = request.recovery_key.as_ref().map(recovery_key).transpose()?;
+    let key = request
+        .recovery_key
+        .as_ref()
+        .map(recovery_key)
+        .transpose()?;
     let mut revoked = node.revoke(request.host, key).await?;
     let key = revoked.key.parse().map_err(RequestError::internal)?;
     // Hosts that were unreachable before are not waited for.
@@ -71,7 +77,9 @@ async fn revoke(node: NodeHandle, request: RevokeHost) -> Result<Revoked, Error>
     let mut interval = ASK_INTERVAL.0;
     loop {
         revoked.unconfirmed = node.unconfirmed(key).await?;
-        if revoked.unconfirmed.iter().all(|host| absent.contains(host)) || Instant::now() >= deadline {
+        if revoked.unconfirmed.iter().all(|host| absent.contains(host))
+            || Instant::now() >= deadline
+        {
             return Ok(revoked);
         }
         sleep(interval).await;
@@ -79,7 +87,10 @@ async fn revoke(node: NodeHandle, request: RevokeHost) -> Result<Revoked, Error>
     }
 }
 
-async fn apply_revocation(node: NodeHandle, request: ApplyRevocation) -> Result<AppliedRevocation, Error> {
+async fn apply_revocation(
+    node: NodeHandle,
+    request: ApplyRevocation,
+) -> Result<AppliedRevocation, Error> {
     Ok(node.apply_revocation(request.record).await?)
 }
 
@@ -105,12 +116,18 @@ async fn withdraw(node: NodeHandle, request: WithdrawInvitation) -> Result<Done,
     Ok(Done {})
 }
 
-async fn change_password(node: NodeHandle, request: ChangePassword) -> Result<PasswordProgress, Error> {
+async fn change_password(
+    node: NodeHandle,
+    request: ChangePassword,
+) -> Result<PasswordProgress, Error> {
     let password = Password::new(request.password.decode()?.to_vec());
     Ok(node.change_password(password).await?)
 }
 
-async fn finish_password(node: NodeHandle, request: FinishPassword) -> Result<PasswordFinished, Error> {
+async fn finish_password(
+    node: NodeHandle,
+    request: FinishPassword,
+) -> Result<PasswordFinished, Error> {
     Ok(node.finish_password(request).await?)
 }
 

@@ -23,11 +23,11 @@ pub struct Health {
 }
 
 pub(crate) fn routes() -> Routes<Health> {
-    Routes::new().with(ready).with(paths).with(services).with_raw(
-        openapi::ROUTE,
-        openapi::describe,
-        openapi::serve,
-    )
+    Routes::new()
+        .with(ready)
+        .with(paths)
+        .with(services)
+        .with_raw(openapi::ROUTE, openapi::describe, openapi::serve)
 }
 
 async fn ready(health: Health, _: CheckReady) -> Result<Done, Error> {

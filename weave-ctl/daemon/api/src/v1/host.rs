@@ -60,17 +60,25 @@ pub(crate) fn routes() -> Routes<Arc<Host>> {
 
 async fn add_addresses(host: Arc<Host>, request: AddHostAddresses) -> Result<HostAddresses, Error> {
     match host.endpoints.add_host_addresses(request, None).await {
-        Err(weave_endpoints::Error::Control(error)) => Err(weave_compat::http::expose_error(error).into()),
+        Err(weave_endpoints::Error::Control(error)) => {
+            Err(weave_compat::http::expose_error(error).into())
+        }
         added => Ok(added?),
     }
 }
 
-async fn remove_addresses(host: Arc<Host>, request: RemoveHostAddresses) -> Result<HostAddresses, Error> {
+async fn remove_addresses(
+    host: Arc<Host>,
+    request: RemoveHostAddresses,
+) -> Result<HostAddresses, Error> {
     Ok(host.endpoints.remove_host_addresses(request).await?)
 }
 
 fn targets(texts: &[String]) -> Result<Vec<Target>, Error> {
-    texts.iter().map(|text| text.parse().map_err(rejected)).collect()
+    texts
+        .iter()
+        .map(|text| text.parse().map_err(rejected))
+        .collect()
 }
 
 async fn add_service(host: Arc<Host>, request: AddService) -> Result<Done, Error> {

@@ -37,8 +37,9 @@ struct Admitted {
 }
 
 /// Handler without its types, so that axum's generic code is compiled once for each state and not for each route.
-type Handler<S> =
-    std::sync::Arc<dyn Fn(S, Admitted) -> BoxFuture<'static, Result<Response, Error>> + Send + Sync>;
+type Handler<S> = std::sync::Arc<
+    dyn Fn(S, Admitted) -> BoxFuture<'static, Result<Response, Error>> + Send + Sync,
+>;
 
 /// Routes whose handlers share the state `S`.
 pub(crate) struct Routes<S> {
@@ -178,9 +179,8 @@ mod tests {
         routes.extend(health::routes().handlers.iter().map(|(route, _)| *route));
         for route in routes {
             let needed = match route.path {
-                "/v1/ready" | "/v1/networks" | "/v1/paths" | "/v1/services" | "/v1/openapi.json" => {
-                    Access::Reader
-                }
+                "/v1/ready" | "/v1/networks" | "/v1/paths" | "/v1/services"
+                | "/v1/openapi.json" => Access::Reader,
                 path if path == "/v1/cni" || path.starts_with("/v1/endpoints/") => Access::Root,
                 _ => Access::Operator,
             };

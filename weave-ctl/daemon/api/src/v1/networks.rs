@@ -3,7 +3,8 @@
 use std::sync::Arc;
 
 use weave_api_types::v1::networks::{
-    CreateNetwork, CreatedNetwork, ListNetworks, NetworkInfo, NetworkList, ReleaseNetwork, RemoveNetwork,
+    CreateNetwork, CreatedNetwork, ListNetworks, NetworkInfo, NetworkList, ReleaseNetwork,
+    RemoveNetwork,
 };
 use weave_api_types::v1::{Done, Error};
 use weave_types::network::{GatewayChoice, Holder, NetworkSpec};
@@ -14,7 +15,9 @@ use super::rejected;
 pub(super) async fn list(host: Arc<Host>, _: ListNetworks) -> Result<NetworkList, Error> {
     host.node.started().await?;
     let table = host.node.networks();
-    let mut networks = vec![NetworkInfo::of_default(host.endpoints.settings().default_subnet)];
+    let mut networks = vec![NetworkInfo::of_default(
+        host.endpoints.settings().default_subnet,
+    )];
     networks.extend(table.all().iter().map(NetworkInfo::from));
     Ok(NetworkList {
         pool: table.pool(),
@@ -22,7 +25,10 @@ pub(super) async fn list(host: Arc<Host>, _: ListNetworks) -> Result<NetworkList
     })
 }
 
-pub(super) async fn create(host: Arc<Host>, request: CreateNetwork) -> Result<CreatedNetwork, Error> {
+pub(super) async fn create(
+    host: Arc<Host>,
+    request: CreateNetwork,
+) -> Result<CreatedNetwork, Error> {
     let CreateNetwork {
         name,
         subnet,
@@ -51,7 +57,9 @@ pub(super) async fn create(host: Arc<Host>, request: CreateNetwork) -> Result<Cr
     let settings = host.endpoints.settings();
     let bridge = host.endpoints.netlink().link(&settings.bridge).await;
     let bridge = bridge.map_err(|error| rejected(error.to_string()))?;
-    let ipv6_subnet = settings.ipv6.and_then(|range| range.implied(network.subnet));
+    let ipv6_subnet = settings
+        .ipv6
+        .and_then(|range| range.implied(network.subnet));
 
     Ok(CreatedNetwork {
         network: entry.into(),

@@ -25,7 +25,10 @@ async fn view(host: &Host) -> Result<Box<PolicyView>, Error> {
 pub(super) async fn apply(host: Arc<Host>, request: ApplyPolicies) -> Result<PolicyChange, Error> {
     let mut documents = Vec::from_iter(parse(&request.files)?.into_values());
     if request.audit {
-        documents = documents.into_iter().map(Document::into_audit_mode).collect();
+        documents = documents
+            .into_iter()
+            .map(Document::into_audit_mode)
+            .collect();
     }
     let before = view(&host).await?.world;
     let describe = |document| explain::describe_applied(&before, document);
@@ -35,17 +38,22 @@ pub(super) async fn apply(host: Arc<Host>, request: ApplyPolicies) -> Result<Pol
     Ok(PolicyChange { applied, ..saved })
 }
 
-pub(super) async fn delete(host: Arc<Host>, request: DeletePolicies) -> Result<PolicyChange, Error> {
+pub(super) async fn delete(
+    host: Arc<Host>,
+    request: DeletePolicies,
+) -> Result<PolicyChange, Error> {
     let mut names = request.names;
     names.extend(parse(&request.files)?.keys().map(DocumentId::full_path));
     let view = view(&host).await?;
     let find = |name: &String| {
-        explain::find_document(view.sources.keys(), name).map_err(|why| {
-            match explain::find_document(view.of_cluster.iter(), name) {
-                Ok(id) => rejected(format!("{id} belongs to Kubernetes: delete it with kubectl")),
+        explain::find_document(view.sources.keys(), name).map_err(
+            |why| match explain::find_document(view.of_cluster.iter(), name) {
+                Ok(id) => rejected(format!(
+                    "{id} belongs to Kubernetes: delete it with kubectl"
+                )),
                 Err(_) => rejected(why),
-            }
-        })
+            },
+        )
     };
     let ids = names.iter().map(find).collect::<Result<BTreeSet<_>, _>>()?;
     let deleted = ids.iter().map(Into::into).collect();
@@ -71,7 +79,12 @@ async fn save(host: &Host, mut warnings: Vec<String>) -> Result<PolicyChange, Er
 pub(super) async fn list(host: Arc<Host>, _: ListPolicies) -> Result<PolicyList, Error> {
     let view = view(&host).await?;
     let report = host.node.report(Detail::Metrics).await?;
-    let report = host.kernel.complete(report).await?.policy.unwrap_or_default();
+    let report = host
+        .kernel
+        .complete(report)
+        .await?
+        .policy
+        .unwrap_or_default();
     let mut denied: BTreeMap<&str, u64> = BTreeMap::new();
     for rule in &report.usage.denied {
         *denied.entry(&rule.document).or_default() += rule.packets;
@@ -100,7 +113,10 @@ pub(super) async fn show(host: Arc<Host>, request: ShowRules) -> Result<Containe
     explain::show(&view(&host).await?.world, &request.container).map_err(rejected)
 }
 
-pub(super) async fn check(host: Arc<Host>, request: CheckConnection) -> Result<ConnectionVerdict, Error> {
+pub(super) async fn check(
+    host: Arc<Host>,
+    request: CheckConnection,
+) -> Result<ConnectionVerdict, Error> {
     Ok(host.inspector.check(request).await?)
 }
 

@@ -17,8 +17,8 @@ use weave_client::output::note;
 
 use super::forward;
 use super::protocol::{
-    Departure, Deployment, HostPlan, RESPONSE_PREFIX, Relations, Request, Response, ServiceChange, Upload,
-    VERSION,
+    Departure, Deployment, HostPlan, RESPONSE_PREFIX, Relations, Request, Response, ServiceChange,
+    Upload, VERSION,
 };
 use super::services::{self, Goal, LocalService};
 use super::sync::{self, FileChanges, Manifest};
@@ -26,7 +26,9 @@ use crate::program::{ALL_PROFILES, Compose};
 use crate::project::{Project, Services, join, quoted};
 use crate::saved::{self, SavedProject};
 use crate::setup::Inspection;
-use crate::{Env, Failure, Outcome, Selection, SetupRequest, cannot_change, checksum, engine, setup};
+use crate::{
+    Env, Failure, Outcome, Selection, SetupRequest, cannot_change, checksum, engine, setup,
+};
 
 /// Time without a heartbeat after which the client counts as gone.
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -93,7 +95,8 @@ pub(super) fn is_deployed_copy(
 ) -> Result<bool, Failure> {
     let state = DeployedState::read(project)?;
 
-    Ok(state.directory.as_deref() == Some(directory) && sync::has_created(&state.manifest, definitions))
+    Ok(state.directory.as_deref() == Some(directory)
+        && sync::has_created(&state.manifest, definitions))
 }
 
 /// Answers the requests of `weave compose up` for a project on standard input, until that ends.
@@ -217,7 +220,9 @@ async fn lock(project: &str) -> Result<File, Failure> {
     let file = File::open(&directory).map_err(cannot_change(&directory))?;
 
     if file.try_lock().is_err() {
-        note(&format!("Waiting for another command that works on {project}"));
+        note(&format!(
+            "Waiting for another command that works on {project}"
+        ));
 
         while let Err(error) = file.try_lock() {
             if let fs::TryLockError::Error(error) = error {
@@ -262,19 +267,21 @@ impl Agent<'_> {
             (Ok(Request::Check(deployment)), _) if self.lock.is_some() => {
                 Ok(json!(self.check(*deployment).await?))
             }
-            (Ok(Request::RemoveNetworks), Some(checked)) => {
-                Ok(json!(checked.inspection.remove_old_networks(self.env).await?))
-            }
+            (Ok(Request::RemoveNetworks), Some(checked)) => Ok(json!(
+                checked.inspection.remove_old_networks(self.env).await?
+            )),
             (Ok(Request::Install), Some(checked)) => Ok(json!(self.install(checked).await?)),
             (Ok(Request::Start { service }), Some(checked)) => {
                 let is_fresh = self.start(checked, &service).await?;
                 self.fresh.extend(is_fresh.then_some(service));
                 Ok(json!(is_fresh))
             }
-            (Ok(Request::Await { service, probation }), Some(checked)) => {
-                Ok(json!(self.await_service(checked, &service, probation).await?))
+            (Ok(Request::Await { service, probation }), Some(checked)) => Ok(json!(
+                self.await_service(checked, &service, probation).await?
+            )),
+            (Ok(Request::Remove { service }), Some(_)) => {
+                Ok(json!(self.service(&service).remove().await?))
             }
-            (Ok(Request::Remove { service }), Some(_)) => Ok(json!(self.service(&service).remove().await?)),
             _ => bail!("weave has another version there than here. Install the same on both."),
         }
     }
@@ -294,7 +301,11 @@ impl Agent<'_> {
         };
 
         let files = FileChanges::new(&directory, &deployment.upload, &state.manifest)?;
-        if let Some(path) = files.kept.intersection(&deployment.upload.definitions).next() {
+        if let Some(path) = files
+            .kept
+            .intersection(&deployment.upload.definitions)
+            .next()
+        {
             bail!(
                 "{} differs from yours, and no deployment has written it. Move it away on that host.",
                 directory.join(path).display()
@@ -397,12 +408,18 @@ struct Preview<'a> {
 
 impl Preview<'_> {
     fn with_real_paths(&self, text: &str) -> String {
-        text.replace(&*self.stage.to_string_lossy(), &self.directory.to_string_lossy())
+        text.replace(
+            &*self.stage.to_string_lossy(),
+            &self.directory.to_string_lossy(),
+        )
     }
 
     /// Returns a path from the project's directory; `None` if it leads elsewhere.
     fn relative(&self, path: &str) -> Option<PathBuf> {
-        Path::new(path).strip_prefix(self.stage).ok().map(Path::to_owned)
+        Path::new(path)
+            .strip_prefix(self.stage)
+            .ok()
+            .map(Path::to_owned)
     }
 
     async fn check(
@@ -521,12 +538,17 @@ impl Preview<'_> {
 
     /// Fails if the host lacks one of these files, which the deploying machine has but doesn't copy.
     fn check_present(&self, mut paths: BTreeSet<PathBuf>, deployment: &Deployment) -> Outcome {
-        paths.retain(|path| sync::is_untracked(&deployment.upload, path) && !self.stage.join(path).exists());
+        paths.retain(|path| {
+            sync::is_untracked(&deployment.upload, path) && !self.stage.join(path).exists()
+        });
         if paths.is_empty() {
             return Ok(());
         }
 
-        let names: Vec<String> = paths.iter().map(|path| quoted(&path.to_string_lossy())).collect();
+        let names: Vec<String> = paths
+            .iter()
+            .map(|path| quoted(&path.to_string_lossy()))
+            .collect();
         bail!(
             "The host lacks {}, which Git doesn't track. Put each into {} there, or add it to Git.",
             names.join(", "),
@@ -536,7 +558,12 @@ impl Preview<'_> {
 
     /// Without Git, a writable directory may hold the data of a local run. That must not mix with a host's data, or spread to
     /// the hosts of other services.
-    fn leave_out_data(&self, inspection: &Inspection, files: &mut FileChanges, manifest: &Manifest) {
+    fn leave_out_data(
+        &self,
+        inspection: &Inspection,
+        files: &mut FileChanges,
+        manifest: &Manifest,
+    ) {
         let project = &inspection.project;
         let local_mounts = inspection
             .placement
@@ -559,8 +586,8 @@ impl Preview<'_> {
             }
             files.preserve(&path);
 
-            let is_wanted =
-                used_here.contains(mount.path) && !sync::has_own_files(self.directory, &path, manifest);
+            let is_wanted = used_here.contains(mount.path)
+                && !sync::has_own_files(self.directory, &path, manifest);
             if Path::new(mount.path).is_dir() && !is_wanted {
                 files.leave_out(&path);
             }
@@ -627,17 +654,19 @@ impl Preview<'_> {
         }
 
         for (name, new) in inputs {
-            let change = if containers.iter().all(|container| container.service != *name) {
-                ServiceChange::Create
-            } else if state
-                .services
-                .get(name)
-                .is_some_and(|old| old.settings == new.settings && !new.has_other_files_than(old))
-            {
-                ServiceChange::Keep
-            } else {
-                ServiceChange::Update
-            };
+            let change =
+                if containers
+                    .iter()
+                    .all(|container| container.service != *name)
+                {
+                    ServiceChange::Create
+                } else if state.services.get(name).is_some_and(|old| {
+                    old.settings == new.settings && !new.has_other_files_than(old)
+                }) {
+                    ServiceChange::Keep
+                } else {
+                    ServiceChange::Update
+                };
             plan.services.insert(name.clone(), change);
         }
 
@@ -656,7 +685,9 @@ impl Preview<'_> {
 fn home_directory() -> Result<PathBuf, Failure> {
     let home = std::env::home_dir().and_then(|home| home.canonicalize().ok());
 
-    home.ok_or_else(|| failure!("Your user has no home directory there, in which the project could be."))
+    home.ok_or_else(|| {
+        failure!("Your user has no home directory there, in which the project could be.")
+    })
 }
 
 fn enter(directory: &Path) -> Outcome {

@@ -134,8 +134,9 @@ impl Checkout {
                 );
             }
 
-            let content = fs::read(&file)
-                .map_err(|error| failure!("Cannot read {}: {error}", quoted(&path.to_string_lossy())))?;
+            let content = fs::read(&file).map_err(|error| {
+                failure!("Cannot read {}: {error}", quoted(&path.to_string_lossy()))
+            })?;
             let uploaded = UploadedFile {
                 mode: metadata.permissions().mode() & 0o777,
                 content: BASE64.encode(&dotenv::users_part(content)),
@@ -156,7 +157,9 @@ impl Checkout {
             "--no-empty-directory",
             "--exclude-standard",
         ]);
-        new.retain(|path| !definitions.contains(path) && !files::is_generated(&self.root.join(path)));
+        new.retain(|path| {
+            !definitions.contains(path) && !files::is_generated(&self.root.join(path))
+        });
 
         let shown: Vec<String> = new
             .iter()
@@ -164,7 +167,11 @@ impl Checkout {
             .map(|path| quoted(&path.to_string_lossy()))
             .collect();
         if !shown.is_empty() {
-            let more = if new.len() > MAX_SHOWN { " and more" } else { "" };
+            let more = if new.len() > MAX_SHOWN {
+                " and more"
+            } else {
+                ""
+            };
             note(&format!(
                 "NOTE: not copied without 'git add': {}{more}",
                 shown.join(", ")
@@ -215,7 +222,11 @@ impl Checkout {
 
 /// Collects all files below `directory`, which is relative to `root`. What the user cannot list is a container's data.
 fn list_files(root: &Path, directory: &Path, found: &mut BTreeSet<PathBuf>) {
-    for entry in fs::read_dir(root.join(directory)).into_iter().flatten().flatten() {
+    for entry in fs::read_dir(root.join(directory))
+        .into_iter()
+        .flatten()
+        .flatten()
+    {
         let path = directory.join(entry.file_name());
 
         if !entry.file_type().is_ok_and(|kind| kind.is_dir()) {
@@ -229,17 +240,25 @@ fn list_files(root: &Path, directory: &Path, found: &mut BTreeSet<PathBuf>) {
 /// Finds the name by Compose's rules: the option, the variable, the last file's `name`, or the directory.
 fn project_name(selection: &Selection, sources: &[PathBuf]) -> Result<String, Failure> {
     let in_files = sources.iter().rev().find_map(|file| {
-        let document: NamedDocument = serde_saphyr::from_str(&read_project_file(file).ok()?).ok()?;
+        let document: NamedDocument =
+            serde_saphyr::from_str(&read_project_file(file).ok()?).ok()?;
         document.name
     });
 
     let given = selection.name.clone();
-    if let Some(name) = given.or(selection.variable("COMPOSE_PROJECT_NAME")).or(in_files) {
+    if let Some(name) = given
+        .or(selection.variable("COMPOSE_PROJECT_NAME"))
+        .or(in_files)
+    {
         return Ok(name);
     }
 
     let beside_main = sources.first().map(|main| main.with_file_name("."));
-    let directory = selection.directory.clone().or(beside_main).unwrap_or_default();
+    let directory = selection
+        .directory
+        .clone()
+        .or(beside_main)
+        .unwrap_or_default();
     let directory = directory.canonicalize().map_err(Failure::error)?;
 
     let mut name = directory

@@ -26,7 +26,12 @@ pub(super) enum Terminal {
 }
 
 /// Returns the command that runs the agent for a project on a host. With `arguments`, the agent runs Compose once.
-pub(super) fn agent_command(host: &str, project: &str, arguments: &[String], terminal: Terminal) -> Command {
+pub(super) fn agent_command(
+    host: &str,
+    project: &str,
+    arguments: &[String],
+    terminal: Terminal,
+) -> Command {
     let mut words = vec!["compose", "agent", project, "--"];
     words.extend(arguments.iter().map(String::as_str));
 

@@ -208,7 +208,8 @@ fn merge_logs(project: &str, calls: &[Call]) -> Outcome {
     thread::scope(|scope| {
         let mut threads = Vec::new();
         for call in calls {
-            threads.push(scope.spawn(move || report([follow_logs(project, call, width)].into_iter())));
+            threads
+                .push(scope.spawn(move || report([follow_logs(project, call, width)].into_iter())));
         }
 
         report(

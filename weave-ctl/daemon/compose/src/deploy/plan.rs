@@ -39,7 +39,12 @@ pub(super) fn steps(plans: &[HostPlan]) -> Vec<Step> {
 }
 
 /// Returns a step for each service, on its host with this number. Hosts count from 0.
-fn steps_of_replica(plans: &[HostPlan], services: &Services, replica: usize, action: Action) -> Vec<Step> {
+fn steps_of_replica(
+    plans: &[HostPlan],
+    services: &Services,
+    replica: usize,
+    action: Action,
+) -> Vec<Step> {
     let mut steps = Vec::new();
 
     for service in services {
@@ -62,7 +67,11 @@ fn removals(plans: &[HostPlan], time: Departure) -> Vec<Step> {
     let mut steps = Vec::new();
 
     for (host, plan) in plans.iter().enumerate() {
-        for (service, _) in plan.leaving.iter().filter(|(_, departure)| **departure == time) {
+        for (service, _) in plan
+            .leaving
+            .iter()
+            .filter(|(_, departure)| **departure == time)
+        {
             steps.push(Step {
                 action: Action::Remove,
                 service: service.clone(),
@@ -75,7 +84,10 @@ fn removals(plans: &[HostPlan], time: Departure) -> Vec<Step> {
 }
 
 fn relations(plans: &[HostPlan]) -> BTreeMap<String, Relations> {
-    plans.iter().flat_map(|plan| plan.relations.clone()).collect()
+    plans
+        .iter()
+        .flat_map(|plan| plan.relations.clone())
+        .collect()
 }
 
 /// Groups services so that each depends only on those of earlier groups. Compose has refused any cycle.
@@ -105,7 +117,10 @@ pub(super) fn describe(plan: &HostPlan) -> String {
     match plan.changed_files {
         0 => {}
         1 => parts.push(format!("change 1 file in {}", plan.directory.display())),
-        count => parts.push(format!("change {count} files in {}", plan.directory.display())),
+        count => parts.push(format!(
+            "change {count} files in {}",
+            plan.directory.display()
+        )),
     }
 
     for (verb, kind) in [
@@ -191,7 +206,10 @@ pub(super) fn stale_clients(plans: &[HostPlan], progress: &Progress) -> Vec<Stal
 
         let mut clients = own.clients.clone();
         clients.retain(|name| {
-            let is_running = progress.addresses.get(name).is_some_and(|all| !all.is_empty());
+            let is_running = progress
+                .addresses
+                .get(name)
+                .is_some_and(|all| !all.is_empty());
             is_running && !later.contains(&name)
         });
 
@@ -237,7 +255,11 @@ mod tests {
     #[test]
     fn services_start_after_their_dependencies_and_leave_when_that_is_safe() {
         let mut plans = [host("app edge"), host("app db"), host("")];
-        plans[2].leaving = [("app".into(), Departure::Last), ("db".into(), Departure::First)].into();
+        plans[2].leaving = [
+            ("app".into(), Departure::Last),
+            ("db".into(), Departure::First),
+        ]
+        .into();
 
         let steps = steps(&plans);
         let texts = steps

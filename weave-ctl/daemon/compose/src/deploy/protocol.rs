@@ -31,7 +31,10 @@ pub(super) enum Request {
     Start { service: String },
     /// Waits until a started service is ready. A new container must then last for `probation`. The response is the set of
     /// its addresses.
-    Await { service: String, probation: Duration },
+    Await {
+        service: String,
+        probation: Duration,
+    },
     /// Removes the containers of a service. The response is `()`.
     Remove { service: String },
 }

@@ -41,11 +41,17 @@ impl LocalService<'_> {
         run(command, io::stderr().into()).await?;
 
         let after = self.containers().await?;
-        Ok(after.iter().any(|new| before.iter().all(|old| old.id != new.id)))
+        Ok(after
+            .iter()
+            .any(|new| before.iter().all(|old| old.id != new.id)))
     }
 
     /// Waits for the goal, and then watches the containers for `probation`. Returns their addresses.
-    pub async fn await_goal(&self, goal: Goal, probation: Duration) -> Result<BTreeSet<String>, Failure> {
+    pub async fn await_goal(
+        &self,
+        goal: Goal,
+        probation: Duration,
+    ) -> Result<BTreeSet<String>, Failure> {
         let containers = self.wait_for(goal).await?;
 
         if goal == Goal::Ready {
@@ -78,7 +84,11 @@ impl LocalService<'_> {
         }
     }
 
-    fn check_no_restart(&self, earlier: &[ServiceContainer], later: &[ServiceContainer]) -> Outcome {
+    fn check_no_restart(
+        &self,
+        earlier: &[ServiceContainer],
+        later: &[ServiceContainer],
+    ) -> Outcome {
         for container in later {
             if earlier
                 .iter()
@@ -105,7 +115,9 @@ impl LocalService<'_> {
             ContainerState::Exited(0) => return Ok(true),
             ContainerState::Starting => return Ok(false),
             ContainerState::Healthy => return Ok(goal == Goal::Ready),
-            ContainerState::Running => return Ok(goal == Goal::Ready && container.uptime >= MIN_UPTIME),
+            ContainerState::Running => {
+                return Ok(goal == Goal::Ready && container.uptime >= MIN_UPTIME);
+            }
             ContainerState::Exited(status) => format!("has exited with status {status}"),
             ContainerState::Unhealthy => "is unhealthy".to_owned(),
             ContainerState::Restarting => "keeps restarting".to_owned(),

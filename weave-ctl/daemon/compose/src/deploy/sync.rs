@@ -93,7 +93,10 @@ impl FileChanges {
         };
 
         for (path, uploaded) in &upload.files {
-            if !path.components().all(|part| matches!(part, Component::Normal(_))) {
+            if !path
+                .components()
+                .all(|part| matches!(part, Component::Normal(_)))
+            {
                 bail!(
                     "{} is not a path in the project.",
                     quoted(&path.to_string_lossy())
@@ -125,7 +128,9 @@ impl FileChanges {
 
         let is_replaceable = match &present {
             Present::Nothing => true,
-            Present::File(old) => *old == hash || managed.is_some_and(|managed| managed.hashes.contains(old)),
+            Present::File(old) => {
+                *old == hash || managed.is_some_and(|managed| managed.hashes.contains(old))
+            }
             Present::Other => false,
         };
         if !is_replaceable {
@@ -137,7 +142,8 @@ impl FileChanges {
             mode,
             content,
             needs_writing: present != Present::File(hash.clone()),
-            is_created: present == Present::Nothing || managed.is_some_and(|managed| managed.is_created),
+            is_created: present == Present::Nothing
+                || managed.is_some_and(|managed| managed.is_created),
             hash,
         };
         self.files.insert(path.to_owned(), file);
@@ -145,7 +151,11 @@ impl FileChanges {
 
     /// Returns the number of files that will be written or deleted.
     pub fn count(&self) -> usize {
-        self.files.values().filter(|file| file.needs_writing).count() + self.deleted.len()
+        self.files
+            .values()
+            .filter(|file| file.needs_writing)
+            .count()
+            + self.deleted.len()
     }
 
     /// Leaves out the files below a directory of the project.
@@ -178,7 +188,10 @@ impl FileChanges {
         }
 
         for directory in directories {
-            for entry in fs::read_dir(self.directory.join(directory)).into_iter().flatten() {
+            for entry in fs::read_dir(self.directory.join(directory))
+                .into_iter()
+                .flatten()
+            {
                 let path = directory.join(entry?.file_name());
 
                 if !self.deleted.contains(&path) && !stage.join(&path).exists() {
@@ -285,9 +298,13 @@ mod tests {
 
         for (path, text) in files {
             let content = BASE64.encode(text.as_bytes());
-            upload
-                .files
-                .insert(path.into(), UploadedFile { mode: 0o644, content });
+            upload.files.insert(
+                path.into(),
+                UploadedFile {
+                    mode: 0o644,
+                    content,
+                },
+            );
         }
 
         FileChanges::new(directory, &upload, manifest).unwrap()

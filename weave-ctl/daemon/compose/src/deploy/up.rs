@@ -63,7 +63,10 @@ pub fn up(selection: &Selection, new_volumes: &Services, is_dry_run: bool) -> Ou
 }
 
 /// Locks the project on all hosts, and has each of them try it.
-fn check(checkout: &Checkout, new_volumes: &Services) -> Result<(Vec<Connection>, Vec<HostPlan>), Failure> {
+fn check(
+    checkout: &Checkout,
+    new_volumes: &Services,
+) -> Result<(Vec<Connection>, Vec<HostPlan>), Failure> {
     let selection = checkout.remote_selection()?;
     let upload = checkout.upload()?;
 
@@ -132,7 +135,8 @@ impl Rollout {
 
             let mut later = steps.iter().skip(position + 1);
             let interrupts_replica = later.any(|next| {
-                next.service == step.service && plans[next.host].addresses.contains_key(&next.service)
+                next.service == step.service
+                    && plans[next.host].addresses.contains_key(&next.service)
             });
             self.take(
                 step,
@@ -161,7 +165,8 @@ impl Rollout {
         connection.call::<()>(&Request::Install)?;
 
         if plan.changed_files > 0 {
-            self.changes.push(format!("copied files to {}", connection.host));
+            self.changes
+                .push(format!("copied files to {}", connection.host));
         }
 
         Ok(())
@@ -188,7 +193,8 @@ impl Rollout {
                 }
             }
             Action::Await => {
-                let addresses: BTreeSet<String> = connection.call(&Request::Await { service, probation })?;
+                let addresses: BTreeSet<String> =
+                    connection.call(&Request::Await { service, probation })?;
 
                 self.progress
                     .addresses

@@ -33,28 +33,42 @@ impl Shared {
     /// Dials a target. `names` are the configured peers at this address, as the user wrote them. Host names are looked up
     /// first, and an address that none of them has any more is not dialled.
     #[tracing::instrument(skip_all, fields(address = %target))]
-    pub(super) async fn dial(self: Arc<Self>, target: SocketAddr, names: Vec<String>, effort: Effort) {
+    pub(super) async fn dial(
+        self: Arc<Self>,
+        target: SocketAddr,
+        names: Vec<String>,
+        effort: Effort,
+    ) {
         if effort == Effort::Brief {
             // A lookup would cost more than the attempt.
-            return self.send(self.connect(target, Dialler::Tcp(effort)).await).await;
+            return self
+                .send(self.connect(target, Dialler::Tcp(effort)).await)
+                .await;
         }
         let mut moved = 0;
         for text in &names {
-            if let Some(peer) = peer_names::resolve_again(text, target, self.port, self.host).await {
+            if let Some(peer) = peer_names::resolve_again(text, target, self.port, self.host).await
+            {
                 tracing::info!(name = %text, new = %peer.addr.ip(), "a peer's host name has a new address");
                 moved += 1;
                 self.send(MeshInput::Resolved(peer)).await;
             }
         }
         if moved > 0 && moved == names.len() {
-            let error = ConnectionError::other(format!("{} has another address now", names.join(", ")));
+            let error =
+                ConnectionError::other(format!("{} has another address now", names.join(", ")));
             return self.send(dial_failed(target, error, Stage::Connect)).await;
         }
-        self.send(self.connect(target, Dialler::Tcp(effort)).await).await;
+        self.send(self.connect(target, Dialler::Tcp(effort)).await)
+            .await;
     }
 
     #[tracing::instrument(skip_all, fields(address = %target))]
-    pub(super) async fn dial_udp(self: Arc<Self>, target: SocketAddr, endpoint: Option<Arc<Endpoint>>) {
+    pub(super) async fn dial_udp(
+        self: Arc<Self>,
+        target: SocketAddr,
+        endpoint: Option<Arc<Endpoint>>,
+    ) {
         if let Some(endpoint) = &endpoint {
             match self.connect(target, Dialler::Udp(endpoint)).await {
                 Event::Mesh(MeshInput::DialFailed { error, .. }, _) => {
@@ -102,9 +116,13 @@ impl Shared {
             .await
             {
                 Ok(done) => return Event::Connected(Box::new(done), Some(target), ours.conn_id),
-                Err(HandshakeFailure::Password { .. }) if previous.is_some() => password = previous.take(),
+                Err(HandshakeFailure::Password { .. }) if previous.is_some() => {
+                    password = previous.take()
+                }
                 Err(HandshakeFailure::Unwelcome(..)) if is_moving => credentials = None,
-                Err(error) => return dial_failed(target, self.explain(error).await, Stage::Handshake),
+                Err(error) => {
+                    return dial_failed(target, self.explain(error).await, Stage::Handshake);
+                }
             }
         }
     }

@@ -57,7 +57,8 @@ mod tests {
 
     #[test]
     fn the_variable_takes_the_arguments_of_expose() -> Result<()> {
-        let parsed = |text: &str| parse(&Vec::from_iter(text.split_whitespace().map(str::to_owned)));
+        let parsed =
+            |text: &str| parse(&Vec::from_iter(text.split_whitespace().map(str::to_owned)));
         assert_eq!(parsed("")?, (vec![Wanted::Any(None)], Masquerade::On));
         let both = vec![Wanted::Any(None), Wanted::Exact("10.8.0.1/24".parse()?)];
         assert_eq!(

@@ -43,7 +43,9 @@ pub(super) async fn wait_joined(
             let why = match api.other_ready_node(node).await {
                 Ok(None) => return,
                 Ok(Some(other)) => {
-                    format!("this node reaches no other, although {other} is up: see 'weave doctor'")
+                    format!(
+                        "this node reaches no other, although {other} is up: see 'weave doctor'"
+                    )
                 }
                 Err(error) => format!("this node reaches no other: {}", cause(&error)),
             };

@@ -26,7 +26,10 @@ pub(super) async fn publish(api: &Api, name: &str) {
             password,
             encrypts: true,
         };
-        retry("share the new password", || api.share(|_| Some(shared.clone()))).await;
+        retry("share the new password", || {
+            api.share(|_| Some(shared.clone()))
+        })
+        .await;
     }
 }
 

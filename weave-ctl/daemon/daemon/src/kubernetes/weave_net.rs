@@ -23,7 +23,11 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 ///
 /// # Errors
 /// If the API server doesn't answer, or the kernel refuses a limit.
-pub(super) async fn limit_inherited_pods(api: &Api, node: &str, endpoints: &Endpoints) -> Result<()> {
+pub(super) async fn limit_inherited_pods(
+    api: &Api,
+    node: &str,
+    endpoints: &Endpoints,
+) -> Result<()> {
     let inherited = endpoints
         .records(|record| record.runtime == Runtime::Unknown)
         .await;
@@ -99,7 +103,9 @@ impl Takeover<'_> {
     /// Returns the reason why the kernel doesn't enforce the current policies yet.
     async fn obstacle(&self) -> Result<Option<String>, RequestError> {
         if !self.node.has_synced_policies().await? {
-            return Ok(Some("the API server has not listed the policies yet".to_owned()));
+            return Ok(Some(
+                "the API server has not listed the policies yet".to_owned(),
+            ));
         }
 
         // The warnings are ignored, because they are also about other nodes. The report has this node's own result.

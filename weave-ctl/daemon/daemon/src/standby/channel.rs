@@ -115,11 +115,17 @@ impl Channel {
         (pid > 0).then_some(Pid::from_raw(pid))
     }
 
-    pub(super) fn send(&self, message: &impl Serialize, socket: Option<&OwnedFd>) -> io::Result<()> {
+    pub(super) fn send(
+        &self,
+        message: &impl Serialize,
+        socket: Option<&OwnedFd>,
+    ) -> io::Result<()> {
         let text = serde_json::to_vec(message)?;
         let data = [IoSlice::new(&text)];
         let descriptor = socket.map(|socket| [socket.as_raw_fd()]);
-        let rights = descriptor.as_ref().map(|one| ControlMessage::ScmRights(one));
+        let rights = descriptor
+            .as_ref()
+            .map(|one| ControlMessage::ScmRights(one));
         loop {
             match sendmsg::<()>(
                 self.0.as_raw_fd(),
@@ -141,10 +147,11 @@ impl Channel {
         loop {
             let mut data = [IoSliceMut::new(&mut text)];
             let flags = MsgFlags::MSG_CMSG_CLOEXEC;
-            let received = match recvmsg::<()>(self.0.as_raw_fd(), &mut data, Some(&mut control), flags) {
-                Err(Errno::EINTR) => continue,
-                received => received?,
-            };
+            let received =
+                match recvmsg::<()>(self.0.as_raw_fd(), &mut data, Some(&mut control), flags) {
+                    Err(Errno::EINTR) => continue,
+                    received => received?,
+                };
             let mut socket = None;
             // Without a free descriptor, the message arrives without its socket.
             for message in received.cmsgs().into_iter().flatten() {

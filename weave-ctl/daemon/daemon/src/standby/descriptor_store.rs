@@ -45,7 +45,10 @@ pub(super) fn add(key: &Key, socket: &OwnedFd) {
 }
 
 pub(super) fn remove(key: &Key) {
-    if let Err(error) = sd_notify::notify(&[NotifyState::FdStoreRemove, NotifyState::FdName(&encode(key))]) {
+    if let Err(error) = sd_notify::notify(&[
+        NotifyState::FdStoreRemove,
+        NotifyState::FdName(&encode(key)),
+    ]) {
         tracing::warn!(%error, "cannot remove a socket from systemd's store");
     }
 }

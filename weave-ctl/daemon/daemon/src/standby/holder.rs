@@ -214,7 +214,11 @@ impl Held {
         if dns.is_none() && matches!(key, Key::Tcp(_) | Key::Unix(_)) {
             return self.refuse_connections();
         }
-        if self.responder.as_ref().is_some_and(|stop| !stop.is_closed()) {
+        if self
+            .responder
+            .as_ref()
+            .is_some_and(|stop| !stop.is_closed())
+        {
             return;
         }
         let (stop, stopped) = oneshot::channel();

@@ -58,7 +58,10 @@ impl Drop for Serving {
 impl Link {
     /// Returns the link, and a blocking function that takes over the sockets of the standby process, or starts one.
     /// If that function is dropped, the link does nothing, as in a container, which no process can outlive.
-    pub(crate) fn new(paths: Paths, is_supervised: bool) -> (Self, impl FnOnce() -> io::Result<()>) {
+    pub(crate) fn new(
+        paths: Paths,
+        is_supervised: bool,
+    ) -> (Self, impl FnOnce() -> io::Result<()>) {
         let (events, inbox) = mpsc::channel();
         let (failure_sender, failure) = watch::channel(None);
         let mut mirror = Mirror {
@@ -73,7 +76,9 @@ impl Link {
         };
         let changes = events.clone();
         let connect = move || {
-            weave_sockets::enable(mirror.connect(), move || drop(changes.send(Event::TableChanged)));
+            weave_sockets::enable(mirror.connect(), move || {
+                drop(changes.send(Event::TableChanged))
+            });
             let thread = std::thread::Builder::new().name("standby".to_owned());
             thread.spawn(move || mirror.run(&inbox)).map(drop)
         };
@@ -91,7 +96,8 @@ impl Link {
 
     /// Waits until the standby process has stopped answering in the daemon's place.
     pub(crate) async fn start_serving(&self) -> Serving {
-        self.send_and_wait(|done| Event::StartedServing { done }).await;
+        self.send_and_wait(|done| Event::StartedServing { done })
+            .await;
         Serving(self.events.clone())
     }
 
@@ -191,7 +197,9 @@ impl Mirror {
                     tracing::info!("upgrading the standby process")
                 }
                 Ok(()) => return,
-                Err(error) => tracing::warn!(%error, "the standby process does not answer, and is replaced"),
+                Err(error) => {
+                    tracing::warn!(%error, "the standby process does not answer, and is replaced")
+                }
             }
         } else if Instant::now() < self.next_attempt {
             return;
@@ -214,7 +222,8 @@ impl Mirror {
 
     /// Connects to the running standby process, or to a new one.
     fn open_channel(&self) -> io::Result<Channel> {
-        super::wait_for_start(&self.paths.run_dir, || !self.is_service).or_else(|_| super::start(&self.paths))
+        super::wait_for_start(&self.paths.run_dir, || !self.is_service)
+            .or_else(|_| super::start(&self.paths))
     }
 
     /// Greets the standby process, or its successor if it doesn't answer. Returns its sockets.
@@ -269,7 +278,13 @@ impl Mirror {
                     connection.mirrored.insert(key.clone(), Mirrored::default());
                     sockets.extend(socket.map(|socket| (key, socket)));
                 }
-                (Reply::Welcome { program, is_service }, _) => {
+                (
+                    Reply::Welcome {
+                        program,
+                        is_service,
+                    },
+                    _,
+                ) => {
                     connection.is_outdated = program != FileId::of_this_program();
                     self.is_service = is_service;
                     return Ok(sockets);
@@ -312,7 +327,10 @@ impl Connection {
 
     fn send_changes(&mut self, is_serving: bool) -> io::Result<()> {
         let table = weave_sockets::snapshot();
-        for (key, _) in self.mirrored.extract_if(.., |key, _| !table.contains_key(key)) {
+        for (key, _) in self
+            .mirrored
+            .extract_if(.., |key, _| !table.contains_key(key))
+        {
             self.channel.send(&Request::Release(key), None)?;
         }
         for (key, entry) in table {

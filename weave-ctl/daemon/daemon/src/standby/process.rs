@@ -68,8 +68,8 @@ pub fn run(paths: Paths, plugin_dir: &Path) -> anyhow::Result<()> {
     let run_dir = &standby.paths.run_dir;
     std::fs::create_dir_all(run_dir)?;
     STANDBY.write_pid_file(run_dir, std::process::id())?;
-    let listener =
-        channel::listen(run_dir).with_context(|| format!("cannot listen in {}", run_dir.display()))?;
+    let listener = channel::listen(run_dir)
+        .with_context(|| format!("cannot listen in {}", run_dir.display()))?;
     let address = channel::path(run_dir);
     let own_file = FileId::of(&address);
 

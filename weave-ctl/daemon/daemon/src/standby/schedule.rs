@@ -88,7 +88,9 @@ impl Daemon {
             Key::Tcp(_) | Key::Udp(..) | Key::Unix(_) if is_stopped => Duty::Close,
             Key::Tcp(_) | Key::Unix(_) if is_overdue => Duty::Answer,
             // A resolver moves on to its next server at once if this port is closed, and only root can get its queries.
-            Key::Udp(address, _) if is_overdue && matches!(address.port(), PORT | REDIRECTED_PORT) => {
+            Key::Udp(address, _)
+                if is_overdue && matches!(address.port(), PORT | REDIRECTED_PORT) =>
+            {
                 Duty::Close
             }
             _ => Duty::Hold,
@@ -109,7 +111,10 @@ mod tests {
         for daemon in [Daemon::EXPECTED, Daemon::Connected, Daemon::Stopped] {
             assert_eq!(daemon.duty(&key, Duration::from_millis(4500)), Duty::Answer);
         }
-        assert_eq!(Daemon::EXPECTED.duty(&key, Duration::from_secs(3)), Duty::Hold);
+        assert_eq!(
+            Daemon::EXPECTED.duty(&key, Duration::from_secs(3)),
+            Duty::Hold
+        );
     }
 
     #[test]

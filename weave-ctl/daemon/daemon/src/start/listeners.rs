@@ -134,12 +134,16 @@ pub(super) struct Listeners {
 }
 
 impl Listeners {
-    pub(super) async fn open(options: &LaunchOptions, conflicts: &PortConflicts) -> anyhow::Result<Self> {
+    pub(super) async fn open(
+        options: &LaunchOptions,
+        conflicts: &PortConflicts,
+    ) -> anyhow::Result<Self> {
         let weave_config::Config { host, port, .. } = *options.config;
         let address = SocketAddr::new(host.unwrap_or(Ipv6Addr::UNSPECIFIED.into()), port);
         let bind_mesh = move || async move {
-            let (listener, claim) =
-                weave_sockets::open(Key::Tcp(address), || transport::listen(host, port)?.into_std())?;
+            let (listener, claim) = weave_sockets::open(Key::Tcp(address), || {
+                transport::listen(host, port)?.into_std()
+            })?;
             Ok((TcpListener::from_std(listener)?, claim))
         };
         let mesh = conflicts.open(&address.to_string(), bind_mesh).await.with_context(|| {
@@ -177,7 +181,9 @@ impl Listeners {
                 .open_http(&options.config.status_addr, Some(&guard))
                 .await?,
             // Not guarded: metrics are often read by a Prometheus in a container.
-            conflicts.open_http(&options.config.metrics_addr, None).await?,
+            conflicts
+                .open_http(&options.config.metrics_addr, None)
+                .await?,
             reader,
         ];
         for (what, address) in [
@@ -193,12 +199,17 @@ impl Listeners {
 }
 
 /// Starts the DNS server, unless WeaveDNS is disabled. The host tells it the addresses that containers can reach.
-pub(super) fn start_dns(options: &LaunchOptions, node: &NodeHandle) -> anyhow::Result<Option<Server>> {
+pub(super) fn start_dns(
+    options: &LaunchOptions,
+    node: &NodeHandle,
+) -> anyhow::Result<Option<Server>> {
     let has_fallback = options.dns.is_some() && options.standby && !options.docker_api.is_empty();
     if !has_fallback {
         release_dns_port(&options.paths.run_dir);
     }
-    let Some(dns) = &options.dns else { return Ok(None) };
+    let Some(dns) = &options.dns else {
+        return Ok(None);
+    };
     let config = Config {
         local: LocalDomain::new(&dns.domain, dns.ttl)?,
         listen: match dns.listen {
@@ -272,7 +283,8 @@ fn choose_dns_port(preferred: u16) -> u16 {
     let is_available = |port: &u16| {
         let own = SocketAddr::from((Ipv4Addr::LOCALHOST, *port));
         let any = SocketAddr::from((Ipv4Addr::UNSPECIFIED, *port));
-        let has_udp = held.contains_key(&Key::Udp(own, 0)) || std::net::UdpSocket::bind(any).is_ok();
+        let has_udp =
+            held.contains_key(&Key::Udp(own, 0)) || std::net::UdpSocket::bind(any).is_ok();
         let has_tcp = held.contains_key(&Key::Tcp(own)) || std::net::TcpListener::bind(any).is_ok();
         has_udp && has_tcp
     };
@@ -294,7 +306,9 @@ mod tests {
             source,
         };
         assert!(is_transient(&failure(io::ErrorKind::TimedOut.into())));
-        assert!(is_transient(&failure(io::Error::from_raw_os_error(libc::EAGAIN))));
+        assert!(is_transient(&failure(io::Error::from_raw_os_error(
+            libc::EAGAIN
+        ))));
         assert!(!is_transient(&failure(io::Error::other("refused"))));
         assert!(!is_transient(&NetError::NoProgram("nft")));
     }
@@ -318,7 +332,10 @@ mod tests {
         let list = format!("127.0.0.1:0, ,{}", socket.display());
         let listeners = conflicts.open_http(&list, None).await.unwrap();
         assert_eq!(listeners.len(), 2);
-        assert_eq!(socket.metadata().unwrap().permissions().mode() & 0o777, 0o660);
+        assert_eq!(
+            socket.metadata().unwrap().permissions().mode() & 0o777,
+            0o660
+        );
         drop(listeners);
         assert!(!socket.exists());
         assert!(conflicts.open_http("", None).await.unwrap().is_empty());

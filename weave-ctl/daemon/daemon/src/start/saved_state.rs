@@ -78,8 +78,12 @@ impl SavedState {
             host_root: root,
         };
         let name = peer_name::peer_name(&sources, &mut rand::rng())?;
-        let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
-        let mut identity = PeerIdentity::for_name(stored.identity.take(), name, now, &mut rand::rng());
+        let now = SystemTime::UNIX_EPOCH
+            .elapsed()
+            .unwrap_or_default()
+            .as_secs();
+        let mut identity =
+            PeerIdentity::for_name(stored.identity.take(), name, now, &mut rand::rng());
         tracing::info!("Our name is {name}({})", options.nickname);
         if let Some(why) = &identity.renamed {
             tracing::info!(reason = %why, "this host has changed its peer name");
@@ -111,7 +115,9 @@ impl SavedState {
         if has_returned {
             store.set_flag(RETURNED, "")?;
         }
-        let mut has_lost_data = !store.load_prefixed::<RestoreHold>(RestoreHold::KEY)?.is_empty();
+        let mut has_lost_data = !store
+            .load_prefixed::<RestoreHold>(RestoreHold::KEY)?
+            .is_empty();
         if let Some(previous) = previous
             && stored.ipam.is_none()
         {
@@ -153,7 +159,8 @@ fn lock_out_weave_net(store: &Store, data_dir: &Path) -> anyhow::Result<()> {
         bail!("cannot save the addresses of this node: {why}");
     }
 
-    placeholder::install(data_dir).with_context(|| format!("cannot write to {}", data_dir.display()))
+    placeholder::install(data_dir)
+        .with_context(|| format!("cannot write to {}", data_dir.display()))
 }
 
 /// Checks options against the saved state before anything else is changed. A store that cannot be read is left to the daemon.
@@ -167,14 +174,20 @@ pub fn check_options(options: &LaunchOptions) -> anyhow::Result<()> {
     }
     match Store::open(file).and_then(|store| store.load()) {
         Ok(stored) => refuse_contradiction(options, &stored),
-        Err(error @ (store::StoreError::Version(..) | store::StoreError::Prerelease(_))) => Err(error.into()),
+        Err(error @ (store::StoreError::Version(..) | store::StoreError::Prerelease(_))) => {
+            Err(error.into())
+        }
         Err(_) => Ok(()),
     }
 }
 
 /// Fails if the range or the name is not that of the saved ring, which the allocator would have to drop.
 fn refuse_contradiction(options: &LaunchOptions, stored: &Stored) -> anyhow::Result<()> {
-    let Some(saved) = stored.ipam.as_ref().filter(|ipam| !ipam.ring.entries.is_empty()) else {
+    let Some(saved) = stored
+        .ipam
+        .as_ref()
+        .filter(|ipam| !ipam.ring.entries.is_empty())
+    else {
         return Ok(());
     };
     let (range, on_purpose) = match options.kubernetes {
@@ -244,7 +257,8 @@ async fn import_legacy(
     {
         // Any other new address of the bridge counts as exposed with masquerading.
         for address in expose::addresses(nl, &bridge).await? {
-            let is_new = address.is_ipv4() && stored.exposed.iter().all(|known| known.cidr != address);
+            let is_new =
+                address.is_ipv4() && stored.exposed.iter().all(|known| known.cidr != address);
             if is_new && weave_net_rules::restricts_exposure(nl.ns()).await {
                 tracing::warn!(%address, "the firewall has restricted an exposed address, so it stays closed to other machines until 'weave expose'");
                 stored
@@ -283,7 +297,9 @@ pub(super) async fn take_over_legacy_rules(options: &LaunchOptions) -> Result<()
 /// Removes the bridge's addresses whose purpose was lost with both the data and the firewall rules. They would otherwise
 /// count as exposed, like those that Weave Net leaves, and open the host.
 async fn remove_unexplained_addresses(nl: &Netlink, bridge: &Link) -> anyhow::Result<()> {
-    let rules = weave_linux::gateway::rules(nl.ns()).await.unwrap_or_default();
+    let rules = weave_linux::gateway::rules(nl.ns())
+        .await
+        .unwrap_or_default();
     for address in expose::addresses(nl, bridge).await? {
         if weave_linux::gateway::listed_uses(&rules, address).is_empty() {
             tracing::warn!(
@@ -373,10 +389,17 @@ impl InitialPeers {
             tracing::info!("Restart/resume detected - using persisted peer list: {peers:?}");
             peers
         } else {
-            tracing::info!("Launch detected - using supplied peer list: {:?}", options.peers);
+            tracing::info!(
+                "Launch detected - using supplied peer list: {:?}",
+                options.peers
+            );
             options.peers.clone()
         };
-        let ParsedPeers { known, names, errors } = ParsedPeers::new(&peers, options.config.port);
+        let ParsedPeers {
+            known,
+            names,
+            errors,
+        } = ParsedPeers::new(&peers, options.config.port);
         if !resume && !errors.is_empty() {
             bail!(errors.join("\n"));
         }

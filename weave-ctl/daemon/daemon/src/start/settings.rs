@@ -15,7 +15,11 @@ use weave_types::name::PeerName;
 use super::saved_state::InitialPeers;
 use crate::options::LaunchOptions;
 
-pub(super) fn host(options: &LaunchOptions, name: PeerName, is_encrypted: bool) -> weave_reconciler::Config {
+pub(super) fn host(
+    options: &LaunchOptions,
+    name: PeerName,
+    is_encrypted: bool,
+) -> weave_reconciler::Config {
     weave_reconciler::Config {
         name,
         options: Arc::clone(&options.config),

@@ -106,7 +106,10 @@ mod tests {
 
     #[test]
     fn a_failure_is_explained_in_the_words_of_the_command() {
-        assert_eq!(Ending::Failed(1).reason("Client: 28\nno daemon\n\n"), "no daemon");
+        assert_eq!(
+            Ending::Failed(1).reason("Client: 28\nno daemon\n\n"),
+            "no daemon"
+        );
         assert!(Ending::Failed(7).reason("").contains("status 7"));
         assert_eq!(Ending::TimedOut.reason("half"), "timed out");
     }

@@ -77,7 +77,8 @@ pub struct BugReport {
 /// # Errors
 /// If this program cannot find its own file. A command that fails only leaves a gap.
 pub async fn collect(limit: Duration, env: &Env) -> Result<BugReport, Failure> {
-    let weave = std::env::current_exe().map_err(|error| failure!("cannot find weave-ctl: {error}"))?;
+    let weave =
+        std::env::current_exe().map_err(|error| failure!("cannot find weave-ctl: {error}"))?;
     let redactor = Redactor::new(redact::passwords(env)).map_err(Failure::error)?;
     let limit_for = |line| {
         if SELF_LIMITED.contains(line) {
@@ -95,7 +96,11 @@ pub async fn collect(limit: Duration, env: &Env) -> Result<BugReport, Failure> {
     for ((name, line), (output, ending)) in SOURCES.iter().zip(join_all(captures).await) {
         // Findings are what `doctor` is asked for.
         let has_findings = *line == "weave doctor" && matches!(ending, Ending::Failed(1 | 2));
-        let ending = if has_findings { Ending::Complete } else { ending };
+        let ending = if has_findings {
+            Ending::Complete
+        } else {
+            ending
+        };
         let output = redactor.redact(&output);
         if ending != Ending::Complete {
             gaps.push(format!("{name}: {}", ending.reason(&output)));
@@ -127,7 +132,11 @@ fn pack(files: &[(&str, String)]) -> io::Result<Vec<u8>> {
         header.set_uid(0);
         header.set_gid(0);
         header.set_mtime(now.as_secs());
-        archive.append_data(&mut header, format!("weave-bugreport/{name}"), text.as_bytes())?;
+        archive.append_data(
+            &mut header,
+            format!("weave-bugreport/{name}"),
+            text.as_bytes(),
+        )?;
     }
     archive.into_inner()?.finish()
 }

@@ -28,8 +28,12 @@ const PATTERNS: [&str; 7] = [
 /// Returns the passwords of this host.
 pub(super) fn passwords(env: &Env) -> Vec<String> {
     let directories = [&env.paths.data_dir, &env.paths.run_dir];
-    let files = directories.map(|directory| [PASSWORD, PREVIOUS_PASSWORD].map(|name| directory.join(name)));
-    let saved = files.into_iter().flatten().filter_map(|file| fs::read(file).ok());
+    let files =
+        directories.map(|directory| [PASSWORD, PREVIOUS_PASSWORD].map(|name| directory.join(name)));
+    let saved = files
+        .into_iter()
+        .flatten()
+        .filter_map(|file| fs::read(file).ok());
     let all = saved.chain([env.password.as_bytes().to_vec()]);
     all.map(|bytes| String::from_utf8_lossy(&bytes).trim().to_owned())
         .collect()
@@ -50,8 +54,14 @@ impl Redactor {
         passwords.extend(Vec::from_iter(escaped));
         // One password may contain another.
         passwords.sort_by_key(|password| Reverse(password.len()));
-        let patterns = PATTERNS.into_iter().map(Regex::new).collect::<Result<_, _>>()?;
-        Ok(Self { passwords, patterns })
+        let patterns = PATTERNS
+            .into_iter()
+            .map(Regex::new)
+            .collect::<Result<_, _>>()?;
+        Ok(Self {
+            passwords,
+            patterns,
+        })
     }
 
     pub(super) fn redact(&self, text: &str) -> String {
@@ -60,7 +70,9 @@ impl Redactor {
             text = text.replace(password, REDACTED);
         }
         for pattern in &self.patterns {
-            text = pattern.replace_all(&text, format!("$1{REDACTED}$2")).into_owned();
+            text = pattern
+                .replace_all(&text, format!("$1{REDACTED}$2"))
+                .into_owned();
         }
         text
     }

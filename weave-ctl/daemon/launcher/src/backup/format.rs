@@ -36,7 +36,9 @@ pub(super) struct Backup {
 pub(super) enum FormatError {
     #[error(transparent)]
     Io(#[from] io::Error),
-    #[error("it is not a file from 'weave backup'. If you have compressed or encrypted it, undo that first")]
+    #[error(
+        "it is not a file from 'weave backup'. If you have compressed or encrypted it, undo that first"
+    )]
     Foreign,
     #[error(
         "it has data version {0}, and this weave reads version {VERSION}: install the weave that wrote it"
@@ -92,14 +94,20 @@ impl Backup {
             .keys()
             .all(|name| PASSWORD_FILES.contains(&name.as_str()))
             && self.policies.keys().all(|name| is_policy_file(name))
-            && self.store.load().is_ok_and(|stored| stored.identity.is_some())
+            && self
+                .store
+                .load()
+                .is_ok_and(|stored| stored.identity.is_some())
     }
 }
 
 /// Returns whether a file is neither empty nor the beginning of a backup.
 pub(super) fn is_foreign(file: impl Read) -> bool {
     let mut start = Vec::new();
-    file.take(MAGIC.len() as u64).read_to_end(&mut start).is_err() || !MAGIC.starts_with(&start)
+    file.take(MAGIC.len() as u64)
+        .read_to_end(&mut start)
+        .is_err()
+        || !MAGIC.starts_with(&start)
 }
 
 /// Returns whether a name is that of a file which the daemon would read from the policy directory itself.

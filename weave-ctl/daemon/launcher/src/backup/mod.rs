@@ -34,13 +34,17 @@ pub fn backup(file: &Path, env: &Env) -> Outcome {
     need_root()?;
     let is_stdout = file == Path::new(STDIO);
     if is_stdout && io::stdout().is_terminal() {
-        bail!("A backup contains secrets, so it is not printed to a terminal. Give a file, or use a pipe.");
+        bail!(
+            "A backup contains secrets, so it is not printed to a terminal. Give a file, or use a pipe."
+        );
     }
     let bytes = collect(env)?
         .encode()
         .map_err(|why| failure!("Cannot make the backup: {why}"))?;
     if is_stdout {
-        let written = io::stdout().write_all(&bytes).and_then(|()| io::stdout().flush());
+        let written = io::stdout()
+            .write_all(&bytes)
+            .and_then(|()| io::stdout().flush());
         return written.map_err(|error| failure!("Cannot write the backup: {error}"));
     }
     write_private(&absolute(file), &bytes)
@@ -116,7 +120,10 @@ fn read_policies(directory: &Path) -> Result<BTreeMap<String, String>, Failure> 
         let name = entry.file_name().to_string_lossy().into_owned();
         let path = entry.path();
         // The daemon ignores a file that other users can change, and a restore must not make it root's.
-        if is_policy_file(&name) && path.is_file() && weave_config::file::check_trusted(&path).is_ok() {
+        if is_policy_file(&name)
+            && path.is_file()
+            && weave_config::file::check_trusted(&path).is_ok()
+        {
             let content = if_present(&path, fs::read_to_string)?;
             files.extend(content.map(|content| (name, content)));
         }
@@ -125,7 +132,10 @@ fn read_policies(directory: &Path) -> Result<BTreeMap<String, String>, Failure> 
 }
 
 /// Reads a file or directory; `None` if it does not exist.
-fn if_present<'a, T>(path: &'a Path, read: fn(&'a Path) -> io::Result<T>) -> Result<Option<T>, Failure> {
+fn if_present<'a, T>(
+    path: &'a Path,
+    read: fn(&'a Path) -> io::Result<T>,
+) -> Result<Option<T>, Failure> {
     match read(path) {
         Ok(content) => Ok(Some(content)),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
@@ -146,7 +156,8 @@ fn write_private(file: &Path, bytes: &[u8]) -> io::Result<()> {
         ));
     }
     let temporary = file.with_file_name(format!(".weave-{:016x}.new", rand::random::<u64>()));
-    let written = replace_durably(&temporary, bytes, 0o600).and_then(|()| fs::rename(&temporary, file));
+    let written =
+        replace_durably(&temporary, bytes, 0o600).and_then(|()| fs::rename(&temporary, file));
     if written.is_err() {
         let _ = fs::remove_file(&temporary);
     }

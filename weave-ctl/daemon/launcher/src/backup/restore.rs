@@ -41,10 +41,11 @@ pub(crate) fn check_not_interrupted(paths: &Paths) -> Outcome {
 pub fn restore(file: &Path, env: &Env) -> Outcome {
     need_root()?;
     let unchanged = |failure: Failure| failure!("{}\nNothing was changed.", failure.text);
-    let backup =
-        read(file).map_err(|why| unchanged(failure!("Cannot restore {}: {why}.", file.display())))?;
+    let backup = read(file)
+        .map_err(|why| unchanged(failure!("Cannot restore {}: {why}.", file.display())))?;
     let command_lock = launch::wait_for_other_commands(env)?;
-    if presence::is_running(&env.paths.run_dir) || presence::is_restart_pending(&env.paths.run_dir) {
+    if presence::is_running(&env.paths.run_dir) || presence::is_restart_pending(&env.paths.run_dir)
+    {
         bail!("weave is running. Run 'weave stop' first.");
     }
     let no_daemon = Lock::acquire(&env.paths.run_dir).map_err(Failure::error)?;
@@ -80,7 +81,9 @@ fn combine_with_host(mut backup: Backup, env: &Env) -> Result<Backup, Failure> {
     };
     let name_in = |store: &Snapshot| Some(store.load().ok()?.identity?.name);
     let local_credentials = host_key::load(&directories).ok().flatten();
-    let bound_name = local_credentials.as_ref().and_then(|ours| Some(ours.own()?.name));
+    let bound_name = local_credentials
+        .as_ref()
+        .and_then(|ours| Some(ours.own()?.name));
     let local_name = bound_name.or_else(|| name_in(local_store.as_ref()?));
     if local_name.is_some() && local_name != name_in(&backup.store) {
         return Err(Failure::error(OTHER_HOST));

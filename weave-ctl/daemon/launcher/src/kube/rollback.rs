@@ -18,7 +18,9 @@ use tokio::signal::unix::{SignalKind, signal};
 use weave_cni::directories::CONF_DIR;
 use weave_compat::data::{self, Export, History, placeholder};
 use weave_kube::api::{Api, cause};
-use weave_kube::objects::{Container, DAEMON_CONTAINER, DAEMON_SET, NPC_CONTAINER, NetworkPolicy, Pod};
+use weave_kube::objects::{
+    Container, DAEMON_CONTAINER, DAEMON_SET, NPC_CONTAINER, NetworkPolicy, Pod,
+};
 use weave_kube::settings::Settings;
 use weave_linux::bandwidth::{self, Limits};
 use weave_linux::bridge::is_port;
@@ -105,7 +107,10 @@ impl Rollback<'_> {
                 Ok(Progress::Idle) => return,
                 Ok(progress) => progress,
                 Err(error) => {
-                    note(&format!("Cannot go back to Weave Net yet: {}", cause(&error)));
+                    note(&format!(
+                        "Cannot go back to Weave Net yet: {}",
+                        cause(&error)
+                    ));
                     Progress::Waiting
                 }
             };
@@ -159,8 +164,8 @@ impl Rollback<'_> {
         cni::downgrade(&on_node(CONF_DIR))?;
         self.remove_forwarding().await?;
 
-        let has_npc =
-            weave_net.spec.container(NPC_CONTAINER).is_some() && daemon.variable("EXPECT_NPC") != Some("0");
+        let has_npc = weave_net.spec.container(NPC_CONTAINER).is_some()
+            && daemon.variable("EXPECT_NPC") != Some("0");
         if !has_npc || !pins::is_enabled(&paths.bpf_dir) {
             self.remove_policy().await?;
         }
@@ -170,7 +175,9 @@ impl Rollback<'_> {
             let wants_fast_datapath = uses_fast_datapath(daemon);
             let mode = migration::to_weave_net(&self.nl, bridge, !wants_fast_datapath).await?;
             if wants_fast_datapath && matches!(mode, WeaveNetMode::SleeveOnly) {
-                note("This node has no Open vSwitch, so Weave Net starts only with WEAVE_NO_FASTDP=1");
+                note(
+                    "This node has no Open vSwitch, so Weave Net starts only with WEAVE_NO_FASTDP=1",
+                );
             }
 
             migration::ensure_capture_port(&self.nl, bridge).await?;
@@ -235,7 +242,10 @@ fn uses_fast_datapath(daemon: &Container) -> bool {
 /// Both derive the name from the machine's IDs. But some manifests hide `/etc/machine-id` from Weave Net, and then the names
 /// agree only if weave has inherited its name.
 fn check_peer_name(daemon: &Container, data_dir: &Path) -> Result<()> {
-    let mut mounts = daemon.volume_mounts.iter().map(|mount| mount.mount_path.as_str());
+    let mut mounts = daemon
+        .volume_mounts
+        .iter()
+        .map(|mount| mount.mount_path.as_str());
     let sees_machine_id = mounts.any(|path| ["/host/etc/machine-id", "/host/etc"].contains(&path));
 
     ensure!(
@@ -254,7 +264,9 @@ fn isolates_all(rules: &NpcRules, pods: &[Pod], policies: &[NetworkPolicy]) -> b
         };
 
         for direction in Direction::BOTH {
-            let is_selected = policies.iter().any(|policy| policy.isolates(pod, direction));
+            let is_selected = policies
+                .iter()
+                .any(|policy| policy.isolates(pod, direction));
             if is_selected && !rules.isolate(&pod.metadata.namespace, address, direction) {
                 return false;
             }

@@ -38,7 +38,9 @@ pub(super) fn check(options: &LaunchOptions, effective: &Layer) -> Result<(), In
     for (index, (key, listener)) in all.iter().enumerate() {
         for (other_key, other) in all.iter().take(index) {
             if listener.collides_with(other) && (is_in_file(key) || is_in_file(other_key)) {
-                let reason = format!("{key} and {other_key} use the same port or socket: change one of them");
+                let reason = format!(
+                    "{key} and {other_key} use the same port or socket: change one of them"
+                );
                 return Err(invalid(&[*key, *other_key], reason));
             }
         }
@@ -67,7 +69,9 @@ impl Listener {
     }
 
     fn collides_with(&self, other: &Self) -> bool {
-        let covers = |a: IpAddr, b: IpAddr| a == b || a == ANY_ADDRESS || (a.is_unspecified() && b.is_ipv4());
+        let covers = |a: IpAddr, b: IpAddr| {
+            a == b || a == ANY_ADDRESS || (a.is_unspecified() && b.is_ipv4())
+        };
         match (self, other) {
             (Self::Tcp(a), Self::Tcp(b)) => {
                 a.port() == b.port() && (covers(a.ip(), b.ip()) || covers(b.ip(), a.ip()))
@@ -90,11 +94,15 @@ fn listeners(options: &LaunchOptions) -> Vec<(&'static str, Listener)> {
         all.push(("dns-listen-address", Listener::Tcp(address.into())));
     }
     if options.proxy.run != Run::Off {
-        let parsed = options.proxy.places.iter().filter_map(|(_, place)| match place {
-            ListenAddress::Tcp(address) => Listener::parse(address),
-            ListenAddress::Unix(path) => Some(Listener::Unix(path.clone())),
-            ListenAddress::Inherited(_) => None,
-        });
+        let parsed = options
+            .proxy
+            .places
+            .iter()
+            .filter_map(|(_, place)| match place {
+                ListenAddress::Tcp(address) => Listener::parse(address),
+                ListenAddress::Unix(path) => Some(Listener::Unix(path.clone())),
+                ListenAddress::Inherited(_) => None,
+            });
         all.extend(parsed.map(|listener| ("proxy-listen", listener)));
     }
     all

@@ -22,7 +22,8 @@ pub(super) fn checked(config: &Config) -> Result<Option<DnsOptions>, Invalid> {
     if config.no_dns {
         return Ok(None);
     }
-    let failed = |key, why: String| invalid(&[key], &why).in_weave_net(format!("{CANNOT_START}: {why}"));
+    let failed =
+        |key, why: String| invalid(&[key], &why).in_weave_net(format!("{CANNOT_START}: {why}"));
     let invalid_domain = |why: String| {
         let reason = format!("{why}. Set dns-domain to a name such as weave.local.");
         invalid(&["dns-domain"], reason).in_weave_net(format!("{CANNOT_START}: {why}"))

@@ -86,7 +86,8 @@ impl StartArgs {
 /// Waits for any other command that starts the daemon, so that the host gets only one key, password and supervisor.
 pub(crate) fn wait_for_other_commands(env: &Env) -> Result<File, Failure> {
     let run_dir = &env.paths.run_dir;
-    fs::create_dir_all(run_dir).map_err(|error| failure!("cannot create {}: {error}", run_dir.display()))?;
+    fs::create_dir_all(run_dir)
+        .map_err(|error| failure!("cannot create {}: {error}", run_dir.display()))?;
     crate::restart::lock(env)
 }
 
@@ -95,9 +96,9 @@ fn check_unchanged(wanted: &Layers, env: &Env) -> Outcome {
     let running = saved::read(&env.paths)?.unwrap_or_default();
     let mut changes = wanted.changes_since(&running)?;
     // While a daemon runs, WEAVE_HTTP_ADDR only says how to reach it.
-    changes
-        .entries
-        .retain(|key, entry| key != "http-addr" || !matches!(entry.origin, Origin::Variable { .. }));
+    changes.entries.retain(|key, entry| {
+        key != "http-addr" || !matches!(entry.origin, Origin::Variable { .. })
+    });
     let changes = changes.describe();
     if changes.is_empty() {
         return Ok(());
@@ -115,7 +116,10 @@ fn running_cluster(env: &Env) -> Result<Option<hosts::Cluster>, Failure> {
     let mut env = env.clone();
     env.follow_daemon();
     let cluster = block_on(env.client().report())?.cluster;
-    match cluster.as_ref().and_then(|cluster| cluster.shut_out.as_ref()) {
+    match cluster
+        .as_ref()
+        .and_then(|cluster| cluster.shut_out.as_ref())
+    {
         Some(why) => Err(failure!("ERROR: {why}")),
         None => Ok(cluster),
     }
@@ -225,7 +229,10 @@ fn token_argument(words: &[String]) -> Result<Option<Token>, Failure> {
 
 /// Reads the token from its file, or from standard input. A member may have deleted or emptied the file.
 fn read_token(layers: &Layers, env: &Env) -> Result<Entry, Failure> {
-    let file = layers.config()?.token_file.filter(|file| !file.ends_with("-"));
+    let file = layers
+        .config()?
+        .token_file
+        .filter(|file| !file.ends_with("-"));
     if let Some(file) = &file
         && is_missing_or_empty(file)
         && let Ok(Some(credentials)) = host_key::load(&layers.directories(&env.paths))
@@ -291,7 +298,9 @@ impl Entry {
     /// Returns the settings that the cluster has so far, and tells the user.
     pub(super) fn settings(&self) -> Result<Layer, Failure> {
         let mut layer = Layer::default();
-        let Self::Join(token) = self else { return Ok(layer) };
+        let Self::Join(token) = self else {
+            return Ok(layer);
+        };
         for setting in &token.settings {
             layer.set(setting.name(), &[setting.value()], Origin::Cluster)?;
         }

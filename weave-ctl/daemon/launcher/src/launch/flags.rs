@@ -135,12 +135,18 @@ impl LaunchArgs {
         if self.mode.kubernetes {
             return Some(Origin::Kubernetes);
         }
-        self.flags.layer.value("plugin-v2").map(|_| Origin::DockerPlugin)
+        self.flags
+            .layer
+            .value("plugin-v2")
+            .map(|_| Origin::DockerPlugin)
     }
 
     /// Returns whether a token stands in the place of a peer, where it would be logged and looked up in DNS.
     pub(crate) fn has_token(&self) -> bool {
-        self.mode.peers.iter().any(|peer| peer.contains(TOKEN_PREFIX))
+        self.mode
+            .peers
+            .iter()
+            .any(|peer| peer.contains(TOKEN_PREFIX))
     }
 
     /// Returns whether this process becomes the daemon instead of starting one.
@@ -153,11 +159,17 @@ impl LaunchArgs {
 /// Converts arguments to the form that the parser accepts: old options with one dash get two, and values after `=` lose
 /// their quotes. Arguments after `--` stay as they are.
 pub fn normalised(args: &[String]) -> Vec<String> {
-    let end_of_options = args.iter().position(|arg| arg == "--").unwrap_or(args.len());
+    let end_of_options = args
+        .iter()
+        .position(|arg| arg == "--")
+        .unwrap_or(args.len());
     let (options, rest) = args.split_at(end_of_options);
     let unquoted = |text: &str| {
         let inside = |quote: char| text.strip_prefix(quote)?.strip_suffix(quote);
-        inside('"').or_else(|| inside('\'')).unwrap_or(text).to_owned()
+        inside('"')
+            .or_else(|| inside('\''))
+            .unwrap_or(text)
+            .to_owned()
     };
     let normalise = |arg: &String| {
         let (name, value) = arg.split_once('=').unzip();
@@ -187,7 +199,9 @@ pub fn flag_error(error: &clap::Error, command: &str) -> Failure {
     let flag = shown.split([' ', '[', '=']).next().unwrap_or_default();
     let value = context(ContextKind::InvalidValue);
     let source = error.source();
-    let reason = source.map(ToString::to_string).or_else(|| choices_hint(error));
+    let reason = source
+        .map(ToString::to_string)
+        .or_else(|| choices_hint(error));
     let reason = reason.unwrap_or_else(|| "invalid syntax".to_owned());
     // Weave Net has a text of its own for this flag (cli.md 6).
     if flag == "--trusted-subnets" && error.kind() == ErrorKind::ValueValidation {
@@ -204,9 +218,15 @@ pub fn flag_error(error: &clap::Error, command: &str) -> Failure {
         ErrorKind::InvalidValue | ErrorKind::ValueValidation => {
             format!("invalid value \"{value}\" for flag {flag}: {reason}")
         }
-        _ => error.to_string().lines().next().unwrap_or_default().to_owned(),
+        _ => error
+            .to_string()
+            .lines()
+            .next()
+            .unwrap_or_default()
+            .to_owned(),
     };
     let hint = weave_client::suggestion(Some(error));
-    let help = weave_client::output::wording("weave --help".to_owned(), format!("weave {command} --help"));
+    let help =
+        weave_client::output::wording("weave --help".to_owned(), format!("weave {command} --help"));
     failure!("{text}\n{hint}See '{help}'.")
 }

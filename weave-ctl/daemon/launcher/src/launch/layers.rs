@@ -99,7 +99,10 @@ impl Layers {
                 && let Some(path) = entry.value.as_str()
                 && let Err(why) = password::check_lasting(path.as_ref())
             {
-                bail!("{}: cannot read the password from {path}: {why}", entry.origin);
+                bail!(
+                    "{}: cannot read the password from {path}: {why}",
+                    entry.origin
+                );
             }
             if key == "nickname" && running.has_key && entry.value.is_string() {
                 bail!(
@@ -171,8 +174,11 @@ impl Layers {
             && let Ok(range) = Cidr::parse_subnet(&config.ipalloc_range)
             && let Some([lower, _]) = network::halves(range)
         {
-            self.cluster
-                .set("ipalloc-default-subnet", &[lower.to_string()], Origin::Cluster)?;
+            self.cluster.set(
+                "ipalloc-default-subnet",
+                &[lower.to_string()],
+                Origin::Cluster,
+            )?;
         }
         Ok(())
     }
@@ -198,7 +204,11 @@ mod tests {
             ("ipalloc-range", "10.2.0.0/16", Some("10.2.0.0/17")),
             ("ipalloc-range", "10.2.0.0/25", None),
             ("ipalloc-range", "", None),
-            ("ipalloc-default-subnet", "10.32.0.0/12", Some("10.32.0.0/12")),
+            (
+                "ipalloc-default-subnet",
+                "10.32.0.0/12",
+                Some("10.32.0.0/12"),
+            ),
         ] {
             let mut layers = Layers::default();
             layers
@@ -208,8 +218,14 @@ mod tests {
             layers.reserve_pool().unwrap();
             layers.given = Layer::default();
             let shared = layers.shared().unwrap();
-            let subnet = shared.iter().find(|one| matches!(one, Setting::DefaultSubnet(_)));
-            assert_eq!(subnet.map(Setting::value).as_deref(), expected, "{key}={value}");
+            let subnet = shared
+                .iter()
+                .find(|one| matches!(one, Setting::DefaultSubnet(_)));
+            assert_eq!(
+                subnet.map(Setting::value).as_deref(),
+                expected,
+                "{key}={value}"
+            );
         }
     }
 }

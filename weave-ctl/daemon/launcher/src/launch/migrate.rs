@@ -71,7 +71,8 @@ impl Migration {
             inspected.map_err(|why| failure!("cannot find Weave Net's container: {why}. {MANUAL}."))
         })?;
         let settings = container.settings();
-        let settings = settings.map_err(|why| failure!("cannot replace the container {name}: {why}."))?;
+        let settings =
+            settings.map_err(|why| failure!("cannot replace the container {name}: {why}."))?;
         let original = parse(&settings.args)?;
         let mut old = WeaveNet {
             docker,
@@ -154,8 +155,12 @@ impl Migration {
         }
         self.args.is_quiet = true;
         let copied = data::copy_in(&old.state_file(), data_dir);
-        let copied =
-            copied.map_err(|why| failure!("cannot copy Weave Net's data to {}: {why}", data_dir.display()));
+        let copied = copied.map_err(|why| {
+            failure!(
+                "cannot copy Weave Net's data to {}: {why}",
+                data_dir.display()
+            )
+        });
         if let Err(failure) = copied.and_then(|()| start::launch(self.args, env, &[])) {
             // With this status, a concurrent command has started the daemon.
             if !old.is_running || failure.code == start::RUNNING {
@@ -164,7 +169,9 @@ impl Migration {
             failure.print();
             old.resume(data_dir, env)?;
             if block_on(within(TIMEOUT, old.restore_names(&names, env))).is_err() {
-                note("WARNING: Weave Net has not taken its DNS names back: repeat any 'weave dns-add'.");
+                note(
+                    "WARNING: Weave Net has not taken its DNS names back: repeat any 'weave dns-add'.",
+                );
             }
             bail!("weave did not start, so Weave Net runs again.");
         }
@@ -235,7 +242,8 @@ impl WeaveNet {
         })?;
         let file = data_dir.join(data::names::FILE_NAME);
         let text = serde_json::to_vec(&report).map_err(Failure::error)?;
-        replace_private(&file, &text).map_err(|why| failure!("cannot write {}: {why}", file.display()))?;
+        replace_private(&file, &text)
+            .map_err(|why| failure!("cannot write {}: {why}", file.display()))?;
         let mut names = report.dns.unwrap_or_default().entries;
         names.retain(|name| name.tombstone == 0 && name.origin == report.router.name);
         Ok(names)
@@ -252,7 +260,9 @@ impl WeaveNet {
         }
         for name in names {
             let path = format!("/name/{}/{}", segment(&name.container_id), name.address);
-            client.call("PUT", &path, &[("fqdn", &name.hostname)]).await?;
+            client
+                .call("PUT", &path, &[("fqdn", &name.hostname)])
+                .await?;
         }
         Ok(())
     }
@@ -261,7 +271,10 @@ impl WeaveNet {
     fn resume(&self, data_dir: &Path, env: &Env) -> Outcome {
         let mut env = env.clone();
         env.paths.data_dir = data_dir.to_owned();
-        env.no_fastdp = self.flags.value("no-fastdp").is_some_and(|value| *value == true);
+        env.no_fastdp = self
+            .flags
+            .value("no-fastdp")
+            .is_some_and(|value| *value == true);
         let db_prefix = Some(self.db_prefix.as_str());
         block_on(stop::stop(Purpose::WeaveNet { db_prefix }, &env))?;
         self.act(Action::Start)
@@ -295,7 +308,9 @@ fn drop_defaults(flags: &mut Layer, env: &Env) -> Outcome {
         let is_implied = match key.as_str() {
             "plugin" | "proxy" => entry.value == true,
             "proxy-listen" => given == PROXY_SOCKET && env.docker.client_is_local(),
-            "dns-listen-address" => docker_address.is_some_and(|address| given == format!("{address}:53")),
+            "dns-listen-address" => {
+                docker_address.is_some_and(|address| given == format!("{address}:53"))
+            }
             "resolv-conf" => resolv_conf.as_deref() == Some(Path::new(&given)),
             _ => false,
         };

@@ -27,7 +27,11 @@ pub(super) fn fatal(text: impl std::fmt::Display) -> Failure {
 }
 
 /// Returns the options of one launch: the configuration, with its password and its peers.
-pub(super) fn for_launch(args: &LaunchArgs, layers: &Layers, env: &Env) -> Result<LaunchOptions, Failure> {
+pub(super) fn for_launch(
+    args: &LaunchArgs,
+    layers: &Layers,
+    env: &Env,
+) -> Result<LaunchOptions, Failure> {
     let mode = &args.mode;
     if mode.resume && !mode.peers.is_empty() {
         return Err(fatal(
@@ -88,7 +92,10 @@ impl Invalid {
 
     /// Returns the message, which begins with the line at fault if a file has set one of the options.
     pub(super) fn explain(self, effective: &Layer) -> Failure {
-        let mut entries = self.keys.iter().filter_map(|key| effective.entries.get(*key));
+        let mut entries = self
+            .keys
+            .iter()
+            .filter_map(|key| effective.entries.get(*key));
         match entries.find(|entry| matches!(entry.origin, Origin::File { .. })) {
             Some(entry) => failure!("{}: {}", entry.origin, self.reason),
             None if self.is_from_script => Failure::error(self.reason),
@@ -109,7 +116,12 @@ pub(crate) fn checked(layers: &Layers, env: &Env) -> Result<LaunchOptions, Failu
 }
 
 fn check_advertised(options: &LaunchOptions) -> Result<(), Invalid> {
-    let refuse = |why: String| invalid(&["advertise-address"], format!("--advertise-address: {why}"));
+    let refuse = |why: String| {
+        invalid(
+            &["advertise-address"],
+            format!("--advertise-address: {why}"),
+        )
+    };
     let given = &options.config.advertise_address;
     if given.len() > MAX_ADVERTISED {
         return Err(refuse(format!("give at most {MAX_ADVERTISED} addresses")));
@@ -117,7 +129,11 @@ fn check_advertised(options: &LaunchOptions) -> Result<(), Invalid> {
     let mut ranges = Vec::new();
     if let Some(ipam) = &options.ipam {
         ranges.push(IpNetwork::from(ipam.range));
-        ranges.extend(ipam.ipv6.as_ref().map(|range| IpNetwork::V6(range.prefix())));
+        ranges.extend(
+            ipam.ipv6
+                .as_ref()
+                .map(|range| IpNetwork::V6(range.prefix())),
+        );
     }
     for text in given {
         own_address::check_advertised(text, &ranges).map_err(refuse)?;
@@ -133,7 +149,10 @@ fn derive(config: Config, effective: &Layer, env: &Env) -> Result<LaunchOptions,
         .transpose()
         .map_err(|error| invalid(&["name"], error))?;
     let log_level = level(&config.log_level)?;
-    let docker_api = config.docker_api.clone().or_else(|| docker_address(&config, env));
+    let docker_api = config
+        .docker_api
+        .clone()
+        .or_else(|| docker_address(&config, env));
     let docker_api = docker_api.unwrap_or_else(|| weave_docker::DEFAULT_HOST.to_owned());
     let proxy = proxy::checked(
         &config,
@@ -217,8 +236,9 @@ pub(super) fn split_port(address: &str) -> Option<(&str, u16)> {
 fn check_names(config: &Config) -> Result<(), Invalid> {
     for (key, address) in http_addresses(config) {
         if !(address.is_empty() || address.starts_with('/') || split_port(address).is_some()) {
-            let reason =
-                format!("--{key}: {address:?} is not a listen address: write ADDRESS:PORT, :PORT or /PATH");
+            let reason = format!(
+                "--{key}: {address:?} is not a listen address: write ADDRESS:PORT, :PORT or /PATH"
+            );
             return Err(invalid(&[key], reason));
         }
     }
@@ -236,7 +256,10 @@ fn check_names(config: &Config) -> Result<(), Invalid> {
 }
 
 fn host_name() -> String {
-    nix::unistd::gethostname().map_or_else(|_| "weave".to_owned(), |name| name.to_string_lossy().into_owned())
+    nix::unistd::gethostname().map_or_else(
+        |_| "weave".to_owned(),
+        |name| name.to_string_lossy().into_owned(),
+    )
 }
 
 fn level(text: &str) -> Result<tracing::level_filters::LevelFilter, Invalid> {
@@ -249,8 +272,13 @@ fn level(text: &str) -> Result<tracing::level_filters::LevelFilter, Invalid> {
         "error" | "fatal" | "panic" => LevelFilter::ERROR,
         _ => {
             let advice = "Use debug, info, warning or error.";
-            let error = invalid(&["log-level"], format!("unknown log level {text:?}. {advice}"));
-            return Err(error.in_weave_net(format!("not a valid logrus Level: \"{text}\". {advice}")));
+            let error = invalid(
+                &["log-level"],
+                format!("unknown log level {text:?}. {advice}"),
+            );
+            return Err(
+                error.in_weave_net(format!("not a valid logrus Level: \"{text}\". {advice}"))
+            );
         }
     })
 }
@@ -273,13 +301,17 @@ fn ipam(config: &Config, effective: &Layer) -> Result<Option<IpamOptions>, Inval
         }
         return Ok(None);
     }
-    let init = InitMode::parse(config.ipalloc_init.as_deref().unwrap_or_default())
-        .map_err(|e| invalid(&["ipalloc-init"], format!("Unable to parse --ipalloc-init: {e}")))?;
+    let init =
+        InitMode::parse(config.ipalloc_init.as_deref().unwrap_or_default()).map_err(|e| {
+            invalid(
+                &["ipalloc-init"],
+                format!("Unable to parse --ipalloc-init: {e}"),
+            )
+        })?;
     let range = Cidr::parse_subnet(range).map_err(|error| invalid(&["ipalloc-range"], error))?;
     let default_subnet = match config.ipalloc_default_subnet.as_deref() {
-        Some(subnet) if !subnet.is_empty() => {
-            Cidr::parse_subnet(subnet).map_err(|error| invalid(&["ipalloc-default-subnet"], error))?
-        }
+        Some(subnet) if !subnet.is_empty() => Cidr::parse_subnet(subnet)
+            .map_err(|error| invalid(&["ipalloc-default-subnet"], error))?,
         _ => range,
     };
     if !default_subnet.range().overlaps(range.range()) {

@@ -49,7 +49,12 @@ pub(super) fn choose(
         (None, None) => return configured(options),
     };
     // Arguments that are not UTF-8 contain this replacement character.
-    if args.password.is_some() && password.as_bytes().windows(3).any(|c| c == "\u{fffd}".as_bytes()) {
+    if args.password.is_some()
+        && password
+            .as_bytes()
+            .windows(3)
+            .any(|c| c == "\u{fffd}".as_bytes())
+    {
         return Err(fatal(
             "--password must be UTF-8 text: put other passwords into a file for --password-file.",
         ));
@@ -107,7 +112,9 @@ pub(super) fn keep(options: &mut LaunchOptions) -> Result<Option<&'static str>, 
              the password file or WEAVE_PASSWORD.",
         ),
         None if options.resume => None,
-        None => Some("NOTE: this host keeps the password of its last launch; --no-password removes it."),
+        None => {
+            Some("NOTE: this host keeps the password of its last launch; --no-password removes it.")
+        }
     };
     if let Some(passwords) = saved.load() {
         options.password = Some(passwords.current);
@@ -117,7 +124,9 @@ pub(super) fn keep(options: &mut LaunchOptions) -> Result<Option<&'static str>, 
         Some(file) => Some(format!("{} exists", file.display())),
         None => block_on(async {
             let links = Netlink::current().await?.links().await?;
-            let bridge = links.iter().find(|link| link.marks.contains(&Mark::Encrypted));
+            let bridge = links
+                .iter()
+                .find(|link| link.marks.contains(&Mark::Encrypted));
             Ok(bridge.map(|bridge| format!("the bridge {} is marked", bridge.name)))
         })?,
     };
@@ -134,7 +143,9 @@ pub(super) fn keep_beside_key(
     let is_given = options.password.is_some();
     let kept = keep(options);
     match options.host_key {
-        Some(false) if options.password.is_none() => Err(refusal("gives up its key, and has no password")),
+        Some(false) if options.password.is_none() => {
+            Err(refusal("gives up its key, and has no password"))
+        }
         Some(false) => kept,
         _ if is_locked => Ok((is_given && !options.managed)
             .then_some("NOTE: this cluster uses host keys; the password has no effect.")),
@@ -252,7 +263,11 @@ mod tests {
     fn the_daemon_gets_no_password_in_its_arguments() {
         let without = |text: &str| {
             let words = words(text);
-            without(&words).into_iter().cloned().collect::<Vec<_>>().join(" ")
+            without(&words)
+                .into_iter()
+                .cloned()
+                .collect::<Vec<_>>()
+                .join(" ")
         };
         for (given, kept) in [
             ("--port 1 --password geheim a b", "--port 1 a b"),

@@ -48,8 +48,8 @@ pub(super) fn configure(
     entry: Option<&Entry>,
 ) -> Result<Configured, Failure> {
     if let Some(plan) = &args.plan {
-        let plan: Plan =
-            serde_json::from_str(plan).map_err(|error| fatal(format!("invalid --plan: {error}")))?;
+        let plan: Plan = serde_json::from_str(plan)
+            .map_err(|error| fatal(format!("invalid --plan: {error}")))?;
         args.mode = plan.mode;
         return Ok(Configured::from_plan(plan.layers, env));
     }
@@ -69,8 +69,8 @@ pub(super) fn configure(
         args.mode.resume = true;
         manager = Some(Origin::Systemd);
     }
-    let is_member =
-        entry.is_some() && matches!(host_key::load(&directories), Ok(Some(ours)) if ours.own().is_some());
+    let is_member = entry.is_some()
+        && matches!(host_key::load(&directories), Ok(Some(ours)) if ours.own().is_some());
     let keeps_all = is_member || (args.mode.resume && args.manager().is_none());
 
     let mut this = Configured::default();
@@ -139,10 +139,13 @@ impl Configured {
         };
         // If anything but the file differs, the launch is still waiting for this daemon, and has saved nothing yet.
         let saved = saved::read(&env.paths).ok().flatten();
-        let saved =
-            saved.filter(|saved| saved.given == this.layers.given && saved.cluster == this.layers.cluster);
+        let saved = saved.filter(|saved| {
+            saved.given == this.layers.given && saved.cluster == this.layers.cluster
+        });
         // After a restart that has failed, the plan itself has the content that doesn't work.
-        let has_failed = saved.as_ref().is_some_and(|saved| saved.failed_file.is_some());
+        let has_failed = saved
+            .as_ref()
+            .is_some_and(|saved| saved.failed_file.is_some());
         if has_failed
             || !env.config_file.exists()
             || file::load(&env.config_file).as_ref() != Ok(&this.layers.file)
@@ -234,14 +237,21 @@ impl Configured {
     /// Takes the IPv6 prefix from the bridge, so that containers keep their addresses if the saved options are lost.
     fn recover_ipv6_prefix(&mut self) -> Outcome {
         let config = self.layers.config()?;
-        let bridge = block_on(async { Ok(Netlink::current().await?.find_link(&config.weave_bridge).await?) });
+        let bridge = block_on(async {
+            Ok(Netlink::current()
+                .await?
+                .find_link(&config.weave_bridge)
+                .await?)
+        });
         if config.ipalloc_range6.is_none()
             && let Ok(Some(bridge)) = bridge
             && let Some(range) = ipv6::stored_range(&bridge)
         {
-            self.layers
-                .cluster
-                .set("ipalloc-range6", &[range.prefix().to_string()], Origin::Cluster)?;
+            self.layers.cluster.set(
+                "ipalloc-range6",
+                &[range.prefix().to_string()],
+                Origin::Cluster,
+            )?;
         }
         Ok(())
     }
@@ -250,9 +260,15 @@ impl Configured {
     /// that are needed.
     pub(super) fn check_unrecorded_resume(&self) -> Result<String, Failure> {
         let why = "the options of the last launch were not saved, or are lost";
-        let mut entries = self.layers.given.entries.iter().chain(&self.layers.file.entries);
-        if entries.all(|(key, entry)| key == PASSWORD_FILE || matches!(entry.origin, Origin::Variable { .. }))
-        {
+        let mut entries = self
+            .layers
+            .given
+            .entries
+            .iter()
+            .chain(&self.layers.file.entries);
+        if entries.all(|(key, entry)| {
+            key == PASSWORD_FILE || matches!(entry.origin, Origin::Variable { .. })
+        }) {
             return Err(fatal(format!(
                 "{why}. Give them once more with --resume; if there were none, launch without --resume."
             )));

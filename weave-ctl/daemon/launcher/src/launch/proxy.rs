@@ -47,7 +47,9 @@ pub(super) fn checked(
         texts.push(match &*env.proxy_host() {
             _ if env.client_is_local() => unix(),
             // If Docker is reachable only from this host, the proxy must not open it to the network.
-            "127.0.0.1" | "localhost" | "[::1]" => DEFAULT_TCP_ADDRESS.replace("0.0.0.0", "127.0.0.1"),
+            "127.0.0.1" | "localhost" | "[::1]" => {
+                DEFAULT_TCP_ADDRESS.replace("0.0.0.0", "127.0.0.1")
+            }
             _ => DEFAULT_TCP_ADDRESS.to_owned(),
         });
     }
@@ -58,7 +60,8 @@ pub(super) fn checked(
         }
         Err(error) => Err(invalid(&["proxy-listen"], error)),
     };
-    let places: Vec<(String, ListenAddress)> = texts.into_iter().map(place).collect::<Result<_, _>>()?;
+    let places: Vec<(String, ListenAddress)> =
+        texts.into_iter().map(place).collect::<Result<_, _>>()?;
     let hostname_match = args.hostname_match.clone();
     if let Err(error) = Regex::new(&hostname_match) {
         return Err(invalid(
@@ -123,7 +126,10 @@ pub(crate) fn check_tls(options: &ProxyOptions, docker_api: &str) -> Result<(), 
 pub(super) fn docker_address(args: &Config, env: &Env) -> Option<String> {
     let host = env.docker_host.clone()?;
     if is_proxy_address(args, &host, &env.paths.run_dir) {
-        env.docker.original.clone().filter(|before| !before.is_empty())
+        env.docker
+            .original
+            .clone()
+            .filter(|before| !before.is_empty())
     } else {
         Some(host)
     }
@@ -132,18 +138,27 @@ pub(super) fn docker_address(args: &Config, env: &Env) -> Option<String> {
 /// Returns whether an address belongs to the proxy.
 fn is_proxy_address(args: &Config, host: &str, run_dir: &Path) -> bool {
     let port = |address: &str| address.rsplit_once(':').map(|(_, port)| port.to_owned());
-    let given = args.proxy_listen.iter().filter_map(|text| text.parse().ok());
+    let given = args
+        .proxy_listen
+        .iter()
+        .filter_map(|text| text.parse().ok());
     let given: Vec<ListenAddress> = given.collect();
     match host.parse() {
         Ok(ListenAddress::Unix(path)) => {
-            let real = |directory: &Path| directory.canonicalize().unwrap_or_else(|_| directory.to_owned());
+            let real = |directory: &Path| {
+                directory
+                    .canonicalize()
+                    .unwrap_or_else(|_| directory.to_owned())
+            };
             let socket = path.file_name().is_some_and(|name| name == SOCKET);
             let in_run_dir = path
                 .parent()
                 .is_some_and(|directory| real(directory) == real(run_dir));
             socket && in_run_dir || given.contains(&ListenAddress::Unix(path))
         }
-        Ok(ListenAddress::Tcp(address)) if given.is_empty() => port(&address) == port(DEFAULT_TCP_ADDRESS),
+        Ok(ListenAddress::Tcp(address)) if given.is_empty() => {
+            port(&address) == port(DEFAULT_TCP_ADDRESS)
+        }
         Ok(ListenAddress::Tcp(address)) => given
             .iter()
             .any(|place| matches!(place, ListenAddress::Tcp(ours) if port(ours) == port(&address))),
@@ -217,14 +232,21 @@ pub(super) fn docker_daemons() -> Vec<Vec<String>> {
     let processes = std::fs::read_dir("/proc").into_iter().flatten().flatten();
     let words = |process: std::fs::DirEntry| {
         let line = std::fs::read(process.path().join("cmdline")).ok()?;
-        let mut words = Vec::from_iter(String::from_utf8_lossy(&line).split('\0').map(str::to_owned));
+        let mut words = Vec::from_iter(
+            String::from_utf8_lossy(&line)
+                .split('\0')
+                .map(str::to_owned),
+        );
         let program = Path::new(words.first()?).file_name()?.to_str()?;
         let old = || words.iter().any(|word| word == "daemon" || word == "-d");
         let is_daemon = program == "dockerd" || program == "docker" && old();
         if !is_daemon {
             return None;
         }
-        words.extend(tls_options_from_config(&words, &process.path().join("root")));
+        words.extend(tls_options_from_config(
+            &words,
+            &process.path().join("root"),
+        ));
         Some(words)
     };
     processes.filter_map(words).collect()
@@ -234,8 +256,13 @@ pub(super) fn docker_daemons() -> Vec<Vec<String>> {
 /// daemon's file system. Docker refuses an option that is both in the file and on the command line, so the two cannot
 /// conflict.
 fn tls_options_from_config(words: &[String], root: &Path) -> Vec<String> {
-    let mut after = words.iter().skip_while(|word| *word != "--config-file").skip(1);
-    let given = words.iter().find_map(|word| word.strip_prefix("--config-file="));
+    let mut after = words
+        .iter()
+        .skip_while(|word| *word != "--config-file")
+        .skip(1);
+    let given = words
+        .iter()
+        .find_map(|word| word.strip_prefix("--config-file="));
     let path = given.or(after.next().map(String::as_str));
     let path = root.join(path.unwrap_or(CONFIGURATION).trim_start_matches('/'));
     let file: serde_json::Value = weave_types::file::read_json(&path).unwrap_or_default();
@@ -275,11 +302,20 @@ mod tests {
         client: Option<&str>,
         daemon: Option<&str>,
     ) -> Result<ProxyOptions, Failure> {
-        let words = |text: &str| text.split_whitespace().map(str::to_owned).collect::<Vec<_>>();
-        let line = Line::try_parse_from(words(&format!("weave {line}"))).unwrap_or_else(|e| panic!("{e}"));
-        checked(&line.args, api, &env(client), Path::new("/run/weave"), || {
-            daemon.map(words).into_iter().collect()
-        })
+        let words = |text: &str| {
+            text.split_whitespace()
+                .map(str::to_owned)
+                .collect::<Vec<_>>()
+        };
+        let line =
+            Line::try_parse_from(words(&format!("weave {line}"))).unwrap_or_else(|e| panic!("{e}"));
+        checked(
+            &line.args,
+            api,
+            &env(client),
+            Path::new("/run/weave"),
+            || daemon.map(words).into_iter().collect(),
+        )
         .map_err(|invalid| invalid.explain(&weave_config::Layer::default()))
     }
 
@@ -294,7 +330,11 @@ mod tests {
             ("-H /x", "unix:///x", Run::Asked),
             ("-H=/x", "", Run::Off),
         ] {
-            assert_eq!(options(line, api, None, None).unwrap().run, run, "{line} {api}");
+            assert_eq!(
+                options(line, api, None, None).unwrap().run,
+                run,
+                "{line} {api}"
+            );
         }
         let error = options("--proxy", "", None, None).unwrap_err();
         assert!(
@@ -307,7 +347,8 @@ mod tests {
     fn docker_host_of_weave_env_is_replaced() {
         let docker = |flags: &str, host: &str, before: Option<&str>| {
             let words = format!("weave {flags}");
-            let line = Line::try_parse_from(words.split_whitespace()).unwrap_or_else(|e| panic!("{e}"));
+            let line =
+                Line::try_parse_from(words.split_whitespace()).unwrap_or_else(|e| panic!("{e}"));
             let env = Env::from_lookup(|name| match name {
                 "DOCKER_HOST" => Some(host.to_owned()),
                 "ORIG_DOCKER_HOST" => before.map(str::to_owned),
@@ -332,7 +373,12 @@ mod tests {
                 Some("x"),
                 Some("unix:///none/docker.sock"),
             ),
-            ("", "tcp://a:12375", Some("tcp://a:2375"), Some("tcp://a:2375")),
+            (
+                "",
+                "tcp://a:12375",
+                Some("tcp://a:2375"),
+                Some("tcp://a:2375"),
+            ),
             ("", "tcp://a:2375", Some("x"), Some("tcp://a:2375")),
             ("-H :99", "tcp://a:99", Some("unix:///d"), Some("unix:///d")),
             ("-H :99", "tcp://a:12375", None, Some("tcp://a:12375")),
@@ -354,7 +400,10 @@ mod tests {
                 .collect::<Vec<_>>()
         };
         assert_eq!(texts("", None), ["unix:///run/weave/weave.sock"]);
-        assert_eq!(texts("", Some("unix:///y")), ["unix:///run/weave/weave.sock"]);
+        assert_eq!(
+            texts("", Some("unix:///y")),
+            ["unix:///run/weave/weave.sock"]
+        );
         assert_eq!(texts("", Some("tcp://1.2.3.4:2375")), [DEFAULT_TCP_ADDRESS]);
         for local in ["tcp://127.0.0.1:2375", "localhost:2375", "tcp://[::1]:2375"] {
             assert_eq!(texts("", Some(local)), ["tcp://127.0.0.1:12375"]);
@@ -364,15 +413,23 @@ mod tests {
             ["tcp://:1", "/x"]
         );
         for (line, text) in [
-            ("-H foo://bar", "FATA: Invalid protocol format: \"foo://bar\""),
+            (
+                "-H foo://bar",
+                "FATA: Invalid protocol format: \"foo://bar\"",
+            ),
             (
                 "-H unix://x",
                 "When launching the proxy, unix sockets must be specified as an absolute path.",
             ),
         ] {
-            assert_eq!(options(line, "x", None, None).unwrap_err(), Failure::error(text));
+            assert_eq!(
+                options(line, "x", None, None).unwrap_err(),
+                Failure::error(text)
+            );
         }
-        let error = options("--hostname-match (", "x", None, None).unwrap_err().text;
+        let error = options("--hostname-match (", "x", None, None)
+            .unwrap_err()
+            .text;
         assert!(
             error.starts_with("FATA: Could not start proxy: Incorrect hostname match '(': "),
             "{error}"
@@ -387,7 +444,8 @@ mod tests {
             std::fs::create_dir_all(path.parent().unwrap()).unwrap();
             std::fs::write(path, text).unwrap();
         };
-        let found = |line: &str| tls_options_from_config(&crate::launch::tests::words(line), root.path());
+        let found =
+            |line: &str| tls_options_from_config(&crate::launch::tests::words(line), root.path());
         assert_eq!(found("dockerd"), [""; 0]);
         write(
             "etc/docker/daemon.json",
@@ -424,7 +482,12 @@ mod tests {
                 0,
             ),
             ("-H :1 --tls=false", Some("dockerd --tls"), None, 0),
-            ("-H :1 --tlscert /c --tlskey /k", Some("dockerd --tls"), None, 1),
+            (
+                "-H :1 --tlscert /c --tlskey /k",
+                Some("dockerd --tls"),
+                None,
+                1,
+            ),
             (
                 "-H :1",
                 Some("dockerd --tlsverify --tlscacert=/a --tlscert /b --tlskey=/c -H x"),

@@ -42,7 +42,11 @@ pub(crate) async fn check_routes(range: &str, standing: Standing) -> Outcome {
 }
 
 /// Checks the ranges of a launch against routes, this host's addresses, and those of the given peers (cli.md 4.3).
-pub(super) async fn check(options: &LaunchOptions, standing: Standing, entry: Option<&Entry>) -> Outcome {
+pub(super) async fn check(
+    options: &LaunchOptions,
+    standing: Standing,
+    entry: Option<&Entry>,
+) -> Outcome {
     if let Some(warning) = judge(find_conflict(options, entry).await, standing)? {
         note(&format!("WARNING: {warning}"));
     }
@@ -50,10 +54,15 @@ pub(super) async fn check(options: &LaunchOptions, standing: Standing, entry: Op
 }
 
 /// Fails for a newcomer whose range has a conflict or can't be checked. A member gets a warning instead.
-fn judge(found: Result<Option<Conflict>, Failure>, standing: Standing) -> Result<Option<String>, Failure> {
+fn judge(
+    found: Result<Option<Conflict>, Failure>,
+    standing: Standing,
+) -> Result<Option<String>, Failure> {
     match (found, standing) {
         (Ok(None), _) => Ok(None),
-        (Ok(Some(Conflict { cause, advice })), Standing::Newcomer) => bail!("{cause}\nERROR: {advice}"),
+        (Ok(Some(Conflict { cause, advice })), Standing::Newcomer) => {
+            bail!("{cause}\nERROR: {advice}")
+        }
         (Ok(Some(Conflict { cause, .. })), Standing::Member) => Ok(Some(format!(
             "{cause}. Containers cannot reach the machines that have such addresses."
         ))),
@@ -71,7 +80,10 @@ struct Conflict {
     advice: String,
 }
 
-async fn find_conflict(options: &LaunchOptions, entry: Option<&Entry>) -> Result<Option<Conflict>, Failure> {
+async fn find_conflict(
+    options: &LaunchOptions,
+    entry: Option<&Entry>,
+) -> Result<Option<Conflict>, Failure> {
     const PICK_ANOTHER: &str = "You must pick another range and set it on all hosts.";
     let Some(ipam) = &options.ipam else {
         return Ok(None);
@@ -87,7 +99,9 @@ async fn find_conflict(options: &LaunchOptions, entry: Option<&Entry>) -> Result
             overlap::check_network(&nl, range.prefix().into(), &ours).await
     {
         note(&format!("WARNING: {overlap}."));
-        note("Unless this is deliberate, you must pick another --ipalloc-range6 and set it on all hosts.");
+        note(
+            "Unless this is deliberate, you must pick another --ipalloc-range6 and set it on all hosts.",
+        );
     }
     let range = ipam.range;
     match overlap::check_network(&nl, range.into(), &ours).await {
@@ -141,9 +155,16 @@ pub(super) struct Clash {
 
 /// Fails if the address of a host is in the IPv4 or IPv6 range of containers.
 pub(super) fn check_host(options: &LaunchOptions, host: IpAddr) -> Result<(), Clash> {
-    let ipv4 = options.ipam.as_ref().map(|ipam| IpNetwork::from(ipam.range));
+    let ipv4 = options
+        .ipam
+        .as_ref()
+        .map(|ipam| IpNetwork::from(ipam.range));
     let ipv6 = options.ipv6().map(|range| IpNetwork::V6(range.prefix()));
-    match ipv4.into_iter().chain(ipv6).find(|range| range.contains(host)) {
+    match ipv4
+        .into_iter()
+        .chain(ipv6)
+        .find(|range| range.contains(host))
+    {
         Some(range) => Err(Clash { range, host }),
         None => Ok(()),
     }
@@ -157,6 +178,8 @@ mod tests {
     fn a_failed_check_stops_a_newcomer_and_warns_a_member() {
         let judged = |standing| judge(Err(failure!("no netlink")), standing);
         assert!(judged(Standing::Newcomer).is_err());
-        assert!(matches!(judged(Standing::Member), Ok(Some(warning)) if warning.contains("no netlink")));
+        assert!(
+            matches!(judged(Standing::Member), Ok(Some(warning)) if warning.contains("no netlink"))
+        );
     }
 }

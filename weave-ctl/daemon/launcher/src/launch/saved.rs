@@ -25,7 +25,9 @@ pub(crate) fn directories(paths: &Paths, data_dir: Option<&Path>) -> Vec<PathBuf
 /// Returns the first copy that can be read; `None` if there is no copy.
 pub(super) fn load(directories: &[PathBuf]) -> Result<Option<Layers>, Failure> {
     let mut result = Ok(None);
-    let paths = directories.iter().map(|directory| directory.join(OPTIONS_FILE));
+    let paths = directories
+        .iter()
+        .map(|directory| directory.join(OPTIONS_FILE));
     for path in paths.filter(|path| path.exists()) {
         let damaged = |_| {
             io::Error::other(
@@ -78,7 +80,11 @@ pub(crate) fn retry_file(paths: &Paths) {
 
 /// Removes the saved options, the password and the key. The configuration file stays.
 pub(crate) fn forget(paths: &Paths) -> io::Result<()> {
-    let directories = read(paths).ok().flatten().unwrap_or_default().directories(paths);
+    let directories = read(paths)
+        .ok()
+        .flatten()
+        .unwrap_or_default()
+        .directories(paths);
     for directory in &directories {
         for name in [OPTIONS_FILE, file_names::CREDENTIALS] {
             crate::reset::remove(&directory.join(name))?;

@@ -26,6 +26,7 @@ pub(super) fn not_configured() -> Failure {
 
 /// Returns whether the unit has started the running daemon with no options of its own.
 pub(crate) fn uses_saved_options(run_dir: &Path) -> bool {
-    let arguments = Lock::holder(run_dir).and_then(|pid| std::fs::read(format!("/proc/{pid}/cmdline")).ok());
+    let arguments =
+        Lock::holder(run_dir).and_then(|pid| std::fs::read(format!("/proc/{pid}/cmdline")).ok());
     arguments.is_some_and(|arguments| arguments.ends_with(b"\0launch\0--foreground\0--service\0"))
 }

@@ -80,7 +80,11 @@ pub(super) fn start(
         .args(restartable_args(options, plan, &paths.run_dir)?)
         .env(DETACHED, launch)
         .stdin(reader);
-    in_background(command, &options.paths, Parent::Supervisor { _launching: writer })
+    in_background(
+        command,
+        &options.paths,
+        Parent::Supervisor { _launching: writer },
+    )
 }
 
 impl Starting {
@@ -151,11 +155,13 @@ fn in_background(mut command: Command, paths: &Paths, parent: Parent) -> Result<
         .map_err(|e| failed(&format!("create {}", paths.run_dir.display()), &e))?;
     // The previous log is kept, because it may explain a crash.
     let _ = fs::rename(&log_path, log_path.with_extension("log.old"));
-    let (stdout, stderr) =
-        supervisor::log(&log_path).map_err(|e| failed(&format!("write {}", log_path.display()), &e))?;
+    let (stdout, stderr) = supervisor::log(&log_path)
+        .map_err(|e| failed(&format!("write {}", log_path.display()), &e))?;
     command.stdout(stdout).stderr(stderr);
     in_own_session(&mut command);
-    let process = command.spawn().map_err(|e| failed("start the daemon", &e))?;
+    let process = command
+        .spawn()
+        .map_err(|e| failed("start the daemon", &e))?;
     Ok(Starting { process, parent })
 }
 
@@ -172,7 +178,9 @@ fn this_program() -> Result<Command, Failure> {
     let program = std::env::current_exe().map_err(|e| failed("find this program", &e))?;
     let mut command = Command::new(program);
     command.env_remove(PASSWORD);
-    if let Some(directory) = std::env::var_os(CERT_PATH_VARIABLE).filter(|directory| !directory.is_empty()) {
+    if let Some(directory) =
+        std::env::var_os(CERT_PATH_VARIABLE).filter(|directory| !directory.is_empty())
+    {
         // The daemon changes its working directory.
         command.env(CERT_PATH_VARIABLE, absolute(Path::new(&directory)));
     }
@@ -186,14 +194,21 @@ pub(super) fn daemon_command(options: &LaunchOptions) -> Result<Command, Failure
     command.arg("launch").arg("--foreground");
     if let Some(password) = &options.password {
         let pipe = password::pipe(password).map_err(|e| failed("hand over the password", &e))?;
-        command.arg("--password-file").arg(password::STDIN).stdin(pipe);
+        command
+            .arg("--password-file")
+            .arg(password::STDIN)
+            .stdin(pipe);
     }
 
     Ok(command)
 }
 
 /// Arguments for a daemon that may be restarted: the password is saved in a file in `directory`.
-fn restartable_args(options: &LaunchOptions, plan: &str, directory: &Path) -> Result<Vec<String>, Failure> {
+fn restartable_args(
+    options: &LaunchOptions,
+    plan: &str,
+    directory: &Path,
+) -> Result<Vec<String>, Failure> {
     let mut all = vec!["launch".to_owned(), "--foreground".to_owned()];
     if let Some(password) = &options.password {
         let passwords = options.saved_password.starting_with(password.clone());
@@ -236,7 +251,10 @@ mod tests {
         let failure = start_error(Some(1), &tail(&log).unwrap(), &path);
         assert_eq!(failure.code, 1);
         let shown: Vec<&str> = failure.text.lines().collect();
-        assert_eq!((shown.len(), shown[0], shown[19]), (21, "line 4980", "line 4999"));
+        assert_eq!(
+            (shown.len(), shown[0], shown[19]),
+            (21, "line 4980", "line 4999")
+        );
         assert_eq!(
             shown[20],
             format!("The weave daemon has died. Consult {path} for further details.")

@@ -74,7 +74,8 @@ pub(crate) fn resume_quietly(env: &Env, command_lock: File) -> Outcome {
     let mut args = LaunchArgs::new(Flags::default(), Some(false));
     args.mode.resume = true;
     args.is_quiet = true;
-    run(args, env, &[], None, Some(command_lock)).inspect_err(|_| restart::after_failed_launch(&env.paths))
+    run(args, env, &[], None, Some(command_lock))
+        .inspect_err(|_| restart::after_failed_launch(&env.paths))
 }
 
 /// Checks the options, and starts the daemon. With `entry` the host gets a key, after all checks have passed.
@@ -262,7 +263,10 @@ fn run_in_background(
         // The token is used up, so the cluster's settings must outlast a start that fails.
         configured.save(env);
     }
-    let plan = format!("--plan={}", serde_json::to_string(&plan).map_err(Failure::error)?);
+    let plan = format!(
+        "--plan={}",
+        serde_json::to_string(&plan).map_err(Failure::error)?
+    );
 
     let restarts_service = replaces && !once && restart::systemd::has_options();
     let verb = if restarts_service {
@@ -427,7 +431,12 @@ async fn check_bridge(options: &LaunchOptions) -> Outcome {
     let Some(before) = before.filter(|before| *before != options.config.weave_bridge) else {
         return Ok(());
     };
-    if Netlink::current().await?.find_link(&before).await?.is_none() {
+    if Netlink::current()
+        .await?
+        .find_link(&before)
+        .await?
+        .is_none()
+    {
         return Ok(());
     }
     Err(failure!(
@@ -435,7 +444,11 @@ async fn check_bridge(options: &LaunchOptions) -> Outcome {
     ))
 }
 
-async fn wait_until_ready(starting: &mut Starting, options: &LaunchOptions, client: &Client) -> Outcome {
+async fn wait_until_ready(
+    starting: &mut Starting,
+    options: &LaunchOptions,
+    client: &Client,
+) -> Outcome {
     let started = Instant::now();
     let mut printed = !io::stderr().is_terminal();
     loop {
@@ -474,7 +487,9 @@ async fn warn_no_fast_path(options: &LaunchOptions, client: &Client) {
 
 /// Warns about firewall tables of other programs that block containers. Weave does not change them.
 async fn warn_blocking_chains(options: &LaunchOptions) {
-    let Ok(nl) = Netlink::current().await else { return };
+    let Ok(nl) = Netlink::current().await else {
+        return;
+    };
     let links = nl.links().await.unwrap_or_default();
     let mut traffic = options.traffic();
     traffic.set_dns_bridges(&links, &options.config.docker_bridge);
@@ -489,5 +504,6 @@ async fn is_ready(starting: &Starting, options: &LaunchOptions, client: &Client)
         let mut absent = absent_addresses(options).into_iter();
         options.config.http_addr.is_empty() || absent.any(|absent| absent.flag == "--http-addr")
     };
-    starting.daemon(&options.paths.run_dir).is_some() && (has_no_api() || daemon_responds(client).await)
+    starting.daemon(&options.paths.run_dir).is_some()
+        && (has_no_api() || daemon_responds(client).await)
 }

@@ -54,7 +54,8 @@ pub(super) async fn print(client: &Client, options: &LaunchOptions, must_join: b
 
         // A busy host may take longer than the short limit, which must not turn a successful `join` into a failure.
         let would_fail = must_join && !joining.has_joined;
-        let is_over = (latest_host.elapsed() >= LIMIT && !would_fail) || started.elapsed() >= TOTAL_LIMIT;
+        let is_over =
+            (latest_host.elapsed() >= LIMIT && !would_fail) || started.elapsed() >= TOTAL_LIMIT;
         let is_complete = !has_peers || (joining.has_joined && has_all_members(&report));
         if (joining.is_settled && (is_complete || since.elapsed() >= STEADY)) || is_over {
             out(&joining.text);

@@ -44,7 +44,10 @@ fn options_with(text: &str, vars: &[(&str, &str)]) -> Result<LaunchOptions, Fail
         given: env.layer()?,
         ..Default::default()
     };
-    layers.given.entries.extend(args.flags.layer.entries.clone());
+    layers
+        .given
+        .entries
+        .extend(args.flags.layer.entries.clone());
     options::for_launch(&args, &layers, &env)
 }
 
@@ -55,7 +58,10 @@ fn options(text: &str) -> LaunchOptions {
 #[test]
 fn defaults() {
     let o = options("");
-    assert_eq!((o.name, o.config.port, o.config.conn_limit), (None, 6783, 200));
+    assert_eq!(
+        (o.name, o.config.port, o.config.conn_limit),
+        (None, 6783, 200)
+    );
     assert_eq!(
         (
             !o.config.no_discovery,
@@ -112,7 +118,10 @@ fn values() {
         ),
         ("n", 7000, 0, false)
     );
-    assert_eq!((o.config.mtu, o.config.xdp), (Mtu::Bytes(1400), XdpPolicy::Off));
+    assert_eq!(
+        (o.config.mtu, o.config.xdp),
+        (Mtu::Bytes(1400), XdpPolicy::Off)
+    );
     assert_eq!(
         (
             o.config.http_addr.as_str(),
@@ -121,7 +130,10 @@ fn values() {
         ),
         ("/run/x.sock", "", ":9")
     );
-    assert_eq!((o.docker_api.as_str(), o.config.weave_bridge.as_str()), ("", "w"));
+    assert_eq!(
+        (o.docker_api.as_str(), o.config.weave_bridge.as_str()),
+        ("", "w")
+    );
     assert_eq!(o.paths.data_dir, Path::new("/d"));
     assert_eq!(
         o.peers,
@@ -142,12 +154,17 @@ fn syntax_of_flags() {
     assert!(options("--no-discovery=t").config.no_discovery);
     assert!(!options("--no-discovery=0").config.no_discovery);
     assert!(
-        !options("--no-discovery --no-discovery=false").config.no_discovery,
+        !options("--no-discovery --no-discovery=false")
+            .config
+            .no_discovery,
         "the last one counts"
     );
     assert_eq!(options("--port 1 --port=2").config.port, 2);
     assert_eq!(options("-port=2").config.port, 2);
-    assert_eq!(options("-iprange 10.2.0.0/16 --nickname=\"a\"").nickname, "a");
+    assert_eq!(
+        options("-iprange 10.2.0.0/16 --nickname=\"a\"").nickname,
+        "a"
+    );
     assert_eq!(options("-- -port").peers, ["-port"]);
     assert_eq!(options("--no-discovery peer").peers, ["peer"]);
     assert!(options("--ipalloc-range=").ipam.is_none());
@@ -277,7 +294,10 @@ fn dns_options() {
     let dns = |text: &str| options(text).dns.unwrap_or_else(|| panic!("{text}"));
     let default = dns("");
     assert_eq!((default.domain.as_str(), default.ttl), ("weave.local.", 1));
-    assert_eq!((default.listen, default.fallback_timeout.as_secs()), (None, 5));
+    assert_eq!(
+        (default.listen, default.fallback_timeout.as_secs()),
+        (None, 5)
+    );
     assert_eq!(options("").config.docker_bridge, "docker0");
     assert_eq!(
         default.resolv_conf.as_deref(),
@@ -292,13 +312,19 @@ fn dns_options() {
         given.listen.map(|a| a.to_string()).as_deref(),
         Some("0.0.0.0:5353")
     );
-    assert_eq!((given.fallback_timeout.as_secs(), given.resolv_conf), (90, None));
+    assert_eq!(
+        (given.fallback_timeout.as_secs(), given.resolv_conf),
+        (90, None)
+    );
     let file = |text: &str| {
         let options = options(text);
         let used = options.dns.as_ref().and_then(|dns| dns.resolv_conf.clone());
         (used, weave_daemon::absent_resolv_conf(&options))
     };
-    assert_eq!(file("--resolv-conf /dev/null"), (Some("/dev/null".into()), None));
+    assert_eq!(
+        file("--resolv-conf /dev/null"),
+        (Some("/dev/null".into()), None)
+    );
     // A path inside the container of Weave Net 2.
     let copied = "/var/run/weave/etc/no-such-resolv.conf";
     let (used, printed) = file(&format!("--resolv-conf {copied}"));
@@ -314,7 +340,9 @@ fn password(text: &str, variable: &str) -> Option<Password> {
 }
 
 fn refusal(text: &str) -> String {
-    let failure = options_with(text, &[]).err().unwrap_or_else(|| panic!("{text}"));
+    let failure = options_with(text, &[])
+        .err()
+        .unwrap_or_else(|| panic!("{text}"));
     assert_eq!(failure.code, 1, "{text}");
     failure.text
 }
@@ -340,7 +368,9 @@ fn passwords() {
     }
     assert!(refusal("--password x --password-file y").contains("both given"));
     assert!(refusal("--password \u{fffd}x").contains("UTF-8"));
-    assert!(refusal(&format!("--password {}", "x".repeat(4096))).contains("longer than 4095 bytes"));
+    assert!(
+        refusal(&format!("--password {}", "x".repeat(4096))).contains("longer than 4095 bytes")
+    );
     for text in ["host2 --password geheim", "host2 -password=geheim"] {
         let printed = refusal(text);
         assert!(
@@ -363,7 +393,9 @@ fn password_files() {
     };
 
     assert!(refusal(&option).starts_with("FATA: cannot read the password from "));
-    assert!(refusal(&format!("--password-file {}", dir.path().display())).contains("Is a directory"));
+    assert!(
+        refusal(&format!("--password-file {}", dir.path().display())).contains("Is a directory")
+    );
     for empty in [b"".as_slice(), b"\n"] {
         write(empty);
         assert!(refusal(&option).contains(" is empty: "));
@@ -388,7 +420,11 @@ fn nothing_prints_a_password() {
     let args = args("--password geheim").unwrap_or_else(|e| panic!("{e:?}"));
     let env = env(&[("WEAVE_PASSWORD", "geheim")]);
     let options = options_with("--password geheim", &[]);
-    for printed in [format!("{args:?}"), format!("{env:?}"), format!("{options:?}")] {
+    for printed in [
+        format!("{args:?}"),
+        format!("{env:?}"),
+        format!("{options:?}"),
+    ] {
         assert!(
             printed.contains("Password(..)") && !printed.contains("geheim"),
             "{printed}"
@@ -422,7 +458,8 @@ fn trusted_subnets_and_no_fastdp() {
         .collect();
     assert_eq!(behind, ["172.17.0.2/32", "fd00::/64"]);
     assert!(
-        refusal("--peers-behind 172.17.0.2").contains("--peers-behind: invalid CIDR address: 172.17.0.2")
+        refusal("--peers-behind 172.17.0.2")
+            .contains("--peers-behind: invalid CIDR address: 172.17.0.2")
     );
     for (text, variable, expected) in [
         ("", "", false),
@@ -443,7 +480,9 @@ fn trusted_subnets_and_no_fastdp() {
 #[test]
 fn flags_without_a_counterpart() {
     for text in ["--awsvpc", "--expect-npc", "--token x"] {
-        let failure = options_with(text, &[]).err().unwrap_or_else(|| panic!("{text}"));
+        let failure = options_with(text, &[])
+            .err()
+            .unwrap_or_else(|| panic!("{text}"));
         let flag = text.split([' ', '=']).next().unwrap_or_default();
         assert!(
             failure.code == 1 && failure.text.starts_with(&format!("FATA: {flag}: ")),
@@ -455,7 +494,10 @@ fn flags_without_a_counterpart() {
             .map(|a| a.flags.other.notes)
             .unwrap_or_else(|e| panic!("{text}: {e:?}"))
     };
-    assert_eq!(notes("--plugin=false --proxy=false --awsvpc=false"), [""; 0]);
+    assert_eq!(
+        notes("--plugin=false --proxy=false --awsvpc=false"),
+        [""; 0]
+    );
     assert!(notes("--datapath=ovs").is_empty());
     assert_eq!(notes("--datapath datapath --bufsz 8").len(), 2);
     assert_eq!(notes("--min-protocol-version 1").len(), 1);
@@ -485,16 +527,19 @@ fn environment() {
         (7000, Mtu::Bytes(1300), "127.0.0.1:1", "")
     );
     assert_eq!(o.docker_api, "tcp://x");
-    let paths =
-        [&o.paths.data_dir, &o.paths.run_dir, &o.paths.bpf_dir].map(|p| p.to_string_lossy().into_owned());
+    let paths = [&o.paths.data_dir, &o.paths.run_dir, &o.paths.bpf_dir]
+        .map(|p| p.to_string_lossy().into_owned());
     assert_eq!(paths, ["/d", "/r", "/b"]);
-    let o = options_with("--port 1 --mtu auto --data-dir /e", &vars).unwrap_or_else(|e| panic!("{e:?}"));
+    let o = options_with("--port 1 --mtu auto --data-dir /e", &vars)
+        .unwrap_or_else(|e| panic!("{e:?}"));
     assert_eq!(
         (o.config.port, o.config.mtu, o.paths.data_dir.as_path()),
         (1, Mtu::Auto, Path::new("/e"))
     );
     assert_eq!(
-        options_with("", &[("WEAVE_PORT", "x")]).err().map(|f| f.code),
+        options_with("", &[("WEAVE_PORT", "x")])
+            .err()
+            .map(|f| f.code),
         Some(1)
     );
 }

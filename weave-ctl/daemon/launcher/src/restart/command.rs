@@ -90,7 +90,8 @@ impl Running {
     /// # Errors
     /// If there is none, if only its parent can start it again, or if a new one could open too few files.
     pub(crate) fn find(env: &Env) -> Result<Self, Failure> {
-        let pid = stop::own_daemon(&env.paths.run_dir)?.ok_or_else(|| Failure::error(NOT_RUNNING))?;
+        let pid =
+            stop::own_daemon(&env.paths.run_dir)?.ok_or_else(|| Failure::error(NOT_RUNNING))?;
         let environment = fs::read(format!("/proc/{pid}/environ")).unwrap_or_default();
         let variable = |text: &[u8]| {
             let mut parts = text.splitn(2, |byte| *byte == b'=').map(OsStr::from_bytes);
@@ -158,7 +159,12 @@ fn resume(environment: &[(OsString, OsString)], lock: &fs::File) -> Outcome {
     let mut launch = Command::new(program);
     launch.args(["--local", "launch", "--resume", "--replace"]);
     launch.env_clear();
-    launch.envs(environment.iter().filter(|(name, _)| is_kept(name)).cloned());
+    launch.envs(
+        environment
+            .iter()
+            .filter(|(name, _)| is_kept(name))
+            .cloned(),
+    );
     // An interruption between the end of the old daemon and the start of the new one would leave none.
     in_own_session(&mut launch);
     // The launch outlives an interruption and saves the options at its end, so it has to hold the lock too.

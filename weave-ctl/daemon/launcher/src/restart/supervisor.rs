@@ -76,7 +76,12 @@ pub(crate) fn run(args: &[String], paths: &Paths) -> Outcome {
     let directory = std::env::current_dir().unwrap_or_else(|_| "/".into());
     let _ = std::env::set_current_dir("/");
     let ended = block_on(async {
-        let supervised = supervise(args.get(1..).unwrap_or_default(), &directory, paths, &launched);
+        let supervised = supervise(
+            args.get(1..).unwrap_or_default(),
+            &directory,
+            paths,
+            &launched,
+        );
         supervised.await.map_err(failed)
     });
     if SUPERVISOR.pid(&paths.run_dir).map(i32::unsigned_abs) == Some(std::process::id()) {
@@ -188,7 +193,11 @@ pub(crate) fn log(path: &Path) -> io::Result<(File, File)> {
     }
 
     // The log names containers and their denied connections.
-    let log = File::options().create(true).append(true).mode(0o600).open(path)?;
+    let log = File::options()
+        .create(true)
+        .append(true)
+        .mode(0o600)
+        .open(path)?;
     Ok((log.try_clone()?, log))
 }
 

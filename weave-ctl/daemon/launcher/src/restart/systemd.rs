@@ -37,8 +37,7 @@ const TEMPLATES: [(&str, &str); 3] = [
 ];
 /// Directory into which `launch` writes units and drop-ins.
 const UNIT_DIR: &str = "/etc/systemd/system";
-const HEADER: &str =
-    "# Written by 'weave launch', and removed by 'weave stop'. To change it, stop and launch again.\n";
+const HEADER: &str = "# Written by 'weave launch', and removed by 'weave stop'. To change it, stop and launch again.\n";
 /// Environment variables that the daemon gets from `launch`, besides all that begin with `WEAVE_`.
 const VARIABLES: [&str; 11] = [
     "DNS_ADDRESS",
@@ -73,8 +72,13 @@ fn systemctl_or_fail(args: &[&str]) -> io::Result<()> {
     if output.status.success() {
         return Ok(());
     }
-    let why = String::from_utf8_lossy(&output.stderr).trim_end().to_owned();
-    Err(io::Error::other(format!("systemctl {}: {why}", args.join(" "))))
+    let why = String::from_utf8_lossy(&output.stderr)
+        .trim_end()
+        .to_owned();
+    Err(io::Error::other(format!(
+        "systemctl {}: {why}",
+        args.join(" ")
+    )))
 }
 
 /// Returns whether the process is the daemon of the service.
@@ -109,7 +113,12 @@ pub(crate) enum Verb {
 }
 
 /// Starts the service with these arguments. The returned process ends when the daemon is ready or has failed.
-pub(crate) fn start(words: &[String], launch: &str, paths: &Paths, verb: Verb) -> io::Result<Child> {
+pub(crate) fn start(
+    words: &[String],
+    launch: &str,
+    paths: &Paths,
+    verb: Verb,
+) -> io::Result<Child> {
     let restarts = verb == Verb::Restart;
     let program = std::env::current_exe()?;
     let words = std::iter::once(program.display().to_string()).chain(words.iter().cloned());
@@ -170,7 +179,10 @@ fn standby_options(program: &Path, paths: &Paths) -> String {
         ("WEAVE_DATA_DIR", &paths.data_dir),
         ("WEAVE_RUN_DIR", &paths.run_dir),
     ] {
-        text += &format!("Environment={}\n", quoted(&format!("{name}={}", path.display())));
+        text += &format!(
+            "Environment={}\n",
+            quoted(&format!("{name}={}", path.display()))
+        );
     }
     let words = [
         program.display().to_string(),
@@ -181,7 +193,8 @@ fn standby_options(program: &Path, paths: &Paths) -> String {
 
 fn variables(launch: &str) -> Vec<(String, String)> {
     let is_passed = |name: &str| {
-        !EXCLUDED_VARIABLES.contains(&name) && (name.starts_with("WEAVE_") || VARIABLES.contains(&name))
+        !EXCLUDED_VARIABLES.contains(&name)
+            && (name.starts_with("WEAVE_") || VARIABLES.contains(&name))
     };
     let mut variables: Vec<(String, String)> = std::env::vars_os()
         .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)))
@@ -203,7 +216,9 @@ fn options(
     );
     for (name, value) in variables {
         let value = match name.as_str() {
-            CERT_PATH_VARIABLE if !value.is_empty() => absolute(Path::new(&value)).display().to_string(),
+            CERT_PATH_VARIABLE if !value.is_empty() => {
+                absolute(Path::new(&value)).display().to_string()
+            }
             _ => value,
         };
         text += &format!("Environment={}\n", quoted(&format!("{name}={value}")));
@@ -298,7 +313,10 @@ fn stop_unit(unit: &str) -> io::Result<()> {
     let mut result = Ok(());
     for _ in 0..ATTEMPTS {
         result = systemctl_or_fail(&["stop", unit]);
-        if matches!(property_of(unit, "ActiveState").as_str(), "inactive" | "failed") {
+        if matches!(
+            property_of(unit, "ActiveState").as_str(),
+            "inactive" | "failed"
+        ) {
             // A process that failed while it was being stopped would leave the unit in the state "failed".
             let _ = systemctl(&["reset-failed", unit]);
             return Ok(());
@@ -325,7 +343,9 @@ pub(super) fn stop(at_boot: AtBoot) -> bool {
     }
     remove_files(&[SERVICE]);
     if disables && !ours && io::stderr().is_terminal() {
-        note("NOTE: weave no longer starts at boot. To undo this, run 'systemctl enable --now weave'.");
+        note(
+            "NOTE: weave no longer starts at boot. To undo this, run 'systemctl enable --now weave'.",
+        );
     }
     restarting
 }
@@ -376,7 +396,12 @@ mod tests {
         };
         let words = ["/weave-ctl", "launch", "host 1"].map(str::to_owned);
         let variables = vec![("WEAVE_MTU".to_owned(), "1300".to_owned())];
-        let text = options(words.into_iter(), variables, Path::new("/f\nUser=x"), &paths);
+        let text = options(
+            words.into_iter(),
+            variables,
+            Path::new("/f\nUser=x"),
+            &paths,
+        );
         for line in [
             "EnvironmentFile=",
             "Environment=\"WEAVE_MTU=1300\"",

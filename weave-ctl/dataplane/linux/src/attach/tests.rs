@@ -55,9 +55,11 @@ fn request<'a>(ns: &'a Netns, port: &'a str, addrs: &[&str]) -> AttachRequest<'a
 /// Attaches without an admission check, and returns the MAC address in the port's alias.
 async fn attach(nl: &Netlink, request: &AttachRequest<'_>) -> Result<Mac, NetError> {
     super::attach(nl, request, |_| std::future::ready(Ok::<_, NetError>(()))).await?;
-    Ok(Identity::from_alias(&nl.link(request.port).await?.alias.unwrap())
-        .unwrap()
-        .mac)
+    Ok(
+        Identity::from_alias(&nl.link(request.port).await?.alias.unwrap())
+            .unwrap()
+            .mac,
+    )
 }
 
 /// Removes addresses from the interface behind `vethwepl1`.
@@ -175,7 +177,9 @@ async fn a_new_address_is_announced() {
         .run(|| {
             let arp = Protocol::from(i32::from(0x0806_u16.to_be()));
             let socket = Socket::new(Domain::PACKET, Type::RAW, Some(arp)).unwrap();
-            socket.set_read_timeout(Some(Duration::from_secs(20))).unwrap();
+            socket
+                .set_read_timeout(Some(Duration::from_secs(20)))
+                .unwrap();
             socket
         })
         .await
@@ -205,7 +209,10 @@ async fn a_failed_attachment_leaves_no_interface() {
     let error = attach(&nl, &request(&ns, "vethwepl5", &["224.0.0.9/24"]))
         .await
         .unwrap_err();
-    assert!(error.to_string().contains("add 224.0.0.9/24 to ethwe"), "{error}");
+    assert!(
+        error.to_string().contains("add 224.0.0.9/24 to ethwe"),
+        "{error}"
+    );
     assert!(nl.find_link("vethwepl5").await.unwrap().is_none());
     let guest = Netlink::open(&ns).await.unwrap();
     assert!(guest.find_link("ethwe").await.unwrap().is_none());
@@ -219,7 +226,8 @@ async fn a_failed_attachment_leaves_no_interface() {
 async fn errors_name_the_cause() {
     let nl = host().await;
     let ns = new_netns();
-    let text = async |request: AttachRequest<'_>| attach(&nl, &request).await.unwrap_err().to_string();
+    let text =
+        async |request: AttachRequest<'_>| attach(&nl, &request).await.unwrap_err().to_string();
 
     let no_bridge = AttachRequest {
         bridge: "none",
@@ -247,7 +255,9 @@ async fn detaching_keeps_the_other_addresses_of_a_subnet() {
     let nl = host().await;
     let ns = new_netns();
     let held = ["10.2.1.1/24", "10.2.1.2/24", "10.32.0.1/12"];
-    attach(&nl, &request(&ns, "vethwepl1", &held)).await.unwrap();
+    attach(&nl, &request(&ns, "vethwepl1", &held))
+        .await
+        .unwrap();
     let shown = || async {
         let all = ps::attached(&nl, "weave", &ns).await.unwrap();
         all.into_iter().map(|i| i.cidrs).collect::<Vec<_>>()
@@ -279,7 +289,10 @@ async fn containers_are_listed_and_get_a_new_mtu() {
     // An interface whose host end is not a port of the bridge is ignored.
     ip(
         nl.ns(),
-        &format!("link add other type veth peer name eth9 netns {}", first.pid()),
+        &format!(
+            "link add other type veth peer name eth9 netns {}",
+            first.pid()
+        ),
     )
     .await;
 
@@ -288,7 +301,10 @@ async fn containers_are_listed_and_get_a_new_mtu() {
     let displays: Vec<_> = listed.iter().map(|c| c.display.clone()).collect();
     assert_eq!(
         displays,
-        [format!("pid:{}", first.pid()), format!("pid:{}", second.pid())]
+        [
+            format!("pid:{}", first.pid()),
+            format!("pid:{}", second.pid())
+        ]
     );
     let known = resolve(&displays[0]).unwrap().unwrap();
     assert_eq!(listed[0].id, known.id);
@@ -314,7 +330,11 @@ fn all_spellings_of_a_named_namespace_have_the_same_id() {
         let web = resolve("netns:web").unwrap().unwrap();
         let holder = Sleeper::in_ns(&web.ns).await;
         let pid = format!("pid:{}", holder.pid());
-        for text in ["netns:/run/netns/web", "netns:/var/run/netns/web", pid.as_str()] {
+        for text in [
+            "netns:/run/netns/web",
+            "netns:/var/run/netns/web",
+            pid.as_str(),
+        ] {
             let same = resolve(text).unwrap().unwrap();
             assert_eq!(
                 (same.id.as_str(), same.ns.id()),
@@ -350,16 +370,20 @@ async fn the_alias_contains_the_assigned_addresses() {
         let alias = nl.link("vethwepl1").await.unwrap().alias.unwrap();
         Identity::from_alias(&alias).unwrap()
     };
-    let attached = attach(&nl, &request(&ns, "vethwepl1", &["10.32.0.1/12", "10.2.1.1/24"]))
-        .await
-        .unwrap();
+    let attached = attach(
+        &nl,
+        &request(&ns, "vethwepl1", &["10.32.0.1/12", "10.2.1.1/24"]),
+    )
+    .await
+    .unwrap();
     ip(&ns, "link set ethwe name evil0").await;
     ip(&ns, "link set evil0 address 02:00:00:00:00:99").await;
     ip(&ns, "addr add 10.32.0.77/12 dev evil0").await;
     attach(&nl, &request(&ns, "vethwepl1", &["10.2.2.1/24"]))
         .await
         .unwrap();
-    let identity = |texts: &[&str]| Identity::new(attached, addresses(texts).iter().map(IpNetwork::ip));
+    let identity =
+        |texts: &[&str]| Identity::new(attached, addresses(texts).iter().map(IpNetwork::ip));
     assert_eq!(
         stored().await,
         identity(&["10.32.0.1/12", "10.2.1.1/24", "10.2.2.1/24"])
@@ -383,7 +407,8 @@ async fn containers_get_ipv6_addresses_derived_from_their_ipv4_addresses() {
     let nl = host().await;
     let ns = new_netns();
     let ranges = ["fd77::/64", "fd78::/64"];
-    let [old, new] = ranges.map(|prefix| Some(Ipv6Range::new(cidrs(&["10.32.0.0/12"])[0], prefix).unwrap()));
+    let [old, new] =
+        ranges.map(|prefix| Some(Ipv6Range::new(cidrs(&["10.32.0.0/12"])[0], prefix).unwrap()));
     ipv6::store_range(&nl, &nl.link("weave").await.unwrap(), old)
         .await
         .unwrap();
@@ -394,9 +419,16 @@ async fn containers_get_ipv6_addresses_derived_from_their_ipv4_addresses() {
         let all = ps::attached(&nl, "weave", &ns).await.unwrap();
         all.iter().flat_map(|i| i.addresses()).collect::<Vec<_>>()
     };
-    let given = ["10.32.0.1/12", "10.32.1.1/24", "10.2.1.1/24", "fd00:1::5/64"];
+    let given = [
+        "10.32.0.1/12",
+        "10.32.1.1/24",
+        "10.2.1.1/24",
+        "fd00:1::5/64",
+    ];
     for _ in 0..2 {
-        attach(&nl, &request(&ns, "vethwepl1", &given)).await.unwrap();
+        attach(&nl, &request(&ns, "vethwepl1", &given))
+            .await
+            .unwrap();
         let ipv6 = ["fd00:1::5/64", "fd77::1/64", "fd77::101/120"];
         assert_eq!(shown().await, addresses(&[&given[..3], &ipv6[..]].concat()));
     }
@@ -410,7 +442,10 @@ async fn containers_get_ipv6_addresses_derived_from_their_ipv4_addresses() {
     change.apply(&nl, "weave").await.unwrap();
     let mut ipv6 = shown().await.split_off(3);
     ipv6.sort_unstable();
-    assert_eq!(ipv6, addresses(&["fd00:1::5/64", "fd78::1/64", "fd78::101/120"]));
+    assert_eq!(
+        ipv6,
+        addresses(&["fd00:1::5/64", "fd78::1/64", "fd78::101/120"])
+    );
     ipv6::store_range(&nl, &nl.link("weave").await.unwrap(), new)
         .await
         .unwrap();

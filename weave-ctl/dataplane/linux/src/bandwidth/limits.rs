@@ -28,7 +28,9 @@ const NONE: &str = "none";
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum InvalidLimit {
     /// The text is no rate.
-    #[error("invalid rate {0:?}: expected a number with kbit, mbit or gbit, such as 100mbit, or {NONE}")]
+    #[error(
+        "invalid rate {0:?}: expected a number with kbit, mbit or gbit, such as 100mbit, or {NONE}"
+    )]
     Rate(String),
     /// The text is no size.
     #[error("invalid burst {0:?}: expected a number with b, kb or mb, such as 1mb")]
@@ -78,7 +80,10 @@ impl Limit {
     }
 
     fn words(self, prefix: &str) -> impl Iterator<Item = String> {
-        let values = [("rate", self.rate, BIT_UNITS), ("burst", self.burst, BYTE_UNITS)];
+        let values = [
+            ("rate", self.rate, BIT_UNITS),
+            ("burst", self.burst, BYTE_UNITS),
+        ];
         let set = values.into_iter().filter(|(_, value, _)| *value != 0);
         set.map(move |(name, value, units)| format!("{prefix}{name}={}", format(value, &units)))
     }
@@ -166,15 +171,21 @@ impl fmt::Display for Limits {
 /// Parses a positive decimal number with one of the units.
 fn parse(text: &str, units: &[(&str, u64)]) -> Option<u64> {
     let (number, unit) = text.split_at(text.find(char::is_alphabetic)?);
-    let (_, factor) = units.iter().find(|(name, _)| name.eq_ignore_ascii_case(unit))?;
+    let (_, factor) = units
+        .iter()
+        .find(|(name, _)| name.eq_ignore_ascii_case(unit))?;
     let value = (number.parse::<f64>().ok()? * *factor as f64).round();
     (value >= 1.0).then_some(value as u64)
 }
 
 /// Formats a value in the largest unit that needs no fraction.
 fn format(value: u64, units: &[(&str, u64)]) -> String {
-    let unit = units.iter().rfind(|(_, factor)| value.is_multiple_of(*factor));
-    unit.map_or_else(String::new, |(name, factor)| format!("{}{name}", value / factor))
+    let unit = units
+        .iter()
+        .rfind(|(_, factor)| value.is_multiple_of(*factor));
+    unit.map_or_else(String::new, |(name, factor)| {
+        format!("{}{name}", value / factor)
+    })
 }
 
 #[cfg(test)]

@@ -40,7 +40,9 @@ const ETHERNET_HEADER: u32 = 18;
 /// Returns the limits that are stored in the alternative names of a device. The newest name takes precedence.
 pub(crate) fn stored(names: &[Prop]) -> Limits {
     let decode = |name: &Prop| match name {
-        Prop::AltIfName(name) => Limits::decode(name.strip_prefix(IFB_PREFIX)?.split_once(SEPARATOR)?.1),
+        Prop::AltIfName(name) => {
+            Limits::decode(name.strip_prefix(IFB_PREFIX)?.split_once(SEPARATOR)?.1)
+        }
         _ => None,
     };
     names.iter().rev().find_map(decode).unwrap_or_default()
@@ -78,7 +80,8 @@ pub async fn set(nl: &Netlink, port: &Link, limits: Limits) -> Result<(), NetErr
         nl.add_names(&action, port.index, name(limits)).await?;
     }
     if port.bandwidth.is_set() {
-        nl.remove_names(&action, port.index, name(port.bandwidth)).await?;
+        nl.remove_names(&action, port.index, name(port.bandwidth))
+            .await?;
     }
     if !limits.is_set() {
         install(nl, port, limits).await?;
@@ -140,7 +143,10 @@ pub async fn reconcile(nl: &Netlink, links: &[Link]) -> Result<Vec<String>, NetE
             nl.delete(ifb).await?;
         }
     }
-    let limited: Vec<&Link> = links.iter().filter(|link| link.bandwidth.is_set()).collect();
+    let limited: Vec<&Link> = links
+        .iter()
+        .filter(|link| link.bandwidth.is_set())
+        .collect();
     let mut restored = Vec::new();
     if limited.is_empty() {
         return Ok(restored);

@@ -4,9 +4,9 @@
 use netlink_packet_core::DefaultNla;
 use netlink_packet_route::RouteNetlinkMessage as Message;
 use netlink_packet_route::tc::{
-    TcAction, TcActionAttribute, TcActionMirror, TcActionMirrorOption, TcActionOption, TcActionType,
-    TcAttribute, TcFilterU32, TcFilterU32Option, TcHandle, TcMessage, TcMirror, TcMirrorActionType, TcOption,
-    TcU32Key, TcU32Selector, TcU32SelectorFlags,
+    TcAction, TcActionAttribute, TcActionMirror, TcActionMirrorOption, TcActionOption,
+    TcActionType, TcAttribute, TcFilterU32, TcFilterU32Option, TcHandle, TcMessage, TcMirror,
+    TcMirrorActionType, TcOption, TcU32Key, TcU32Selector, TcU32SelectorFlags,
 };
 
 use super::Limit;
@@ -43,7 +43,12 @@ fn message(link: &Link, parent: TcHandle, handle: TcHandle) -> TcMessage {
 
 /// Limits the frames that leave a device. `frame`: length of the longest frame, in bytes. The burst is raised to this
 /// length, because a token bucket drops frames that exceed its burst.
-pub(super) async fn set_bucket(nl: &Netlink, link: &Link, limit: Limit, frame: u32) -> Result<(), NetError> {
+pub(super) async fn set_bucket(
+    nl: &Netlink,
+    link: &Link,
+    limit: Limit,
+    frame: u32,
+) -> Result<(), NetError> {
     let rate = limit.rate / 8;
     let burst = match limit.burst {
         0 => limit.default_burst(),
@@ -74,7 +79,8 @@ pub(super) async fn set_bucket(nl: &Netlink, link: &Link, limit: Limit, frame: u
         "limit the rate of {} (needs the kernel module sch_tbf)",
         link.name
     );
-    nl.replace(&action, Message::NewQueueDiscipline(qdisc)).await
+    nl.replace(&action, Message::NewQueueDiscipline(qdisc))
+        .await
 }
 
 /// Removes the limit of [`set_bucket`], if there is one.
@@ -102,7 +108,8 @@ pub(super) async fn devices_with_bucket(nl: &Netlink) -> Result<Vec<u32>, NetErr
 
 /// Returns whether the frames that arrive at `port` are redirected.
 pub(super) async fn has_redirection(nl: &Netlink, port: &Link) -> Result<bool, NetError> {
-    nl.has_filter(port.index, TcDirection::Ingress, PRIORITY).await
+    nl.has_filter(port.index, TcDirection::Ingress, PRIORITY)
+        .await
 }
 
 /// Redirects all frames that arrive at `port` to the device `to`.
@@ -124,7 +131,9 @@ pub(super) async fn redirect(nl: &Netlink, port: &Link, to: &Link) -> Result<(),
     let mut mirred = TcAction::default();
     mirred.attributes = vec![
         TcActionAttribute::Kind(TcActionMirror::KIND.to_owned()),
-        TcActionAttribute::Options(vec![TcActionOption::Mirror(TcActionMirrorOption::Parms(mirror))]),
+        TcActionAttribute::Options(vec![TcActionOption::Mirror(TcActionMirrorOption::Parms(
+            mirror,
+        ))]),
     ];
     let options = [
         TcFilterU32Option::Selector(match_all),
@@ -144,6 +153,9 @@ pub(super) async fn remove_redirection(nl: &Netlink, port: &Link) -> Result<(), 
         return Ok(());
     }
     let action = format!("remove the redirection of {}", port.name);
-    nl.change(&action, Message::DelTrafficFilter(ingress_filter(port, PRIORITY)))
-        .await
+    nl.change(
+        &action,
+        Message::DelTrafficFilter(ingress_filter(port, PRIORITY)),
+    )
+    .await
 }

@@ -100,7 +100,8 @@ struct Routes {
 impl Routes {
     async fn find(nl: &Netlink, traffic: &Traffic) -> Result<Self, NetError> {
         let links = nl.links().await?;
-        let mut subnets: BTreeSet<IpNetwork> = traffic.routed().map(|subnet| subnet.network).collect();
+        let mut subnets: BTreeSet<IpNetwork> =
+            traffic.routed().map(|subnet| subnet.network).collect();
         let bridge = links.iter().find(|link| link.name == traffic.bridge);
         let addresses = match bridge {
             Some(bridge) => expose::addresses(nl, bridge).await?,
@@ -112,7 +113,9 @@ impl Routes {
             let is_routed =
                 |one: &IpNetwork| gateway::listed_uses(&rules, *one).last() != Some(&Use::Service);
             let addresses = addresses.into_iter().filter(is_routed);
-            subnets.extend(addresses.filter_map(|one| IpNetwork::new(one.network(), one.prefix()).ok()));
+            subnets.extend(
+                addresses.filter_map(|one| IpNetwork::new(one.network(), one.prefix()).ok()),
+            );
         }
         let ipv6 = bridge.and_then(ipv6::range_of).is_some();
         if subnets.is_empty() {
@@ -188,7 +191,11 @@ impl<'a> Ruleset<'a> {
         let text = |object: &'a Value, key: &str| object[key].as_str().unwrap_or_default();
         for item in listed["nftables"].as_array().into_iter().flatten() {
             if let Some(chain) = item.get("chain").filter(|chain| chain["type"] == "filter") {
-                let name = [text(chain, "family"), text(chain, "table"), text(chain, "name")];
+                let name = [
+                    text(chain, "family"),
+                    text(chain, "table"),
+                    text(chain, "name"),
+                ];
                 // Our own tables drop on purpose what nobody has exposed, so no remedy may open them.
                 if name[1] != gateway::TABLE && name[1] != crate::barrier::BACKSTOP_TABLE.1 {
                     all.hooks.push(BaseChain {
@@ -201,7 +208,11 @@ impl<'a> Ruleset<'a> {
             if let Some(rule) = item.get("rule")
                 && let Some(parts) = rule["expr"].as_array()
             {
-                let name = [text(rule, "family"), text(rule, "table"), text(rule, "chain")];
+                let name = [
+                    text(rule, "family"),
+                    text(rule, "table"),
+                    text(rule, "chain"),
+                ];
                 all.rules.entry(name).or_default().push(parts);
             }
         }
@@ -212,7 +223,8 @@ impl<'a> Ruleset<'a> {
         let mut found: BTreeMap<(Name<'_>, &str), Vec<Packet<'_>>> = BTreeMap::new();
         for packet in packets(traffic, routes) {
             for BaseChain { name, hook, drops } in &self.hooks {
-                if *hook != packet.hook || !packet.is_seen_by(name[0]) || self.has_weave_npc(*name) {
+                if *hook != packet.hook || !packet.is_seen_by(name[0]) || self.has_weave_npc(*name)
+                {
                     continue;
                 }
                 let verdict = self.verdict(*name, &packet, MAX_DEPTH);
@@ -285,7 +297,8 @@ impl<'a> Ruleset<'a> {
         let [family, table, _] = chain;
         for rule in self.rules.get(&chain).into_iter().flatten() {
             for part in *rule {
-                let Some((kind, value)) = part.as_object().and_then(|part| part.iter().next()) else {
+                let Some((kind, value)) = part.as_object().and_then(|part| part.iter().next())
+                else {
                     break;
                 };
                 match kind.as_str() {
@@ -392,7 +405,9 @@ fn rule([family, table, chain]: Name<'_>, packets: &[Packet<'_>]) -> String {
     let conditions = [
         all(from, &|packet| quoted(packet.from)),
         all(to, &|packet| packet.to.and_then(quoted)),
-        all(&format!("{ip} saddr"), &|packet| Some(packet.source?.to_string())),
+        all(&format!("{ip} saddr"), &|packet| {
+            Some(packet.source?.to_string())
+        }),
         all(&format!("{ip} daddr"), &|packet| {
             Some(packet.destination?.to_string())
         }),
@@ -432,8 +447,10 @@ impl Packet<'_> {
             let Some((end, wanted)) = end.map(range_of).zip(ranges(&condition["right"])) else {
                 return false;
             };
-            let covers = |one: &RangeInclusive<_>| one.start() <= end.start() && end.end() <= one.end();
-            let overlaps = |one: &RangeInclusive<_>| one.start() <= end.end() && end.start() <= one.end();
+            let covers =
+                |one: &RangeInclusive<_>| one.start() <= end.start() && end.end() <= one.end();
+            let overlaps =
+                |one: &RangeInclusive<_>| one.start() <= end.end() && end.start() <= one.end();
             return match condition["op"].as_str() {
                 Some("==" | "in") => wanted.iter().any(covers),
                 Some("!=") => !wanted.iter().any(overlaps),
@@ -472,7 +489,9 @@ fn ranges(wanted: &Value) -> Option<Vec<RangeInclusive<IpAddr>>> {
     }
     let prefix = &wanted["prefix"];
     let subnet = match prefix["len"].as_u64() {
-        Some(length) => IpNetwork::new(address(&prefix["addr"])?, u8::try_from(length).ok()?).ok()?,
+        Some(length) => {
+            IpNetwork::new(address(&prefix["addr"])?, u8::try_from(length).ok()?).ok()?
+        }
         None => address(wanted)?.into(),
     };
     Some(vec![range_of(subnet)])

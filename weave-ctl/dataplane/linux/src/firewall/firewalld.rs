@@ -51,7 +51,10 @@ pub async fn add_bridge(ns: &Netns, bridge: &str) -> Result<bool, NetError> {
             TRUSTED.to_owned()
         }
     };
-    let change = [format!("--zone={runtime}"), format!("--add-interface={bridge}")];
+    let change = [
+        format!("--zone={runtime}"),
+        format!("--add-interface={bridge}"),
+    ];
     command(ns, &change.each_ref().map(String::as_str)).await?;
     Ok(true)
 }
@@ -71,7 +74,10 @@ pub(crate) async fn remove_bridge(ns: &Netns, bridge: &str) -> Result<(), NetErr
     }
     let runtime = zone(ns, &[], bridge).await;
     if let Some(zone) = runtime.filter(|zone| [ZONE, TRUSTED].contains(&zone.as_str())) {
-        let change = [format!("--zone={zone}"), format!("--remove-interface={bridge}")];
+        let change = [
+            format!("--zone={zone}"),
+            format!("--remove-interface={bridge}"),
+        ];
         command(ns, &change.each_ref().map(String::as_str)).await?;
     }
     if chosen.is_none() {
@@ -114,7 +120,8 @@ async fn add_zone(ns: &Netns, bridge: &str) -> Result<(), NetError> {
         let words: Vec<&str> = words.into_iter().filter(|word| !word.is_empty()).collect();
         match command(ns, &words).await {
             // The zone or the policy exists already.
-            Err(NetError::Kernel { source, .. }) if source.to_string().contains("NAME_CONFLICT") => {}
+            Err(NetError::Kernel { source, .. })
+                if source.to_string().contains("NAME_CONFLICT") => {}
             done => done.map(drop)?,
         }
     }
@@ -134,7 +141,8 @@ async fn has_no_pending_changes(ns: &Netns) -> bool {
     for list in ["--list-all-zones", "--list-all-policies"] {
         let now = command(ns, &[list]).await;
         let permanent = command(ns, &[PERMANENT, list]).await;
-        if !matches!((now, permanent), (Ok(now), Ok(permanent)) if settings(&now).eq(settings(&permanent))) {
+        if !matches!((now, permanent), (Ok(now), Ok(permanent)) if settings(&now).eq(settings(&permanent)))
+        {
             return false;
         }
     }
@@ -143,10 +151,14 @@ async fn has_no_pending_changes(ns: &Netns) -> bool {
 
 /// Returns the lines of a zone list that do not depend on interfaces.
 fn settings(listed: &str) -> impl Iterator<Item = &str> {
-    let lines = listed.lines().filter(|line| !line.starts_with("  interfaces:"));
+    let lines = listed
+        .lines()
+        .filter(|line| !line.starts_with("  interfaces:"));
     lines.map(|line| {
         let states = [" (active)", " (default)", " (default, active)"];
-        let name = states.into_iter().find_map(|state| line.strip_suffix(state));
+        let name = states
+            .into_iter()
+            .find_map(|state| line.strip_suffix(state));
         name.unwrap_or(line)
     })
 }
@@ -162,7 +174,10 @@ mod tests {
     #[test]
     fn the_state_of_a_zone_is_no_pending_change() {
         for (running, permanent) in [
-            ("public (active)\n  interfaces: eth0", "public\n  interfaces: "),
+            (
+                "public (active)\n  interfaces: eth0",
+                "public\n  interfaces: ",
+            ),
             ("public (default, active)", "public (default)"),
         ] {
             assert!(settings(running).eq(settings(permanent)), "{running}");

@@ -128,7 +128,8 @@ pub async fn has_legacy(ns: &Netns) -> bool {
 /// Returns whether `/proc/net` lists a `filter` table of the legacy back end, for the family `ip` or `ip6`.
 async fn legacy(ns: &Netns, family: &str) -> bool {
     let names = format!("{family}_tables_names");
-    let read = ns.run(move || std::fs::read_to_string(Path::new("/proc/thread-self/net").join(names)));
+    let read =
+        ns.run(move || std::fs::read_to_string(Path::new("/proc/thread-self/net").join(names)));
     let names = read.await.ok().and_then(Result::ok);
     names.is_some_and(|names| names.lines().any(|name| name == "filter"))
 }
@@ -153,7 +154,11 @@ pub(crate) async fn clear(ns: &Netns) -> Result<(), NetError> {
     failed.map_or(Ok(()), Err)
 }
 
-pub(super) async fn restore(ns: &Netns, program: &'static str, script: String) -> Result<(), NetError> {
+pub(super) async fn restore(
+    ns: &Netns,
+    program: &'static str,
+    script: String,
+) -> Result<(), NetError> {
     let args = [&WAIT_FOR_LOCK[..], &["--noflush"]].concat();
     nft::run_program(ns, program, &args, script).await.map(drop)
 }
@@ -176,7 +181,14 @@ impl Table {
         let chains = self.chains(&jumps, traffic)?;
         let missing = jumps.iter().filter(|jump| !jump.exists);
         let missing: String = missing
-            .map(|jump| format!("-I {} {} -j {}\n", jump.from, rules.position(jump.from), jump.to))
+            .map(|jump| {
+                format!(
+                    "-I {} {} -j {}\n",
+                    jump.from,
+                    rules.position(jump.from),
+                    jump.to
+                )
+            })
             .collect();
         let known = previous.filter(|previous| previous.script == chains);
         let is_intact = |known: &Installed| known.listed_rules == rules.weave_rules();
@@ -189,7 +201,9 @@ impl Table {
         let now = self.rules(ns).await?;
         *installed = Some(Installed {
             script: chains,
-            listed_rules: now.map(|(_, rules)| rules.weave_rules()).unwrap_or_default(),
+            listed_rules: now
+                .map(|(_, rules)| rules.weave_rules())
+                .unwrap_or_default(),
         });
         // The change counts as a repair only if the same rules had been installed before.
         Ok(known.is_some())
@@ -208,7 +222,9 @@ impl Table {
             return Ok(None);
         }
         let args = [&WAIT_FOR_LOCK[..], &["-S"]].concat();
-        let list = async |programs: Programs| nft::run_program(ns, programs.list, &args, String::new()).await;
+        let list = async |programs: Programs| {
+            nft::run_program(ns, programs.list, &args, String::new()).await
+        };
         let (programs, listed) = match list(self.programs).await {
             Err(NetError::NoProgram(_)) => {
                 // Some distributions have only the programs without a suffix, of either kind.
@@ -235,11 +251,15 @@ impl Table {
         match listed {
             Ok(listed) => Ok(Some((programs, Rules(listed)))),
             // The kernel has no IPv6, or no IPv6 `filter` table.
-            Err(error) if self.ipv6 && NO_TABLE.iter().any(|text| error.to_string().contains(text)) => {
+            Err(error)
+                if self.ipv6 && NO_TABLE.iter().any(|text| error.to_string().contains(text)) =>
+            {
                 Ok(None)
             }
             // The table contains rules that only `nft` can read: see `blocking_chains`.
-            Err(NetError::Kernel { source, .. }) if source.to_string().contains("incompatible") => Ok(None),
+            Err(NetError::Kernel { source, .. }) if source.to_string().contains("incompatible") => {
+                Ok(None)
+            }
             Err(error) => Err(error),
         }
     }
@@ -256,7 +276,9 @@ impl Table {
             let _ = writeln!(text, ":{chain} - [0:0]");
             let accept = |what: &str| format!("-A {chain} {what} -j ACCEPT\n");
             let services = traffic.services.iter();
-            for (address, protocol) in services.filter(|(address, _)| address.is_ipv6() == self.ipv6) {
+            for (address, protocol) in
+                services.filter(|(address, _)| address.is_ipv6() == self.ipv6)
+            {
                 let ip = address.ip();
                 let port = address.port();
                 text += &accept(&format!(
@@ -284,7 +306,9 @@ impl Table {
                 continue;
             }
             text += &accept(&format!("-i {weave} ! -o {weave}"));
-            text += &accept(&format!("-o {weave} -m conntrack --ctstate RELATED,ESTABLISHED"));
+            text += &accept(&format!(
+                "-o {weave} -m conntrack --ctstate RELATED,ESTABLISHED"
+            ));
             for subnet in routed {
                 let only = match subnet.access {
                     Use::Expose => "",
@@ -329,13 +353,19 @@ impl Rules {
     /// except for the rules at the top that [`goes_first`] selects.
     fn position(&self, chain: &str) -> usize {
         let start = format!("-A {chain} ");
-        let rules: Vec<&str> = self.0.lines().filter(|line| line.starts_with(&start)).collect();
+        let rules: Vec<&str> = self
+            .0
+            .lines()
+            .filter(|line| line.starts_with(&start))
+            .collect();
 
         if let Some(index) = rules.iter().position(|rule| *rule == WEAVE_NET_RULE) {
             return index + 1;
         }
 
-        let last_of_npc = rules.iter().rposition(|rule| rule.contains(" -j WEAVE-NPC"));
+        let last_of_npc = rules
+            .iter()
+            .rposition(|rule| rule.contains(" -j WEAVE-NPC"));
         let up_to_npc = last_of_npc.map_or(0, |index| index + 1);
         // The controller's rules rely on the fixed ones that follow them, which drop what it has not accepted.
         let skipped = rules.iter().skip(up_to_npc).take_while(|rule| {
@@ -370,13 +400,20 @@ fn goes_first(rule: &str) -> bool {
 
 /// Returns input for `iptables-restore` that removes `chains`, all jumps to them, and the rules `others` from a table
 /// with the rules `listed`; `None` if `chains` is empty.
-pub(super) fn removal_script(table: &str, listed: &str, chains: &[&str], others: &[&str]) -> Option<String> {
+pub(super) fn removal_script(
+    table: &str,
+    listed: &str,
+    chains: &[&str],
+    others: &[&str],
+) -> Option<String> {
     if chains.is_empty() {
         return None;
     }
     let mut text = format!("*{table}\n");
     for rule in listed.lines().filter_map(|line| line.strip_prefix("-A ")) {
-        let is_jump = chains.iter().any(|chain| rule.ends_with(&format!(" -j {chain}")));
+        let is_jump = chains
+            .iter()
+            .any(|chain| rule.ends_with(&format!(" -j {chain}")));
         if is_jump || others.contains(&rule) {
             let _ = writeln!(text, "-D {rule}");
         }
@@ -424,7 +461,9 @@ mod tests {
         let ns = new_netns();
         for table in TABLES {
             let programs = table.programs;
-            restore(&ns, programs.restore, FIREWALL.to_owned()).await.unwrap();
+            restore(&ns, programs.restore, FIREWALL.to_owned())
+                .await
+                .unwrap();
             let listed = || async { table.rules(&ns).await.unwrap().unwrap().1.0 };
             let before = listed().await;
             restore(&ns, programs.restore, WEAVE_NET_RULES.to_owned())
@@ -434,7 +473,12 @@ mod tests {
             for exposed in [
                 &[][..],
                 &BOTH[..],
-                &["10.32.0.0/12", "10.99.0.0/24", "fd00:32::/64", "fd00:99::/64"],
+                &[
+                    "10.32.0.0/12",
+                    "10.99.0.0/24",
+                    "fd00:32::/64",
+                    "fd00:99::/64",
+                ],
             ] {
                 for _ in 0..2 {
                     assert!(
@@ -472,14 +516,18 @@ mod tests {
                 "*filter\n-D INPUT -j WEAVE-INPUT\nCOMMIT\n",
             ] {
                 let good = listed().await;
-                restore(&ns, programs.restore, damage.to_owned()).await.unwrap();
+                restore(&ns, programs.restore, damage.to_owned())
+                    .await
+                    .unwrap();
                 assert!(
                     table
                         .reconcile(&ns, &traffic(&BOTH), &mut installed)
                         .await
                         .is_ok()
                 );
-                restore(&ns, programs.restore, damage.to_owned()).await.unwrap();
+                restore(&ns, programs.restore, damage.to_owned())
+                    .await
+                    .unwrap();
                 assert!(
                     table
                         .reconcile(&ns, &traffic(&BOTH), &mut installed)
@@ -536,8 +584,14 @@ mod tests {
     #[test]
     fn rules_that_preceded_those_of_weave_net_still_hold() {
         let own = "-A FORWARD -i eth0 -j DROP";
-        assert_eq!(Rules(format!("{own}\n{WEAVE_NET_RULE}\n")).position("FORWARD"), 2);
-        assert_eq!(Rules(format!("{WEAVE_NET_RULE}\n{own}\n")).position("FORWARD"), 1);
+        assert_eq!(
+            Rules(format!("{own}\n{WEAVE_NET_RULE}\n")).position("FORWARD"),
+            2
+        );
+        assert_eq!(
+            Rules(format!("{WEAVE_NET_RULE}\n{own}\n")).position("FORWARD"),
+            1
+        );
     }
 
     #[test]

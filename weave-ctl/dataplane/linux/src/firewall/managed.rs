@@ -32,7 +32,9 @@ impl Tables {
         for &(family, name) in self.names {
             if !nft::lacks_table(ns, family, name).await {
                 let args = ["--stateless", "list", "table", family, name];
-                let listed = nft::run_program(ns, "nft", &args, String::new()).await.ok()?;
+                let listed = nft::run_program(ns, "nft", &args, String::new())
+                    .await
+                    .ok()?;
                 all += &(self.without_state)(&listed);
             }
         }
@@ -168,7 +170,8 @@ mod tests {
     async fn a_table_is_written_whenever_its_state_is_unknown() {
         let nl = new_host().await;
         let ns = nl.ns();
-        let script = || Some(nft::delete_table("inet", "t") + "table inet t {\nchain c {\ncounter\n}\n}\n");
+        let script =
+            || Some(nft::delete_table("inet", "t") + "table inet t {\nchain c {\ncounter\n}\n}\n");
         let mut table = ManagedTable::new(TABLES);
         assert!(table.set(ns, script()).await.unwrap());
         assert!(!table.set(ns, script()).await.unwrap());
@@ -178,7 +181,10 @@ mod tests {
             assert!(table.repair(ns).await.is_none());
         }
 
-        table.set(ns, Some("nonsense".to_owned())).await.unwrap_err();
+        table
+            .set(ns, Some("nonsense".to_owned()))
+            .await
+            .unwrap_err();
         assert!(table.set(ns, script()).await.unwrap());
 
         let mut next = ManagedTable::new(TABLES);
@@ -186,7 +192,10 @@ mod tests {
         assert_eq!(TABLES.list(ns).await, None);
 
         // This leaves nothing to list, like a flush right after the installation.
-        table.set(ns, Some("flush ruleset".to_owned())).await.unwrap();
+        table
+            .set(ns, Some("flush ruleset".to_owned()))
+            .await
+            .unwrap();
         assert!(table.was_changed(ns).await);
     }
 }

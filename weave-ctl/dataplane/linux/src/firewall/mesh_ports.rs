@@ -84,14 +84,18 @@ pub async fn script(nl: &Netlink, links: &[Link], ports: &Ports) -> String {
 fn may_lead_to_peers(link: &Link, links: &[Link], bridge: &str) -> bool {
     let ports = || links.iter().filter(|port| port.master == Some(link.index));
     match link.kind.as_deref() {
-        Some("bridge") => link.name != bridge && ports().next().is_some() && !ports().any(Link::is_pair),
+        Some("bridge") => {
+            link.name != bridge && ports().next().is_some() && !ports().any(Link::is_pair)
+        }
         Some("veth" | "netkit" | "tun") => !is_bridge_port(link, links),
         _ => false,
     }
 }
 
 fn is_bridge_port(link: &Link, links: &[Link]) -> bool {
-    let master = links.iter().find(|master| Some(master.index) == link.master);
+    let master = links
+        .iter()
+        .find(|master| Some(master.index) == link.master);
     master.is_some_and(|master| master.kind.as_deref() == Some("bridge"))
 }
 
@@ -151,7 +155,8 @@ struct External {
 fn external(links: &[Link], bridge: &str, default_devices: &[u32]) -> External {
     let mut external = External::default();
     for link in links {
-        let is_ours = link.name == bridge || link.name.starts_with("vxlan-") || bandwidth::is_ifb(link);
+        let is_ours =
+            link.name == bridge || link.name.starts_with("vxlan-") || bandwidth::is_ifb(link);
         // Packets from a bridge port have the bridge as their incoming interface.
         if is_ours || link.name == xfrm::device::NAME || is_bridge_port(link, links) {
             continue;
@@ -177,7 +182,10 @@ fn external(links: &[Link], bridge: &str, default_devices: &[u32]) -> External {
 /// Returns whether a device is hardware, is built on hardware, or has a name like hardware: `eth0`, `enp3s0`.
 fn is_network_card(link: &Link) -> bool {
     let named = |start: &str, next: &[u8]| {
-        let rest = link.name.strip_prefix(start).and_then(|rest| rest.bytes().next());
+        let rest = link
+            .name
+            .strip_prefix(start)
+            .and_then(|rest| rest.bytes().next());
         rest.is_some_and(|byte| next.contains(&byte))
     };
     match link.kind.as_deref() {
@@ -206,13 +214,16 @@ fn script_text(ports: &Ports, external: &External) -> String {
     let set = |names: &mut dyn Iterator<Item = &String>| {
         // Names that are unsafe in a script are ignored; they do not occur in practice.
         let names = names.filter(|name| nft::is_safe_name(name) && *name != "lo");
-        names.fold("\"lo\"".to_owned(), |set, name| format!("{set}, \"{name}\""))
+        names.fold("\"lo\"".to_owned(), |set, name| {
+            format!("{set}, \"{name}\"")
+        })
     };
     let devices = set(&mut external.devices.iter());
     let with_vrfs = set(&mut external.devices.iter().chain(&external.vrfs));
     let behind = |prefix: &str, address: &str, verdict: &str| -> String {
         let family = |subnet: &str| if subnet.contains(':') { "ip6" } else { "ip" };
-        let rule = |subnet: String| format!("{prefix}{} {address} {subnet} {verdict}\n", family(&subnet));
+        let rule =
+            |subnet: String| format!("{prefix}{} {address} {subnet} {verdict}\n", family(&subnet));
         ports.behind.texts().map(rule).collect()
     };
     let from_behind = behind("", "saddr", "return");
@@ -222,7 +233,10 @@ fn script_text(ports: &Ports, external: &External) -> String {
     let from_behind_before_nat = behind("ct original ", "saddr", "return");
     let chain = |name: &str, rules: &str| format!("chain {name} {{\n{ACCEPT_REPLIES}\n{rules}}}\n");
     // The kernel encrypts whatever goes to the VXLAN port of a neighbour, which may differ from that of this host.
-    let neighbours = ports.encrypted.iter().flat_map(|encrypted| &encrypted.neighbours);
+    let neighbours = ports
+        .encrypted
+        .iter()
+        .flat_map(|encrypted| &encrypted.neighbours);
     let vxlan = neighbours
         .map(SocketAddr::port)
         .chain([ports.mesh.saturating_add(1)]);
@@ -264,7 +278,10 @@ fn script_text(ports: &Ports, external: &External) -> String {
     let (pinned, translated) = if ports.has_tenants {
         (
             pin("prerouting", "fib daddr type local ") + &pin("output", ""),
-            format!("ct status dnat oifname != \"{}\" counter drop\n", ports.bridge),
+            format!(
+                "ct status dnat oifname != \"{}\" counter drop\n",
+                ports.bridge
+            ),
         )
     } else {
         Default::default()
@@ -366,7 +383,9 @@ mod tests {
         let devices: Vec<&str> = found.devices.iter().map(String::as_str).collect();
         assert_eq!(
             devices,
-            ["br0", "enp3s0", "eth0", "eth1", "host0", "lo", "tun0", "wg0"]
+            [
+                "br0", "enp3s0", "eth0", "eth1", "host0", "lo", "tun0", "wg0"
+            ]
         );
         assert_eq!(found.vrfs, ["blue".to_owned()].into());
     }
@@ -393,8 +412,7 @@ mod tests {
 
     #[test]
     fn counters_of_dropped_packets_are_added() {
-        let shown =
-            "chain a {\n counter packets 3 bytes 84 drop\n}\n iifname \"x\" counter packets 4 bytes 1 drop";
+        let shown = "chain a {\n counter packets 3 bytes 84 drop\n}\n iifname \"x\" counter packets 4 bytes 1 drop";
         assert_eq!(dropped_packets(shown), 7);
         assert_eq!(dropped_packets(""), 0);
     }
@@ -419,7 +437,10 @@ mod tests {
                 if behind.is_empty() { 0 } else { 3 },
                 "{shown}"
             );
-            assert!(shown.contains("udp dport { 6783, 6784 } jump to_host"), "{shown}");
+            assert!(
+                shown.contains("udp dport { 6783, 6784 } jump to_host"),
+                "{shown}"
+            );
             assert_eq!(dropped_packets(&shown), 0);
         }
         // Neighbours with other ports, of which one is this host's port of the mesh.

@@ -45,7 +45,9 @@ pub struct Traffic {
 impl Traffic {
     /// Returns the subnets for which the host is a router, and not only the place of services.
     fn routed(&self) -> impl Iterator<Item = &Subnet> {
-        self.subnets.iter().filter(|subnet| subnet.access != Use::Service)
+        self.subnets
+            .iter()
+            .filter(|subnet| subnet.access != Use::Service)
     }
 
     /// Returns each bridge from which containers send queries to WeaveDNS, after the port of WeaveDNS.

@@ -84,12 +84,18 @@ pub(crate) async fn list(
 /// Returns true if the namespace certainly has no such table. Most hosts have none of the optional ones, and the kernel answers
 /// much faster than a program starts.
 pub(crate) async fn lacks_table(ns: &Netns, family: &'static str, table: &'static str) -> bool {
-    matches!(ns.run(move || is_missing(family, table)).await, Ok(Ok(true)))
+    matches!(
+        ns.run(move || is_missing(family, table)).await,
+        Ok(Ok(true))
+    )
 }
 
 /// Returns true if the namespace certainly has such a table.
 pub(crate) async fn has_table(ns: &Netns, family: &'static str, table: &'static str) -> bool {
-    matches!(ns.run(move || is_missing(family, table)).await, Ok(Ok(false)))
+    matches!(
+        ns.run(move || is_missing(family, table)).await,
+        Ok(Ok(false))
+    )
 }
 
 /// Returns whether the calling thread's namespace has no such table.
@@ -150,8 +156,14 @@ async fn output(program: &str, mut child: Child, input: &str) -> io::Result<Stri
     let mut run = std::pin::pin!(async { tokio::join!(write, child.wait_with_output()).1 });
     let hung_at = || HUNG_AT.lock().unwrap_or_else(PoisonError::into_inner);
     let is_hurried = hung_at().is_some_and(|at| at.elapsed() < SHORT_LIMIT_LASTS);
-    let limit = if is_hurried { SHORT_LIMIT } else { Duration::MAX };
-    let out = match tokio::time::timeout(limit, time_limit::within(TIME_LIMIT, program, &mut run)).await {
+    let limit = if is_hurried {
+        SHORT_LIMIT
+    } else {
+        Duration::MAX
+    };
+    let out = match tokio::time::timeout(limit, time_limit::within(TIME_LIMIT, program, &mut run))
+        .await
+    {
         Ok(Ok(out)) => Ok(out),
         Ok(Err(late)) => {
             *hung_at() = Some(Instant::now());
@@ -183,7 +195,13 @@ mod tests {
     async fn missing_tables_are_detected_in_each_family() {
         let nl = new_host().await;
         for family in ["ip", "ip6", "inet"] {
-            assert!(nl.ns().run(|| is_missing(family, "t")).await.unwrap().unwrap());
+            assert!(
+                nl.ns()
+                    .run(|| is_missing(family, "t"))
+                    .await
+                    .unwrap()
+                    .unwrap()
+            );
             run_script(nl.ns(), format!("add table {family} t"))
                 .await
                 .unwrap();

@@ -13,19 +13,26 @@ use crate::raw_netlink::{self, find};
 use crate::{Netns, nfnetlink};
 
 /// Name of each set, its family in rules, and the type of its addresses.
-const SETS: [(&str, &str, &str); 2] = [("refused4", "ip", "ipv4_addr"), ("refused6", "ip6", "ipv6_addr")];
+const SETS: [(&str, &str, &str); 2] = [
+    ("refused4", "ip", "ipv4_addr"),
+    ("refused6", "ip6", "ipv6_addr"),
+];
 
 /// Returns the declarations of the sets. A sender stays for longer than a peer pauses between two attempts.
 pub(super) fn sets() -> String {
     let set = |(name, _, kind)| {
-        format!("set {name} {{ type ifname . {kind}; size 16; flags dynamic, timeout; timeout 10m; }}\n")
+        format!(
+            "set {name} {{ type ifname . {kind}; size 16; flags dynamic, timeout; timeout 10m; }}\n"
+        )
     };
     SETS.map(set).concat()
 }
 
 /// Returns the rules that record a packet's sender, unless that is a container on the weave `bridge`.
 pub(super) fn rules(bridge: &str) -> String {
-    let rule = |(name, ip, _)| format!("iifname != \"{bridge}\" update @{name} {{ iifname . {ip} saddr }}\n");
+    let rule = |(name, ip, _)| {
+        format!("iifname != \"{bridge}\" update @{name} {{ iifname . {ip} saddr }}\n")
+    };
     SETS.map(rule).concat()
 }
 
@@ -40,7 +47,10 @@ pub(super) fn without_sets(listing: &str) -> String {
 
 /// Returns the address and the incoming interface of each recent sender; none if the sets cannot be read.
 pub async fn senders(ns: &Netns) -> Vec<(IpAddr, String)> {
-    let found = ns.run(|| SETS.map(|(name, ..)| read(name).unwrap_or_default()).concat());
+    let found = ns.run(|| {
+        SETS.map(|(name, ..)| read(name).unwrap_or_default())
+            .concat()
+    });
     found.await.unwrap_or_default()
 }
 
@@ -51,13 +61,20 @@ fn read(set: &str) -> io::Result<Vec<(IpAddr, String)>> {
     let name = 2;
     let elements = 3;
     let names = [nfnetlink::text(table, TABLE), nfnetlink::text(name, set)];
-    let request = nfnetlink::message(GET_ELEMENTS, NLM_F_DUMP, libc::NFPROTO_INET as u8, 0, &names);
+    let request = nfnetlink::message(
+        GET_ELEMENTS,
+        NLM_F_DUMP,
+        libc::NFPROTO_INET as u8,
+        0,
+        &names,
+    );
     let mut found = Vec::new();
     raw_netlink::exchange(&Socket::new(NETLINK_NETFILTER)?, &request, |message| {
         // The attributes follow a `struct nfgenmsg`.
         let list = message.body.get(4..).and_then(|body| find(body, elements));
         found.extend(
-            raw_netlink::attributes(list.unwrap_or_default()).filter_map(|(_, element)| sender(element)),
+            raw_netlink::attributes(list.unwrap_or_default())
+                .filter_map(|(_, element)| sender(element)),
         );
     })?;
     Ok(found)
@@ -67,7 +84,9 @@ fn sender(element: &[u8]) -> Option<(IpAddr, String)> {
     // `NFTA_SET_ELEM_KEY` contains `NFTA_DATA_VALUE`.
     let (name, address) = find(find(element, 1)?, 1)?.split_at_checked(libc::IFNAMSIZ)?;
     let ipv4 = <[u8; 4]>::try_from(address).map(IpAddr::from);
-    let address = ipv4.or(<[u8; 16]>::try_from(address).map(IpAddr::from)).ok()?;
+    let address = ipv4
+        .or(<[u8; 16]>::try_from(address).map(IpAddr::from))
+        .ok()?;
     let name = name.split(|byte| *byte == 0).next()?;
     Some((address, String::from_utf8_lossy(name).into_owned()))
 }

@@ -59,9 +59,12 @@ fn concerns_weave(change: &Message<'_>) -> bool {
     let name = |kind| raw_netlink::find(attributes, kind)?.strip_suffix(&[0]);
     match change.kind {
         kernel::NEW_GENERATION => false,
-        kernel::NEW_RULE | kernel::DELETE_RULE if name(nfta::RULE_CHAIN) == Some(b"DOCKER") => false,
-        _ => name(nfta::TABLE)
-            .is_none_or(|table| table.starts_with(b"weave") || table == b"filter" || table == b"firewalld"),
+        kernel::NEW_RULE | kernel::DELETE_RULE if name(nfta::RULE_CHAIN) == Some(b"DOCKER") => {
+            false
+        }
+        _ => name(nfta::TABLE).is_none_or(|table| {
+            table.starts_with(b"weave") || table == b"filter" || table == b"firewalld"
+        }),
     }
 }
 

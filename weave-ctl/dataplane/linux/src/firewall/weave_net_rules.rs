@@ -70,7 +70,8 @@ pub async fn restricts_exposure(ns: &Netns) -> bool {
     for (save, _) in PROGRAMS {
         saved.push(list(ns, save).await);
     }
-    saved.iter().any(|rules| has_expose_chain(rules)) && saved.iter().any(|rules| has_restriction(rules))
+    saved.iter().any(|rules| has_expose_chain(rules))
+        && saved.iter().any(|rules| has_restriction(rules))
 }
 
 fn has_expose_chain(saved: &str) -> bool {
@@ -81,7 +82,8 @@ fn has_expose_chain(saved: &str) -> bool {
 fn has_restriction(saved: &str) -> bool {
     let mut lines = saved.lines();
     if has_expose_chain(saved) {
-        return lines.any(|rule| rule.starts_with("-A WEAVE-EXPOSE ") && !rule.ends_with(" -j ACCEPT"));
+        return lines
+            .any(|rule| rule.starts_with("-A WEAVE-EXPOSE ") && !rule.ends_with(" -j ACCEPT"));
     }
     let refuses = |rule: &str| rule.ends_with(" -j DROP") || rule.contains(" -j REJECT");
     // Docker before 28 keeps the containers of some bridges apart there.
@@ -147,9 +149,9 @@ impl Installation<'_> {
         let from_docker = |protocol: &str, port: u16, verdict: &str| {
             format!("-i {docker} -p {protocol} -m {protocol} --dport {port} -j {verdict}")
         };
-        let admits_dns = ["tcp", "udp"]
-            .into_iter()
-            .any(|protocol| rule.strip_prefix("INPUT ") == Some(&from_docker(protocol, 53, "ACCEPT")));
+        let admits_dns = ["tcp", "udp"].into_iter().any(|protocol| {
+            rule.strip_prefix("INPUT ") == Some(&from_docker(protocol, 53, "ACCEPT"))
+        });
         let guards_mesh = [
             ("tcp", self.port),
             ("udp", self.port),

@@ -75,7 +75,10 @@ impl NpcRules {
         let Some(open_set) = self.set_of_open_pods(namespace, direction) else {
             return false;
         };
-        let is_open = self.sets.get(open_set).is_some_and(|set| set.contains(&pod));
+        let is_open = self
+            .sets
+            .get(open_set)
+            .is_some_and(|set| set.contains(&pod));
         let is_known = self.sets.values().any(|set| set.contains(&pod));
 
         let drops_the_rest = match direction {
@@ -100,7 +103,10 @@ impl NpcRules {
 
     fn has_rule(&self, chain: &str, ending: &str) -> bool {
         let start = format!("-A {chain}");
-        let mut in_chain = self.rules.lines().filter_map(|line| line.strip_prefix(&start));
+        let mut in_chain = self
+            .rules
+            .lines()
+            .filter_map(|line| line.strip_prefix(&start));
         in_chain.any(|rule| rule.starts_with(' ') && rule.ends_with(ending))
     }
 }
@@ -175,7 +181,10 @@ mod tests {
             isolation(&complete, &["weave-all", "weave-in", "weave-out"]),
             [false, false]
         );
-        assert_eq!(isolation(&complete, &["weave-all", "weave-out"]), [true, false]);
+        assert_eq!(
+            isolation(&complete, &["weave-all", "weave-out"]),
+            [true, false]
+        );
         assert_eq!(isolation(&complete, &["weave-all"]), [true, true]);
 
         assert_eq!(isolation(RULES, &["weave-all"]), [true, false]);

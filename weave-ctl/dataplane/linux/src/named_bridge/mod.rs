@@ -30,7 +30,11 @@ const DOCKER_END: &str = "vethwegb";
 ///
 /// # Errors
 /// If the kernel does not list the devices or their addresses.
-pub async fn find(nl: &Netlink, gateway: Cidr, weave_bridge: &str) -> Result<Option<Link>, NetError> {
+pub async fn find(
+    nl: &Netlink,
+    gateway: Cidr,
+    weave_bridge: &str,
+) -> Result<Option<Link>, NetError> {
     for (index, address) in crate::underlay::addresses(nl).await? {
         if address == gateway.ip()
             && let Some(link) = nl.link_by_index(index).await?
@@ -59,7 +63,8 @@ pub async fn take_over(nl: &Netlink, bridge: &Link, mac: Mac) -> Result<(), NetE
     nl.set_mac(bridge, mac).await?;
 
     let action = format!("set the group of {}", bridge.name);
-    nl.set(&action, bridge.index, LinkAttribute::Group(GROUP)).await
+    nl.set(&action, bridge.index, LinkAttribute::Group(GROUP))
+        .await
 }
 
 /// Returns the name of the link's end in the weave bridge.
@@ -99,7 +104,9 @@ pub async fn ensure_link(
 /// Returns whether a link is as [`create_link`] has left it.
 fn is_intact(link: &Link, bridge: &Link, weave_bridge: &Link, devices: &[Link]) -> bool {
     let is_isolated = link.port.is_some_and(|port| port.isolated);
-    let other_end = devices.iter().find(|device| Some(device.index) == link.peer);
+    let other_end = devices
+        .iter()
+        .find(|device| Some(device.index) == link.peer);
 
     link.up
         && link.master == Some(weave_bridge.index)

@@ -48,7 +48,9 @@ impl HostRoute {
             })
         };
 
-        [own.network(), own.broadcast()].into_iter().filter_map(half_with)
+        [own.network(), own.broadcast()]
+            .into_iter()
+            .filter_map(half_with)
     }
 
     fn from_message(message: &RouteMessage) -> Option<Self> {
@@ -66,7 +68,8 @@ impl HostRoute {
         }
 
         Some(Self {
-            destination: IpNetwork::new(destination?, message.header.destination_prefix_length).ok()?,
+            destination: IpNetwork::new(destination?, message.header.destination_prefix_length)
+                .ok()?,
             device: device?,
             source,
         })
@@ -102,7 +105,10 @@ pub async fn replace(
 
     if present.is_empty() && !wanted.is_empty() {
         // Docker's containers reach the host's own address through the weave bridge, but the way back is another one.
-        let loose = (format!("net/ipv4/conf/{}/rp_filter", weave_bridge.name), "2");
+        let loose = (
+            format!("net/ipv4/conf/{}/rp_filter", weave_bridge.name),
+            "2",
+        );
         nl.ns().sysctl(vec![loose]).await?;
     }
 
@@ -112,7 +118,8 @@ pub async fn replace(
 
     for route in missing {
         let action = format!("add the route to {}", route.destination);
-        nl.create(&action, Message::NewRoute(route.to_message())).await?;
+        nl.create(&action, Message::NewRoute(route.to_message()))
+            .await?;
     }
 
     Ok(())

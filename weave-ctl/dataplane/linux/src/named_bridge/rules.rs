@@ -22,13 +22,19 @@ pub const TABLES: Tables = Tables::new(&[(FAMILY, TABLE)]);
 ///
 /// `bridge` and `mac` are the name and the address of the weave bridge. `docker_bridge` is the name of Docker's default bridge.
 #[must_use]
-pub fn script(bridge: &str, mac: Mac, docker_bridge: &str, subnets: &BTreeSet<IpNetwork>) -> Option<String> {
+pub fn script(
+    bridge: &str,
+    mac: Mac,
+    docker_bridge: &str,
+    subnets: &BTreeSet<IpNetwork>,
+) -> Option<String> {
     if subnets.is_empty() {
         return None;
     }
 
     // A bridge hands frames for these groups to the host at the port itself, where the gate doesn't see them (IEEE 802.1Q 8.6.3).
-    let mut arriving = "iifname \"veth*\" ether daddr 01:80:c2:00:00:00-01:80:c2:00:00:0f drop\n".to_owned();
+    let mut arriving =
+        "iifname \"veth*\" ether daddr 01:80:c2:00:00:00-01:80:c2:00:00:0f drop\n".to_owned();
 
     // With br_netfilter, Docker would masquerade the frames that only cross the weave bridge, as they leave by another device than
     // its own. Those to and from the gateway would also be tracked twice.

@@ -60,7 +60,11 @@ pub async fn is_waiting(nl: &Netlink, device: &Link) -> Result<bool, NetError> {
 ///
 /// # Errors
 /// If the kernel does not list the devices or their addresses.
-pub async fn waiting_for(nl: &Netlink, address: Cidr, container: &Netns) -> Result<Option<Link>, NetError> {
+pub async fn waiting_for(
+    nl: &Netlink,
+    address: Cidr,
+    container: &Netns,
+) -> Result<Option<Link>, NetError> {
     for end in nl.links_into(container).await? {
         if let Some(bridge) = end.master
             && !bridge::is_port(&end.name)
@@ -117,8 +121,11 @@ pub async fn adopt(
         .mtu(bridge::MAX_MTU)
         .controller(weave_bridge.index)
         .build();
-    nl.change_link(&format!("move {} to {}", veth.name, weave_bridge.name), moved)
-        .await
+    nl.change_link(
+        &format!("move {} to {}", veth.name, weave_bridge.name),
+        moved,
+    )
+    .await
 }
 
 /// Sets an adopted port up.

@@ -32,7 +32,11 @@ impl Finder {
             _ => self.by_nsid.remove(&nsid),
         };
         let mut finder = std::mem::take(self);
-        let (found, finder) = nl.ns().run(move || (finder.search(nsid), finder)).await.ok()?;
+        let (found, finder) = nl
+            .ns()
+            .run(move || (finder.search(nsid), finder))
+            .await
+            .ok()?;
         *self = finder;
         found
     }
@@ -77,7 +81,10 @@ fn nsid_of(socket: &Socket, ns: &Netns) -> Option<i32> {
     let request = raw_netlink::request(libc::RTM_GETNSID, NLM_F_ACK, 0, &body);
     let mut nsid = None;
     let answered = raw_netlink::exchange(socket, &request, |answer| {
-        nsid = raw_netlink::find_array(answer.body.get(HEADER.len()..).unwrap_or_default(), NETNSA_NSID);
+        nsid = raw_netlink::find_array(
+            answer.body.get(HEADER.len()..).unwrap_or_default(),
+            NETNSA_NSID,
+        );
     });
     answered.ok()?;
     nsid.map(i32::from_ne_bytes).filter(|nsid| *nsid >= 0)

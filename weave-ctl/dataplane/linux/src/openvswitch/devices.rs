@@ -64,11 +64,20 @@ async fn ensure(nl: &Netlink, bridge: &Link) -> Result<Link, NetError> {
 /// # Errors
 /// [`NetError::PortInUse`] if the UDP port is taken. Also fails if the kernel refuses to create or configure a
 /// device.
-pub async fn ensure_vxlan(nl: &Netlink, name: &str, port: u16, bridge: &Link) -> Result<Link, NetError> {
+pub async fn ensure_vxlan(
+    nl: &Netlink,
+    name: &str,
+    port: u16,
+    bridge: &Link,
+) -> Result<Link, NetError> {
     let datapath = ensure(nl, bridge).await?;
     let link = bridge::ensure_vxlan_for(nl, name, port, &datapath, None).await?;
-    nl.set_alias(&format!("set the alias of {name}"), link.index, ALIAS.to_owned())
-        .await?;
+    nl.set_alias(
+        &format!("set the alias of {name}"),
+        link.index,
+        ALIAS.to_owned(),
+    )
+    .await?;
     Ok(link)
 }
 
@@ -87,7 +96,9 @@ pub async fn prepare_port(nl: &Netlink, link: &Link) -> Result<(), NetError> {
 /// Returns the first fault of a port of the datapath, or of the datapath itself. `links` are all devices.
 #[must_use]
 pub fn port_fault(found: Option<&Link>, bridge: &Link, links: &[Link]) -> Option<&'static str> {
-    let Some(found) = found else { return Some(MISSING) };
+    let Some(found) = found else {
+        return Some(MISSING);
+    };
     let datapath = links.iter().find(|link| is_datapath(link));
     let is_cut_off = bridge_check::port_fault(datapath, bridge, Some(FLAGS)).is_some();
     first_fault(&[
@@ -95,7 +106,10 @@ pub fn port_fault(found: Option<&Link>, bridge: &Link, links: &[Link]) -> Option
             datapath.is_none_or(|datapath| found.master != Some(datapath.index)),
             "was not in the Open vSwitch datapath",
         ),
-        (is_cut_off, "was in a datapath that was cut off from the bridge"),
+        (
+            is_cut_off,
+            "was in a datapath that was cut off from the bridge",
+        ),
         (!found.up, "was down"),
         (found.mtu < MIN_PORT_MTU, "had the wrong MTU"),
     ])

@@ -85,7 +85,12 @@ impl Socket {
         let name = Attributes::text(FAMILY_NAME, name);
         let mut id = None;
         let read = |reply: &[u8]| id = find_array(reply.get(4..).unwrap_or_default(), FAMILY_ID);
-        match self.request(CONTROL, Replies::Single, &[&GET_FAMILY, name.as_ref()], read) {
+        match self.request(
+            CONTROL,
+            Replies::Single,
+            &[&GET_FAMILY, name.as_ref()],
+            read,
+        ) {
             Err(error) if error.raw_os_error() != Some(libc::ENOENT) => Err(error),
             _ => Ok(id.map(u16::from_ne_bytes)),
         }
@@ -106,11 +111,16 @@ impl Socket {
         } else {
             NLM_F_ACK
         };
-        self.socket
-            .send(&raw_netlink::request(family, flags, sequence, &parts.concat()), 0)?;
+        self.socket.send(
+            &raw_netlink::request(family, flags, sequence, &parts.concat()),
+            0,
+        )?;
         loop {
             // The kernel has already replied when `send` returns, so there is nothing to wait for.
-            for message in self.receive()?.filter(|message| message.sequence == sequence) {
+            for message in self
+                .receive()?
+                .filter(|message| message.sequence == sequence)
+            {
                 match message.result() {
                     Some(result) => return result,
                     None => read(message.body),

@@ -134,8 +134,7 @@ impl Client {
     pub fn open(name: &'static str) -> io::Result<Self> {
         let mut socket = Socket::open()?;
         let mut families = [0; 4];
-        let missing =
-            "the kernel has no Open vSwitch: install its module, so that `modprobe openvswitch` works";
+        let missing = "the kernel has no Open vSwitch: install its module, so that `modprobe openvswitch` works";
         for (id, (family, _)) in families.iter_mut().zip(FAMILIES) {
             *id = socket
                 .family(family)?
@@ -174,7 +173,12 @@ impl Client {
     }
 
     /// Sends a request, and returns the attributes of the reply.
-    fn request(&mut self, family: Family, command: u8, attributes: &Attributes) -> io::Result<Vec<u8>> {
+    fn request(
+        &mut self,
+        family: Family,
+        command: u8,
+        attributes: &Attributes,
+    ) -> io::Result<Vec<u8>> {
         let mut reply = Vec::new();
         self.exchange(family, command, attributes, |attributes| {
             reply = attributes.to_vec()
@@ -195,7 +199,10 @@ impl Client {
     /// Deletes the datapath and its ports, if it exists. Devices that were added as ports are kept.
     pub(crate) fn delete(&mut self) -> io::Result<()> {
         let request = Attributes::text(DATAPATH_NAME, self.name);
-        ignore_errno(self.request(Family::Datapath, DELETE, &request), libc::ENODEV)
+        ignore_errno(
+            self.request(Family::Datapath, DELETE, &request),
+            libc::ENODEV,
+        )
     }
 
     /// Finds the datapath, which may have been created again, and directs the misses of its own device to the socket
@@ -209,7 +216,10 @@ impl Client {
         let by_cpu = self
             .with_features(BY_CPU)
             .with(DATAPATH_UPCALLS_BY_CPU, upcalls.to_ne_bytes());
-        ignore_errno(self.request(Family::Datapath, SET, &by_cpu), libc::EOPNOTSUPP)?;
+        ignore_errno(
+            self.request(Family::Datapath, SET, &by_cpu),
+            libc::EOPNOTSUPP,
+        )?;
         self.check()?;
         let port = Attributes::of(PORT_NUMBER, LOCAL_PORT.to_ne_bytes());
         self.put_port(SET, port, upcalls)
@@ -226,7 +236,11 @@ impl Client {
     /// # Errors
     /// If the datapath is missing, or the kernel refuses its settings.
     pub fn check(&mut self) -> io::Result<Lookups> {
-        let reply = self.request(Family::Datapath, GET, &Attributes::text(DATAPATH_NAME, self.name))?;
+        let reply = self.request(
+            Family::Datapath,
+            GET,
+            &Attributes::text(DATAPATH_NAME, self.name),
+        )?;
         if find_array(&reply, DATAPATH_FEATURES) != Some(BY_PORT.to_ne_bytes()) {
             self.request(Family::Datapath, SET, &self.with_features(BY_PORT))?;
         }
@@ -239,10 +253,18 @@ impl Client {
     ///
     /// # Errors
     /// If the kernel refuses to remove a stale port, or to add or change this one.
-    pub fn set_port(&mut self, number: u32, name: &str, ifindex: u32, upcalls: u32) -> io::Result<()> {
+    pub fn set_port(
+        &mut self,
+        number: u32,
+        name: &str,
+        ifindex: u32,
+        upcalls: u32,
+    ) -> io::Result<()> {
         let by_number = Attributes::of(PORT_NUMBER, number.to_ne_bytes());
         let by_name = Attributes::text(PORT_NAME, name);
-        let found = self.request(Family::Port, GET, &by_number).unwrap_or_default();
+        let found = self
+            .request(Family::Port, GET, &by_number)
+            .unwrap_or_default();
         if find_array(&found, PORT_IFINDEX) == Some(ifindex.to_ne_bytes()) {
             return self.put_port(SET, by_number, upcalls);
         }
@@ -296,11 +318,17 @@ impl Client {
     /// # Errors
     /// If the datapath is missing, or the netlink request fails.
     pub fn flows(&mut self, keys: FlowKeys) -> io::Result<Vec<ListedFlow>> {
-        let omitted = OMIT_MASK_AND_ACTIONS | if keys == FlowKeys::Include { 0 } else { OMIT_KEY };
+        let omitted = OMIT_MASK_AND_ACTIONS
+            | if keys == FlowKeys::Include {
+                0
+            } else {
+                OMIT_KEY
+            };
         let request = Attributes::of(FLOW_OMIT, omitted.to_ne_bytes());
         let mut flows = Vec::new();
         self.exchange(Family::Flow, GET, &request, |flow| {
-            let [id, key] = [FLOW_ID, FLOW_KEY].map(|kind| find(flow, kind).unwrap_or_default().to_vec());
+            let [id, key] =
+                [FLOW_ID, FLOW_KEY].map(|kind| find(flow, kind).unwrap_or_default().to_vec());
             let used = counters(flow, FLOW_STATS);
             flows.push(ListedFlow { id, key, used });
         })?;
@@ -311,10 +339,19 @@ impl Client {
     ///
     /// # Errors
     /// If the datapath is missing, or the kernel rejects the frame, the key or the actions.
-    pub fn execute(&mut self, frame: &[u8], key: &Attributes, actions: &Attributes) -> io::Result<()> {
+    pub fn execute(
+        &mut self,
+        frame: &[u8],
+        key: &Attributes,
+        actions: &Attributes,
+    ) -> io::Result<()> {
         let packet = Attributes::of(PACKET_FRAME, frame).with(PACKET_KEY, key);
-        self.request(Family::Packet, EXECUTE, &packet.with(PACKET_ACTIONS, actions))
-            .map(drop)
+        self.request(
+            Family::Packet,
+            EXECUTE,
+            &packet.with(PACKET_ACTIONS, actions),
+        )
+        .map(drop)
     }
 }
 
@@ -346,7 +383,8 @@ impl Upcalls {
     pub fn receive(&mut self) -> io::Result<[&[u8]; 2]> {
         let message = self.0.receive()?.next();
         let upcall = message.and_then(|message| message.body.get(HEADERS_LEN..));
-        Ok([PACKET_KEY, PACKET_FRAME].map(|kind| find(upcall.unwrap_or_default(), kind).unwrap_or_default()))
+        Ok([PACKET_KEY, PACKET_FRAME]
+            .map(|kind| find(upcall.unwrap_or_default(), kind).unwrap_or_default()))
     }
 }
 

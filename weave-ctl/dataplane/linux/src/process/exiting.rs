@@ -53,7 +53,8 @@ impl Task {
             is_zombie: field(&status, "State")?.starts_with(['Z', 'X']),
             is_exiting: flags?.parse::<u64>().ok()? & PF_EXITING != 0,
             is_killed: ["SigPnd", "ShdPnd"].iter().any(|name| {
-                let pending = field(&status, name).and_then(|set| u64::from_str_radix(set, 16).ok());
+                let pending =
+                    field(&status, name).and_then(|set| u64::from_str_radix(set, 16).ok());
                 pending.is_some_and(|set| set & SIGKILL_BIT != 0)
             }),
             threads: field(&status, "Threads")?.parse().ok()?,
@@ -127,7 +128,10 @@ mod tests {
             is_exiting_with("S", 0x40_0000, [0, 0, kill], 3),
             "SIGKILL is pending for one thread"
         );
-        assert!(is_exiting_with("R", 0x40_0004, [0, 0, 0], 3), "closes its files");
+        assert!(
+            is_exiting_with("R", 0x40_0004, [0, 0, 0], 3),
+            "closes its files"
+        );
         assert!(
             is_exiting_with("Z", 0x40_0004, [0, 0, 0], 3),
             "other threads still run"

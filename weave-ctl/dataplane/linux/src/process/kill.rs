@@ -8,7 +8,10 @@ use std::os::fd::{AsRawFd as _, FromRawFd as _, OwnedFd};
 ///
 /// # Errors
 /// The kernel's error.
-pub async fn kill_if<F: Future<Output = bool>>(pid: u32, is_target: impl FnOnce() -> F) -> io::Result<()> {
+pub async fn kill_if<F: Future<Output = bool>>(
+    pid: u32,
+    is_target: impl FnOnce() -> F,
+) -> io::Result<()> {
     // SAFETY: no pointers are passed.
     let opened = unsafe { libc::syscall(libc::SYS_pidfd_open, pid, 0) };
     let process = match i32::try_from(opened) {

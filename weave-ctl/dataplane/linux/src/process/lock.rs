@@ -73,7 +73,9 @@ impl Lock {
                     fs::remove_file(&path).map_err(failed)?;
                     continue;
                 }
-                Err(Errno::EAGAIN | Errno::EACCES) => return Err(LockError::Held(Self::holder(run_dir))),
+                Err(Errno::EAGAIN | Errno::EACCES) => {
+                    return Err(LockError::Held(Self::holder(run_dir)));
+                }
                 Err(e) => return Err(failed(e.into())),
             }
             // `weave reset` may have deleted the file since it was opened.
@@ -160,7 +162,8 @@ fn is_locked(file: impl AsFd, at: libc::off_t) -> bool {
         l_type: libc::F_RDLCK as libc::c_short,
         ..byte(at)
     };
-    fcntl(file, FcntlArg::F_OFD_GETLK(&mut lock)).is_ok() && lock.l_type != libc::F_UNLCK as libc::c_short
+    fcntl(file, FcntlArg::F_OFD_GETLK(&mut lock)).is_ok()
+        && lock.l_type != libc::F_UNLCK as libc::c_short
 }
 
 #[cfg(test)]
@@ -194,7 +197,10 @@ mod tests {
             };
             fcntl(&reader, FcntlArg::F_OFD_SETLKW(&shared)).unwrap();
             let _lock = Lock::acquire(dir.path()).unwrap();
-            assert!(matches!(Lock::acquire(dir.path()), Err(LockError::Held(Some(_)))));
+            assert!(matches!(
+                Lock::acquire(dir.path()),
+                Err(LockError::Held(Some(_)))
+            ));
         }
     }
 

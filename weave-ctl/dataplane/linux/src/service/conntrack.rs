@@ -78,7 +78,10 @@ pub async fn list(
 ///
 /// # Errors
 /// If the kernel refuses to list the flows.
-pub async fn delete(ns: &Netns, is_stale: impl Fn(Flow) -> bool + Send + 'static) -> Result<(), NetError> {
+pub async fn delete(
+    ns: &Netns,
+    is_stale: impl Fn(Flow) -> bool + Send + 'static,
+) -> Result<(), NetError> {
     ns.try_run("delete tracked connections", move || sweep(is_stale))
         .await
 }
@@ -97,7 +100,10 @@ pub(crate) fn sweep(mut is_stale: impl FnMut(Flow) -> bool) -> io::Result<()> {
     raw_netlink::exchange(&lister, &request, |entry| {
         if deleted.is_ok() && flow(entry.body).is_some_and(&mut is_stale) {
             // The entry identifies itself. Errors of the kernel, such as for an expired flow, stay unread.
-            deleted = deleter.send(&raw_netlink::request(IPCTNL_MSG_CT_DELETE, 0, 0, entry.body), 0);
+            deleted = deleter.send(
+                &raw_netlink::request(IPCTNL_MSG_CT_DELETE, 0, 0, entry.body),
+                0,
+            );
         }
     })?;
     deleted.map(drop)
@@ -128,7 +134,10 @@ fn tuple(attributes: &[u8]) -> Option<(Protocol, SocketAddr, SocketAddr)> {
             Some(bytes) => IpAddr::from(*bytes.first_chunk::<4>()?),
             None => IpAddr::from(find_array::<16>(ips, ipv6)?),
         };
-        Some(SocketAddr::new(ip, u16::from_be_bytes(find_array(ports, port)?)))
+        Some(SocketAddr::new(
+            ip,
+            u16::from_be_bytes(find_array(ports, port)?),
+        ))
     });
     Some((protocol, source?, destination?))
 }

@@ -109,7 +109,11 @@ impl Listen {
     /// Returns whether both have the same port and a common protocol, regardless of their addresses.
     #[must_use]
     pub fn shares_port(&self, other: &Self) -> bool {
-        self.port == other.port && self.protocol.zip(other.protocol).is_none_or(|(a, b)| a == b)
+        self.port == other.port
+            && self
+                .protocol
+                .zip(other.protocol)
+                .is_none_or(|(a, b)| a == b)
     }
 }
 
@@ -170,7 +174,8 @@ impl fmt::Display for Listen {
             ListenScope::Interface(name) => write!(f, "{name}:{}", self.port),
             ListenScope::Address(ip) => write!(f, "{}", SocketAddr::new(*ip, self.port)),
         }?;
-        self.protocol.map_or(Ok(()), |protocol| write!(f, "/{protocol}"))
+        self.protocol
+            .map_or(Ok(()), |protocol| write!(f, "/{protocol}"))
     }
 }
 
@@ -202,7 +207,10 @@ impl FromStr for Target {
             })
         };
         let target = parse().ok_or_else(|| InvalidService::Target(text.to_owned()))?;
-        target.host.parse().map_or(Ok(()), weave_types::usable::server)?;
+        target
+            .host
+            .parse()
+            .map_or(Ok(()), weave_types::usable::server)?;
         Ok(target)
     }
 }

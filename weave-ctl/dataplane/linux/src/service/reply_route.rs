@@ -63,7 +63,9 @@ pub async fn ensure(
     let default = route().destination_prefix(any, 0).map_err(invalid)?;
     routes.push(default.gateway(gateway).map_err(invalid)?);
     for route in routes {
-        guest.replace(&action, Message::NewRoute(route.build())).await?;
+        guest
+            .replace(&action, Message::NewRoute(route.build()))
+            .await?;
     }
     let mut rule = rule(underlay::family(server.ip()));
     let ports = RulePortRange {

@@ -66,8 +66,13 @@ impl Chains {
             ..
         } = forward;
         let ip = nft::family(address.is_ipv6());
-        let to =
-            |address: &SocketAddr| format!("{ip} daddr {} {protocol} dport {}", address.ip(), address.port());
+        let to = |address: &SocketAddr| {
+            format!(
+                "{ip} daddr {} {protocol} dport {}",
+                address.ip(),
+                address.port()
+            )
+        };
         let to_frontend = to(address);
         let to_relay = format!("dnat {ip} to {relay}");
         let translated = format!(
@@ -107,7 +112,10 @@ impl Chains {
             relay.ip()
         );
 
-        let names = forward.interfaces.iter().filter(|name| nft::is_safe_name(name));
+        let names = forward
+            .interfaces
+            .iter()
+            .filter(|name| nft::is_safe_name(name));
         let names: Vec<String> = names.map(|name| format!("\"{name}\"")).collect();
         if !names.is_empty() {
             let _ = writeln!(

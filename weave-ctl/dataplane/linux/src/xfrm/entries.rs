@@ -3,8 +3,8 @@
 use std::net::{IpAddr, SocketAddr};
 
 use netlink_packet_xfrm::{
-    Address, Id, Selector, UserPolicyInfo, UserSaInfo, XFRM_MODE_BEET, XFRM_POLICY_BLOCK, XFRM_POLICY_IN,
-    XFRM_POLICY_OUT, XFRM_STATE_ESN,
+    Address, Id, Selector, UserPolicyInfo, UserSaInfo, XFRM_MODE_BEET, XFRM_POLICY_BLOCK,
+    XFRM_POLICY_IN, XFRM_POLICY_OUT, XFRM_STATE_ESN,
 };
 use weave_common::esp::{LANES, SOURCE_PORTS, label, short_id_of, slot_of, source_port};
 
@@ -48,7 +48,9 @@ impl State {
         };
         // In mode BEET, decrypted packets get the addresses of the selector. Their destination is 0.0.0.0, so the stack
         // silently drops them if the device or its program is missing.
-        let address = self.short_id.map_or(self.remote.ip(), |id| label(id).into());
+        let address = self
+            .short_id
+            .map_or(self.remote.ip(), |id| label(id).into());
         let mut selector = selector(self.direction, SocketAddr::new(address, self.remote.port()));
         if self.slot != 0 {
             selector.sport = source_port(self.slot, 0);

@@ -36,8 +36,15 @@ fn key(space: u32, prefix: IpNetwork) -> (Key, u32) {
 impl Allowed {
     /// Takes the short IDs from the entries of an earlier daemon.
     pub(super) fn adopt(prefixes: &Prefixes) -> Self {
-        let of_hosts = prefixes.values().filter(|entry| entry.value & Entry::HOST != 0);
-        let named = |entry: &Entry| Some((PeerName::from_bytes(&entry.name)?, entry.value & Entry::SHORT_ID));
+        let of_hosts = prefixes
+            .values()
+            .filter(|entry| entry.value & Entry::HOST != 0);
+        let named = |entry: &Entry| {
+            Some((
+                PeerName::from_bytes(&entry.name)?,
+                entry.value & Entry::SHORT_ID,
+            ))
+        };
         Self {
             short_ids: of_hosts.filter_map(named).collect(),
             ..Self::default()
@@ -75,9 +82,14 @@ impl Allowed {
             })
         };
         let mut prefixes = Prefixes::new();
-        for (space, list) in [(Key::GRANTS, &addresses.grants), (Key::HIDDEN, &addresses.hidden)] {
+        for (space, list) in [
+            (Key::GRANTS, &addresses.grants),
+            (Key::HIDDEN, &addresses.hidden),
+        ] {
             for (host, prefix) in list {
-                let Some(entry) = entry(*host, 0) else { continue };
+                let Some(entry) = entry(*host, 0) else {
+                    continue;
+                };
                 let id = u32::from(entry.value & Entry::SHORT_ID);
                 prefixes.insert(key(space | id, *prefix), entry);
                 let is_other_grantee = space == Key::GRANTS && Some(*host) != self.own_name;

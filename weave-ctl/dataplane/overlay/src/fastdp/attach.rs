@@ -189,7 +189,10 @@ const HANDLE: TcHandle = TcHandle::new(0, 1);
 /// Returns the path of a pinned link.
 #[must_use]
 pub(crate) fn link_pin(bpf_dir: &Path, hook: Hook, ifindex: u32) -> PathBuf {
-    let name = hook.program().trim_start_matches("weave_").replace('_', "-");
+    let name = hook
+        .program()
+        .trim_start_matches("weave_")
+        .replace('_', "-");
     links_dir(bpf_dir).join(format!("{name}-{ifindex}"))
 }
 
@@ -234,7 +237,8 @@ pub(crate) fn attach_filter(
     hook: Hook,
     interface: &str,
 ) -> Result<(), AttachError> {
-    attach_clsact(program, hook, interface).map_err(|error| AttachError::new(hook, interface, error))
+    attach_clsact(program, hook, interface)
+        .map_err(|error| AttachError::new(hook, interface, error))
 }
 
 /// Returns whether an error means that the kernel has no TCX. Before Linux 6.6, BPF_LINK_CREATE returns
@@ -243,7 +247,12 @@ fn is_unsupported(error: &anyhow::Error) -> bool {
     super::loader::is_caused_by(error.as_ref(), libc::EINVAL)
 }
 
-fn attach_tcx(program: &mut SchedClassifier, pin: &Path, hook: Hook, interface: &str) -> anyhow::Result<()> {
+fn attach_tcx(
+    program: &mut SchedClassifier,
+    pin: &Path,
+    hook: Hook,
+    interface: &str,
+) -> anyhow::Result<()> {
     match PinnedLink::from_pin(pin) {
         Ok(pinned) => {
             let link = SchedClassifierLink::try_from(FdLink::from(pinned))?;
@@ -260,7 +269,8 @@ fn attach_tcx(program: &mut SchedClassifier, pin: &Path, hook: Hook, interface: 
                 }
             }
         }
-        Err(LinkError::SyscallError(error)) if error.io_error.kind() == io::ErrorKind::NotFound => {}
+        Err(LinkError::SyscallError(error)) if error.io_error.kind() == io::ErrorKind::NotFound => {
+        }
         Err(error) => return Err(error.into()),
     }
     // On containers' interfaces and on devices of weave, the program must run before others. On the underlay
@@ -270,7 +280,11 @@ fn attach_tcx(program: &mut SchedClassifier, pin: &Path, hook: Hook, interface: 
     } else {
         LinkOrder::first()
     };
-    let id = program.attach_with_options(interface, hook.attach_type(), TcAttachOptions::TcxOrder(order))?;
+    let id = program.attach_with_options(
+        interface,
+        hook.attach_type(),
+        TcAttachOptions::TcxOrder(order),
+    )?;
     let link: FdLink = program.take_link(id)?.try_into()?;
     if let Some(dir) = pin.parent() {
         // Another process may have removed the directory since the start.
@@ -300,8 +314,13 @@ fn attach_clsact(program: &mut SchedClassifier, hook: Hook, interface: &str) -> 
         Err(ProgramError::TcError(TcError::NetlinkError(error)))
             if error.raw_os_error() == Some(libc::EEXIST) =>
         {
-            let old =
-                SchedClassifierLink::attached(interface, hook.attach_type(), hook.priority(), HANDLE, None)?;
+            let old = SchedClassifierLink::attached(
+                interface,
+                hook.attach_type(),
+                hook.priority(),
+                HANDLE,
+                None,
+            )?;
             program.attach_to_link(old)?
         }
         Err(error) => return Err(error.into()),

@@ -212,7 +212,10 @@ impl Datapath {
     ///
     /// # Errors
     /// If one of the BPF maps involved cannot be updated. Frames are checked all the same.
-    pub fn set_allowed(&mut self, addresses: Option<Arc<AllowedAddresses>>) -> Result<(), DatapathError> {
+    pub fn set_allowed(
+        &mut self,
+        addresses: Option<Arc<AllowedAddresses>>,
+    ) -> Result<(), DatapathError> {
         let is_checked = addresses.is_some();
         self.allowed.set_addresses(addresses);
         let written = self.write_allowed();
@@ -280,11 +283,13 @@ impl Datapath {
                 underlays.push((Hook::Underlay, &underlay.name, *index));
             }
         }
-        let sleeve = self
-            .sleeve
+        let sleeve = self.sleeve.iter().flat_map(|(name, index)| {
+            [Hook::SleeveIn, Hook::SleeveOut].map(|hook| (hook, name, *index))
+        });
+        let guarded = self
+            .underlays
             .iter()
-            .flat_map(|(name, index)| [Hook::SleeveIn, Hook::SleeveOut].map(|hook| (hook, name, *index)));
-        let guarded = self.underlays.iter().filter(|(_, u)| u.guarded == Some(true));
+            .filter(|(_, u)| u.guarded == Some(true));
         let guards = guarded.map(|(index, u)| (Hook::Guard, &u.name, *index));
         let netkits = self
             .netkits
@@ -299,7 +304,11 @@ impl Datapath {
             filters.extend(filtered.map(|(index, name)| (Hook::ToPort, name, *index)));
         }
         let ports = ports.chain(filters);
-        let named = ports.chain(netkits).chain(underlays).chain(guards).chain(sleeve);
+        let named = ports
+            .chain(netkits)
+            .chain(underlays)
+            .chain(guards)
+            .chain(sleeve);
         let vxlans = self.vxlans.iter().flat_map(|(port, index)| {
             [Hook::VxlanIn, Hook::VxlanOut].map(|hook| (hook, vxlan_name(*port), *index))
         });
@@ -485,7 +494,8 @@ pub fn source(mac: [u8; 6], addresses: &[IpAddr], further: &[RangeInclusive<IpAd
 
 /// Divides a range of IPv6 addresses into at most three entries of [`Source::ipv6`].
 fn halves(first: u128, last: u128) -> Vec<[Span<u64>; 2]> {
-    let [(high, low), (last_high, last_low)] = [first, last].map(|bits| ((bits >> 64) as u64, bits as u64));
+    let [(high, low), (last_high, last_low)] =
+        [first, last].map(|bits| ((bits >> 64) as u64, bits as u64));
     if high == last_high {
         return vec![[[high, 0], [low, last_low - low]]];
     }

@@ -83,7 +83,10 @@ mod tests {
         let session = SessionKey::new(session.try_into().unwrap());
         let nonce = std::array::from_fn(|index| index as u8);
         let key = derive_key(
-            &KeyParameters { nonce, spi: MIN_SPI },
+            &KeyParameters {
+                nonce,
+                spi: MIN_SPI,
+            },
             &session,
             "02:00:00:00:00:0a".parse().unwrap(),
         );
@@ -119,7 +122,10 @@ mod tests {
         let mut sample = weave_testkit::sample::Sample::open(&name);
         let secret = SessionKey::new([7; 32]);
         let receiver = PeerName::from_u64(1).unwrap();
-        for (name, encapsulation) in [("native", Encapsulation::Native), ("NAT-T", Encapsulation::Udp)] {
+        for (name, encapsulation) in [
+            ("native", Encapsulation::Native),
+            ("NAT-T", Encapsulation::Udp),
+        ] {
             let lanes = lane_parameters(&secret, encapsulation, receiver).unwrap();
             sample.check_json(
                 &format!("{name} SPIs"),

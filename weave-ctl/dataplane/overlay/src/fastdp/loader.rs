@@ -14,8 +14,8 @@ use weave_common::allowed::{self, MAX_PREFIXES};
 use weave_common::multicast::{Listener, MAX_LISTENERS};
 use weave_common::networks::{Gateway, MAX_GATEWAYS, MAX_MEMBERS, MAX_SUBNETS, Member, NetworkId};
 use weave_common::{
-    Config, Counters, EVENT_RING_SIZE, FloodHops, Ipv6, MAP_VERSION, MAX_PEERS, MAX_SOURCES, MacEntry,
-    MacKey, NeighbourTraffic, NextHop, Owner, Refusal, Sender, Source,
+    Config, Counters, EVENT_RING_SIZE, FloodHops, Ipv6, MAP_VERSION, MAX_PEERS, MAX_SOURCES,
+    MacEntry, MacKey, NeighbourTraffic, NextHop, Owner, Refusal, Sender, Source,
 };
 use weave_embedded::{BPF_OBJECT, DEBUG_BPF_OBJECT, File};
 
@@ -183,7 +183,9 @@ pub(crate) fn restore_pins(
 /// If the object lacks the program, or the kernel rejects it.
 pub fn program(ebpf: &mut Ebpf, hook: Hook) -> Result<&mut SchedClassifier, LoadError> {
     let name = hook.program();
-    let program = ebpf.program_mut(name).and_then(|program| program.try_into().ok());
+    let program = ebpf
+        .program_mut(name)
+        .and_then(|program| program.try_into().ok());
     let program: &mut SchedClassifier = program.ok_or(LoadError::Missing(name))?;
     if program.fd().is_err() {
         program.load().map_err(|error| program_error(name, error))?;
@@ -261,7 +263,12 @@ fn load_best_object(bpf_dir: &Path, host_nat: HostNat, entries: u32) -> Result<L
     load_object(bpf_dir, &BPF_OBJECT, host_nat, entries)
 }
 
-fn load_object(bpf_dir: &Path, object: &File, host_nat: HostNat, entries: u32) -> Result<Loaded, LoadError> {
+fn load_object(
+    bpf_dir: &Path,
+    object: &File,
+    host_nat: HostNat,
+    entries: u32,
+) -> Result<Loaded, LoadError> {
     let maps = maps_dir(bpf_dir);
     prepare_dir(bpf_dir, &maps)?;
     prepare_dir(bpf_dir, &links_dir(bpf_dir))?;
@@ -282,7 +289,10 @@ fn load_object(bpf_dir: &Path, object: &File, host_nat: HostNat, entries: u32) -
 pub(crate) fn load_policy(bpf_dir: &Path, host_nat: HostNat) -> Result<Ebpf, LoadError> {
     let mut loader = EbpfLoader::new();
     // The object also defines the maps of the fast path. They are unused here, so they get the smallest size.
-    for unused in MAPS.iter().filter(|map| map.key != 0 && map.name != "SOURCES") {
+    for unused in MAPS
+        .iter()
+        .filter(|map| map.key != 0 && map.name != "SOURCES")
+    {
         loader.map_max_entries(unused.name, 1);
     }
     for unused in ["TX_CACHE", "RX_CACHE", "ALLOWED_CACHE", "BYPASS_FLOWS"] {
@@ -335,7 +345,8 @@ fn load_in_parallel(ebpf: &mut Ebpf, hooks: &[Hook]) {
             if let Program::SchedClassifier(program) = program
                 && hooks.iter().any(|hook| hook.program() == name)
             {
-                let _ = std::thread::Builder::new().spawn_scoped(scope, move || drop(program.load()));
+                let _ =
+                    std::thread::Builder::new().spawn_scoped(scope, move || drop(program.load()));
             }
         }
     });
@@ -367,7 +378,10 @@ pub(super) fn is_caused_by(error: &(dyn std::error::Error + 'static), number: i3
 /// would forward frames by tables that no daemon updates any more.
 fn remove_other_versions(bpf_dir: &Path) {
     let entries = |dir: &Path| fs::read_dir(dir).into_iter().flatten().flatten();
-    let is_version = |name: &str| name.strip_prefix('v').is_some_and(|v| v.parse::<u32>().is_ok());
+    let is_version = |name: &str| {
+        name.strip_prefix('v')
+            .is_some_and(|v| v.parse::<u32>().is_ok())
+    };
     let ours = maps_dir(bpf_dir);
     let others: Vec<PathBuf> = entries(bpf_dir)
         .filter(|entry| entry.file_name().to_str().is_some_and(is_version))
@@ -394,7 +408,8 @@ fn prepare_dir(bpf_dir: &Path, dir: &Path) -> Result<(), LoadError> {
         path: path.to_owned(),
         error,
     };
-    let found = nix::sys::statfs::statfs(existing).map_err(|error| failed(existing, error.into()))?;
+    let found =
+        nix::sys::statfs::statfs(existing).map_err(|error| failed(existing, error.into()))?;
     if found.filesystem_type() != nix::sys::statfs::BPF_FS_MAGIC {
         return Err(LoadError::NoBpffs(bpf_dir.to_owned()));
     }
@@ -409,7 +424,9 @@ fn remove_incompatible_pins(maps: &Path, entries: u32) -> Result<bool, LoadError
         info(map).is_ok_and(|info| {
             info.key_size() as usize == map.key
                 && info.value_size() as usize == map.value
-                && map.max_entries.is_none_or(|size| size == info.max_entries())
+                && map
+                    .max_entries
+                    .is_none_or(|size| size == info.max_entries())
         })
     };
     let is_resized = |map: &MapLayout| {

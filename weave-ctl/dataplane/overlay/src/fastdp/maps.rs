@@ -150,7 +150,10 @@ impl Maps {
     }
 
     /// Changes maps, and then invalidates the flow cache of the BPF programs, also if only a part of the change was made.
-    fn change<T>(&mut self, change: impl FnOnce(&mut Self) -> Result<T, MapsError>) -> Result<T, MapsError> {
+    fn change<T>(
+        &mut self,
+        change: impl FnOnce(&mut Self) -> Result<T, MapsError>,
+    ) -> Result<T, MapsError> {
         let result = change(self);
         self.last_generation += 1;
         self.generation
@@ -169,7 +172,9 @@ impl Maps {
     }
 
     pub(super) fn set_lease_end(&mut self, end: Option<Duration>) -> Result<(), MapsError> {
-        let nanos = end.map_or(0, |end| u64::try_from(end.as_nanos()).unwrap_or(u64::MAX).max(1));
+        let nanos = end.map_or(0, |end| {
+            u64::try_from(end.as_nanos()).unwrap_or(u64::MAX).max(1)
+        });
         self.lease.set(0, nanos, 0).map_err(failed("LEASE"))
     }
 
@@ -246,12 +251,18 @@ impl Maps {
     }
 
     /// Replaces the broadcast trees.
-    pub(crate) fn sync_floods(&mut self, wanted: &BTreeMap<u32, FloodHops>) -> Result<(), MapsError> {
+    pub(crate) fn sync_floods(
+        &mut self,
+        wanted: &BTreeMap<u32, FloodHops>,
+    ) -> Result<(), MapsError> {
         self.floods.replace(wanted).map(drop)
     }
 
     /// Replaces the multicast groups. No filter is in force with only a part of its groups.
-    pub(crate) fn sync_listeners(&mut self, wanted: &BTreeMap<Listener, u32>) -> Result<(), MapsError> {
+    pub(crate) fn sync_listeners(
+        &mut self,
+        wanted: &BTreeMap<Listener, u32>,
+    ) -> Result<(), MapsError> {
         let ends = |key: &&Listener| key.group == Listener::COMPLETE && !wanted.contains_key(key);
         for key in Vec::from_iter(self.listeners.written().keys().filter(ends).copied()) {
             self.listeners.set(key, None)?;
@@ -311,7 +322,11 @@ impl Maps {
     ///
     /// # Errors
     /// If the kernel refuses an update, for example because the map is full.
-    pub fn set_memberships(&mut self, port: u32, wanted: &BTreeSet<NetworkId>) -> Result<(), MapsError> {
+    pub fn set_memberships(
+        &mut self,
+        port: u32,
+        wanted: &BTreeSet<NetworkId>,
+    ) -> Result<(), MapsError> {
         let key = |network| Member { port, network };
         let written = self.members.written().range(key(DEFAULT)..=key(NOBODY));
         let written = BTreeSet::from_iter(written.map(|(member, _)| member.network));
@@ -406,7 +421,8 @@ impl Maps {
             // Several containers may have one address, which is then behind any of their ports.
             let is_right = |entry: MacEntry| {
                 let mac_at_port = sources.get(&entry.ifindex).map(|other| other.mac);
-                entry.flags == self.local_mac(entry.ifindex).flags && mac_at_port == Some(source.mac)
+                entry.flags == self.local_mac(entry.ifindex).flags
+                    && mac_at_port == Some(source.mac)
             };
             let key = MacKey::new(source.mac);
             if !self.macs.get(key).is_some_and(is_right) {
@@ -458,7 +474,11 @@ impl Maps {
             entries,
             capacity,
         };
-        let local_ips = self.config()?.local_ips.into_iter().filter(|ip| *ip != [0; 2]);
+        let local_ips = self
+            .config()?
+            .local_ips
+            .into_iter()
+            .filter(|ip| *ip != [0; 2]);
         Ok([
             usage("LOCAL_IPS", local_ips.count(), MAX_LOCAL_IPS as u32),
             usage("MACS", self.macs.entries()?.len(), self.macs.capacity()),
@@ -467,7 +487,11 @@ impl Maps {
             usage("SENDERS", self.senders.entries()?.len(), MAX_PEERS),
             usage("SOURCES", self.sources.entries()?.len(), MAX_SOURCES),
             usage("ALLOWED", self.allowed.written().len(), MAX_PREFIXES),
-            usage("OWNERS", self.owners.entries()?.len(), self.owners.capacity()),
+            usage(
+                "OWNERS",
+                self.owners.entries()?.len(),
+                self.owners.capacity(),
+            ),
         ])
     }
 

@@ -42,10 +42,18 @@ pub(super) fn attach(program: BorrowedFd<'_>, pin: &Path, ifindex: u32) -> io::R
         flags: 0,
     };
     // SAFETY: the path outlives the call, which returns a new descriptor.
-    let pinned = unsafe { bpf(Command::OpenPin, &mut pin_of(0)).map(|fd| OwnedFd::from_raw_fd(fd)) };
+    let pinned =
+        unsafe { bpf(Command::OpenPin, &mut pin_of(0)).map(|fd| OwnedFd::from_raw_fd(fd)) };
     if let Ok(link) = pinned {
         // SAFETY: the attributes begin with the link and the new program.
-        if unsafe { bpf(Command::UpdateLink, &mut [link.as_raw_fd(), program.as_raw_fd()]) }.is_ok() {
+        if unsafe {
+            bpf(
+                Command::UpdateLink,
+                &mut [link.as_raw_fd(), program.as_raw_fd()],
+            )
+        }
+        .is_ok()
+        {
             return Ok(());
         }
         // The link was detached, or belongs to a deleted interface with the same index.

@@ -43,8 +43,15 @@ pub fn gateway_mac(entry: &Entry) -> [u8; 6] {
 /// named networks the result is empty.
 #[must_use]
 pub fn subnets(networks: &Networks, range: Option<Cidr>) -> Subnets {
-    let mut all = Vec::from_iter(networks.in_force().map(|entry| (entry.network.subnet, id(entry))));
-    for entry in networks.in_force().filter(|entry| entry.state != State::Blocked) {
+    let mut all = Vec::from_iter(
+        networks
+            .in_force()
+            .map(|entry| (entry.network.subnet, id(entry))),
+    );
+    for entry in networks
+        .in_force()
+        .filter(|entry| entry.state != State::Blocked)
+    {
         if let Some(gateway) = entry.network.gateway_address() {
             let address = Cidr {
                 prefix_len: 32,
@@ -70,7 +77,11 @@ pub fn subnets(networks: &Networks, range: Option<Cidr>) -> Subnets {
 /// Returns the networks for which a port with these addresses needs a [`weave_common::networks::Member`].
 #[must_use]
 pub fn memberships(networks: &Networks, addresses: &[IpAddr]) -> BTreeSet<NetworkId> {
-    let mut listed = BTreeSet::from_iter(addresses.iter().map(|ip| networks.at(*ip).map_or(DEFAULT, id)));
+    let mut listed = BTreeSet::from_iter(
+        addresses
+            .iter()
+            .map(|ip| networks.at(*ip).map_or(DEFAULT, id)),
+    );
     let is_on_default = listed.remove(&DEFAULT) || addresses.is_empty();
     if !is_on_default {
         listed.insert(DEFAULT);
@@ -149,7 +160,11 @@ pub fn end_forwarding(bpf_dir: &Path, ports: &[u32]) -> anyhow::Result<()> {
     for port in Vec::from_iter(maps.sources().keys().copied()) {
         maps.set_source(port, None)?;
     }
-    let kept = BTreeSet::from_iter(ports.iter().map(|port| link_pin(bpf_dir, Hook::Port, *port)));
+    let kept = BTreeSet::from_iter(
+        ports
+            .iter()
+            .map(|port| link_pin(bpf_dir, Hook::Port, *port)),
+    );
     for pin in fs::read_dir(links_dir(bpf_dir))? {
         let path = pin?.path();
         if !kept.contains(&path) {

@@ -35,13 +35,18 @@ impl Sender {
     /// Returns the errors of the kernel, which does not tell whether the packet has left.
     pub fn send_by_programs(&mut self, hop: &NextHop, packet: &mut [u8]) -> io::Result<()> {
         let frame = packet.get_mut(VXLAN_LEN..).unwrap_or_default();
-        let place = frame.get_mut(Heartbeat::HOP_OFFSET..Heartbeat::HOP_OFFSET + size_of::<NextHop>());
+        let place =
+            frame.get_mut(Heartbeat::HOP_OFFSET..Heartbeat::HOP_OFFSET + size_of::<NextHop>());
         place
             .ok_or(io::ErrorKind::InvalidInput)?
             .copy_from_slice(hop.as_bytes());
         // The kernel adds headers only to what it takes for an IP packet.
         let bypasses_stack = frame.get(Heartbeat::KIND_OFFSET) == Some(&(Heartbeat::BYPASS as u8));
-        let protocol = if bypasses_stack { libc::ETH_P_IP as u16 } else { 0 };
+        let protocol = if bypasses_stack {
+            libc::ETH_P_IP as u16
+        } else {
+            0
+        };
         let socket = match &mut self.frames {
             Some(socket) => socket,
             none => none.insert(packet_socket()?),

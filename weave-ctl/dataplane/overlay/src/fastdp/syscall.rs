@@ -21,7 +21,14 @@ pub(super) enum Command {
 pub(super) unsafe fn bpf<T>(command: Command, attributes: &mut T) -> io::Result<i32> {
     let attributes = std::ptr::from_mut(attributes);
     // SAFETY: guaranteed by the caller.
-    match unsafe { libc::syscall(libc::SYS_bpf, command as libc::c_int, attributes, size_of::<T>()) } {
+    match unsafe {
+        libc::syscall(
+            libc::SYS_bpf,
+            command as libc::c_int,
+            attributes,
+            size_of::<T>(),
+        )
+    } {
         -1 => Err(io::Error::last_os_error()),
         result => Ok(result as i32),
     }

@@ -78,7 +78,9 @@ impl<K: Pod, V: Pod> Hash<K, V> {
             Some(value) => self.map.insert(key, value, 0),
             None => match self.map.remove(&key) {
                 Err(MapError::KeyNotFound) => Ok(()),
-                Err(MapError::SyscallError(error)) if error.io_error.kind() == io::ErrorKind::NotFound => {
+                Err(MapError::SyscallError(error))
+                    if error.io_error.kind() == io::ErrorKind::NotFound =>
+                {
                     Ok(())
                 }
                 other => other,
@@ -105,7 +107,9 @@ impl<K: Pod, V: Pod> Hash<K, V> {
             let mut values = Vec::<V>::with_capacity(capacity);
             let mut next = 0u32;
             let mut batch = Batch {
-                from: position.as_ref().map_or(0, |at| std::ptr::from_ref(at) as u64),
+                from: position
+                    .as_ref()
+                    .map_or(0, |at| std::ptr::from_ref(at) as u64),
                 to: std::ptr::from_mut(&mut next) as u64,
                 keys: keys.as_mut_ptr() as u64,
                 values: values.as_mut_ptr() as u64,
@@ -185,10 +189,16 @@ impl<K: Pod + Ord, V: Pod + PartialEq> Table<K, V> {
         if present.len() == self.written.len() && present.iter().all(|entry| is_correct(&entry)) {
             return Ok(());
         }
-        let good: BTreeSet<K> = present.iter().filter(is_correct).map(|(key, _)| *key).collect();
+        let good: BTreeSet<K> = present
+            .iter()
+            .filter(is_correct)
+            .map(|(key, _)| *key)
+            .collect();
         let wrong = self.written.iter().filter(|(key, _)| !good.contains(key));
         // Unknown entries are deleted first, because the map may be full.
-        let unknown = present.iter().filter(|(key, _)| !self.written.contains_key(key));
+        let unknown = present
+            .iter()
+            .filter(|(key, _)| !self.written.contains_key(key));
         let repairs = unknown.map(|(key, _)| (*key, None));
         for (key, value) in repairs.chain(wrong.map(|(key, value)| (*key, Some(*value)))) {
             self.map.set(key, value)?;
@@ -257,7 +267,8 @@ impl<K: Pod + Ord, V: Pod + PartialEq> Trie<K, V> {
     /// Adopts the entries of the map. Returns whether they differ from those written.
     pub(crate) fn reread(&mut self) -> Result<bool, MapsError> {
         let entries = self.map.iter();
-        let found = entries.map(|entry| entry.map(|(key, value)| ((key.data(), key.prefix_len()), value)));
+        let found =
+            entries.map(|entry| entry.map(|(key, value)| ((key.data(), key.prefix_len()), value)));
         let found = found.collect::<Result<_, _>>().map_err(failed(self.name))?;
         Ok(std::mem::replace(&mut self.written, found) != self.written)
     }

@@ -145,7 +145,9 @@ pub(crate) fn attach(
     if replace(program, &pin).is_err() {
         let _ = fs::remove_file(&pin);
         if let Err(error) = create(program, &pin, ifindex, mode) {
-            return off(format!("cannot attach in {name} mode to {interface}: {error:#}"));
+            return off(format!(
+                "cannot attach in {name} mode to {interface}: {error:#}"
+            ));
         }
     }
     let reason = if relays {

@@ -137,13 +137,18 @@ impl Part {
             Ingress::Vxlan(outer) => {
                 let mark = DECRYPTED_MARK * u32::from(outer.decrypted || self == Self::Mask);
                 let tunnel = self.tunnel(outer.peers, outer.remote, outer.local, outer.ttl);
-                fields = fields.with(KEY_TUNNEL, tunnel).with(KEY_MARK, mark.to_ne_bytes());
+                fields = fields
+                    .with(KEY_TUNNEL, tunnel)
+                    .with(KEY_MARK, mark.to_ne_bytes());
                 outer.port.into()
             }
         };
-        let macs = key
-            .macs
-            .map(|[src, dst]| [self.exact(src), if dst == GROUPS { dst } else { self.exact(dst) }]);
+        let macs = key.macs.map(|[src, dst]| {
+            [
+                self.exact(src),
+                if dst == GROUPS { dst } else { self.exact(dst) },
+            ]
+        });
         fields
             .with(KEY_IN_PORT, self.exact(port.to_ne_bytes()))
             .with(KEY_ETHERNET, macs.unwrap_or_default().as_flattened())
@@ -178,7 +183,10 @@ pub(super) fn actions(key: &Key, decision: &Decision, heartbeats: u32) -> Attrib
         actions = actions.with(OUTPUT, LOCAL_PORT.to_ne_bytes());
     }
     if !decision.tunnels.is_empty() {
-        actions = actions.with(SET, Attributes::of(KEY_PRIORITY, VXLAN_PRIORITY.to_ne_bytes()));
+        actions = actions.with(
+            SET,
+            Attributes::of(KEY_PRIORITY, VXLAN_PRIORITY.to_ne_bytes()),
+        );
     }
     actions = decision.tunnels.iter().fold(actions, to_tunnel);
     // Sleeve comes last, because its tags stay on the frame.
@@ -199,7 +207,10 @@ fn to_tunnel(actions: Attributes, tunnel: &Tunnel) -> Attributes {
     let length = u16::try_from(mtu as usize + ETH_LEN).unwrap_or(u16::MAX);
     let check = Attributes::of(LENGTH, length.to_ne_bytes())
         .with(IF_LONGER, to_sleeve(Attributes::default(), tunnel.peers))
-        .with(OTHERWISE, send(Attributes::default(), outer.with(TUNNEL_DF, [])));
+        .with(
+            OTHERWISE,
+            send(Attributes::default(), outer.with(TUNNEL_DF, [])),
+        );
     actions.with(CHECK_LENGTH, check)
 }
 

@@ -168,7 +168,13 @@ impl Flows {
         if macs.len() >= MAX_MACS as usize && !macs.contains_key(&mac) {
             return self.statistics.count("macs_full", 1);
         }
-        match macs.insert(mac, Location { peer, last_seen: now }) {
+        match macs.insert(
+            mac,
+            Location {
+                peer,
+                last_seen: now,
+            },
+        ) {
             Some(known) if known.peer == peer => return,
             Some(_) => self.statistics.count("moved", 1),
             None => self.statistics.count("learnt", 1),
@@ -223,7 +229,9 @@ impl Flows {
         let renumbered: BTreeMap<u32, u32> = tables.renumbered.iter().copied().collect();
         self.rules.macs.retain(|_, location| {
             location.peer = location.peer.map(|id| *renumbered.get(&id).unwrap_or(&id));
-            location.peer.is_none_or(|id| tables.peers.contains_key(&id))
+            location
+                .peer
+                .is_none_or(|id| tables.peers.contains_key(&id))
         });
         self.statistics
             .traffic
@@ -235,7 +243,11 @@ impl Flows {
     pub(super) fn set_container_macs(&mut self, macs: &BTreeSet<Mac>) {
         let earlier = std::mem::replace(&mut self.rules.interfaces, macs.clone());
         for mac in earlier.symmetric_difference(macs) {
-            let is_remote = self.rules.macs.get(mac).is_some_and(|known| known.peer.is_some());
+            let is_remote = self
+                .rules
+                .macs
+                .get(mac)
+                .is_some_and(|known| known.peer.is_some());
             if is_remote || !macs.contains(mac) {
                 self.rules.macs.remove(mac);
             }
@@ -264,7 +276,8 @@ impl Flows {
     /// Deletes unused flows and addresses.
     pub(super) fn expire(&mut self, now: Now) {
         let idle = self.flows.iter().filter(|(key, flow)| {
-            let is_short = self.quota.is_nearly_full(key, &flow.decision) || flow.decision.is_drop();
+            let is_short =
+                self.quota.is_nearly_full(key, &flow.decision) || flow.decision.is_drop();
             now > flow.last_used + if is_short { SHORT_IDLE } else { MAX_IDLE }
         });
         for key in idle.map(|(key, _)| *key).collect::<Vec<_>>() {

@@ -141,7 +141,12 @@ impl Kernel {
 
     /// Handles a frame that the kernel has passed up, with the attributes of its key. `is_miss`: the frame has matched
     /// no flow. A valid heartbeat is returned; other frames are forwarded or dropped according to the rules.
-    pub(super) fn on_upcall(&mut self, key: &[u8], frame: &[u8], is_miss: bool) -> Option<Heartbeat> {
+    pub(super) fn on_upcall(
+        &mut self,
+        key: &[u8],
+        frame: &[u8],
+        is_miss: bool,
+    ) -> Option<Heartbeat> {
         let now = self.now();
         let Some(key) = read_key(key) else {
             self.flows.statistics.count("drop_malformed", 1);
@@ -156,7 +161,10 @@ impl Kernel {
         if decision.to_daemon
             && let Ingress::Vxlan(outer) = key.ingress
         {
-            let limit = self.senders.entry(decision.from).or_insert(TokenBucket::new(now));
+            let limit = self
+                .senders
+                .entry(decision.from)
+                .or_insert(TokenBucket::new(now));
             let (verdict, heartbeat) = match read_heartbeat(&outer, frame) {
                 None => ("drop_malformed", None),
                 heartbeat if limit.take(now, HEARTBEAT_RATE) => (decision.verdict, heartbeat),
@@ -184,7 +192,11 @@ fn read_heartbeat(outer: &Outer, frame: &[u8]) -> Option<Heartbeat> {
         conn_uid: u64::from_be_bytes(*uid),
         frame_len: frame.len() as u32,
         claimed_len: u16::from_be_bytes(*rest.first_chunk()?),
-        kind: frame.get(Heartbeat::KIND_OFFSET).copied().unwrap_or(0).into(),
+        kind: frame
+            .get(Heartbeat::KIND_OFFSET)
+            .copied()
+            .unwrap_or(0)
+            .into(),
         outer_src: host_ip(outer.remote),
         src: outer.peers.src,
         dst: outer.peers.dst,

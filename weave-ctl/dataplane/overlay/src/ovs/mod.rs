@@ -229,7 +229,8 @@ impl Backend for OpenVswitch {
         // socket, and receive the frames that match no flow.
         self.queues = [0; 4];
         for (port, ifindex) in &self.vxlans {
-            let _maybe_deleted = self.set_port((*port).into(), &vxlan_name(*port), *ifindex, Queue::Vxlan);
+            let _maybe_deleted =
+                self.set_port((*port).into(), &vxlan_name(*port), *ifindex, Queue::Vxlan);
         }
         lock(&self.kernel).flows.clear();
         self.apply(&Tables::default())?;
@@ -252,11 +253,16 @@ impl Backend for OpenVswitch {
     fn learnt_macs(&self) -> Result<Vec<LearntMac>> {
         let kernel = lock(&self.kernel);
         let now = kernel.now();
-        let macs = kernel.flows.rules().macs.iter().map(|(mac, location)| LearntMac {
-            mac: *mac,
-            peer: location.peer,
-            age: now.saturating_sub(location.last_seen),
-        });
+        let macs = kernel
+            .flows
+            .rules()
+            .macs
+            .iter()
+            .map(|(mac, location)| LearntMac {
+                mac: *mac,
+                peer: location.peer,
+                age: now.saturating_sub(location.last_seen),
+            });
         Ok(macs.collect())
     }
 

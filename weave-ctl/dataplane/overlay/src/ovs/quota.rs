@@ -23,7 +23,8 @@ impl Class {
         let is_tagged = key.tags[usize::from(key.ingress == Ingress::Sleeve)].is_some();
         if decision.is_drop() {
             Self::Dropped
-        } else if is_tagged || decision.is_flood() && key.macs.is_some_and(|[_, dst]| dst != GROUPS) {
+        } else if is_tagged || decision.is_flood() && key.macs.is_some_and(|[_, dst]| dst != GROUPS)
+        {
             Self::HighCardinality
         } else if decision.to_daemon {
             Self::Heartbeats

@@ -151,7 +151,9 @@ fn refuse_if(condition: bool, reason: &'static str) -> Result<(), &'static str> 
 
 /// Returns the addresses of a frame whose source address is valid.
 fn valid_macs(key: &Key) -> Result<[Mac; 2], &'static str> {
-    let macs = key.macs.filter(|[src, _]| src[0] & 1 == 0 && *src != [0; 6]);
+    let macs = key
+        .macs
+        .filter(|[src, _]| src[0] & 1 == 0 && *src != [0; 6]);
     macs.ok_or("drop_bad_source_mac")
 }
 
@@ -281,7 +283,13 @@ impl Rules {
     }
 
     /// Delivers frames of peer `src` on this host. Floods also go on with `ttl`, unless that is 0.
-    fn deliver(&self, key: &Key, src: u32, ttl: u8, verdict: &'static str) -> Result<Decision, &'static str> {
+    fn deliver(
+        &self,
+        key: &Key,
+        src: u32,
+        ttl: u8,
+        verdict: &'static str,
+    ) -> Result<Decision, &'static str> {
         let [src_mac, dst_mac] = valid_macs(key)?;
         refuse_if(!self.tables.peers.contains_key(&src), "drop_unknown_source")?;
         refuse_if(self.interfaces.contains(&src_mac), "drop_spoofed_mac")?;
@@ -318,7 +326,9 @@ impl Rules {
                 && hop.flags & NextHop::SLEEVE == 0
             {
                 let mtu = (hop.flags & NextHop::MTU_LIMITED != 0).then_some(hop.mtu);
-                decision.tunnels.push(tunnel(hop, Peers { dst, src }, ttl, mtu));
+                decision
+                    .tunnels
+                    .push(tunnel(hop, Peers { dst, src }, ttl, mtu));
             }
         }
         decision

@@ -16,7 +16,10 @@ pub(super) fn write(path: &Path, hops: &BTreeMap<u32, NextHop>) -> io::Result<()
     let lines = hops.iter().map(|(id, hop)| {
         let remote = SocketAddr::new(ip_addr(hop.remote_ip), hop.port);
         let local = ip_addr(hop.local_ip);
-        format!("{id} {} {} {} {remote} {local}\n", hop.flags, hop.via, hop.mtu)
+        format!(
+            "{id} {} {} {} {remote} {local}\n",
+            hop.flags, hop.via, hop.mtu
+        )
     });
     weave_types::file::replace(path, lines.collect::<String>())
 }
@@ -28,7 +31,8 @@ pub(super) fn read(path: &Path) -> BTreeMap<u32, NextHop> {
 }
 
 fn parse(line: &str) -> Option<(u32, NextHop)> {
-    let [id, flags, via, mtu, remote, local] = line.split(' ').collect::<Vec<_>>().try_into().ok()?;
+    let [id, flags, via, mtu, remote, local] =
+        line.split(' ').collect::<Vec<_>>().try_into().ok()?;
     let remote: SocketAddr = remote.parse().ok()?;
     let hop = NextHop {
         flags: flags.parse().ok()?,

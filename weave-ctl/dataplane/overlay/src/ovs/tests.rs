@@ -92,7 +92,10 @@ fn vxlan(peer: u32, src: Mac, dst: Mac, change: fn(&mut Outer)) -> Key {
         port: 6784,
         remote: ip(peer),
         local: ip(OWN),
-        peers: Peers { dst: OWN, src: peer },
+        peers: Peers {
+            dst: OWN,
+            src: peer,
+        },
         ttl: 64,
         decrypted: peer == ENCRYPTED,
     };
@@ -120,7 +123,12 @@ fn outputs(flows: &Flows, key: Key) -> String {
     assert!(Counters::NAMES.contains(&decision.verdict), "{decision:?}");
     let mut parts = vec![decision.verdict.to_owned()];
     parts.extend(decision.to_bridge.then(|| "bridge".to_owned()));
-    parts.extend(decision.tunnels.iter().map(|to| format!("{}/{}", to.via, to.ttl)));
+    parts.extend(
+        decision
+            .tunnels
+            .iter()
+            .map(|to| format!("{}/{}", to.via, to.ttl)),
+    );
     parts.extend(
         decision
             .to_sleeve
@@ -265,7 +273,11 @@ fn an_address_that_keeps_moving_causes_few_writes() {
     flows.on_miss(START, local(mac(7), ALL), 100);
     flows.changed.clear();
     flows.on_miss(START, remote, 100);
-    assert!(flows.changed.len() <= MAX_REWRITES + 2, "{}", flows.changed.len());
+    assert!(
+        flows.changed.len() <= MAX_REWRITES + 2,
+        "{}",
+        flows.changed.len()
+    );
 }
 
 proptest! {

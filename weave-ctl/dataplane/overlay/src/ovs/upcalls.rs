@@ -58,7 +58,10 @@ impl Receiver {
     pub(super) fn start(self) -> io::Result<Thread> {
         let (stopped, stop) = io::pipe()?;
         let thread = thread::Builder::new().name("ovs-upcalls".to_owned());
-        Ok(Thread(Some((stop, thread.spawn(move || self.run(&stopped))?))))
+        Ok(Thread(Some((
+            stop,
+            thread.spawn(move || self.run(&stopped))?,
+        ))))
     }
 
     fn run(mut self, stopped: &PipeReader) {
@@ -85,7 +88,8 @@ impl Receiver {
             let started = Instant::now();
             if due <= started {
                 self.read_back();
-                earliest = Instant::now() + (started.elapsed() * READ_BACK_PAUSE_FACTOR).min(MAX_PAUSE);
+                earliest =
+                    Instant::now() + (started.elapsed() * READ_BACK_PAUSE_FACTOR).min(MAX_PAUSE);
                 let is_sampled = lock(&self.kernel).flows.statistics.is_sampled();
                 let interval = if is_sampled {
                     SAMPLE_INTERVAL
@@ -115,7 +119,8 @@ impl Receiver {
     fn process_batch(&mut self, queue: usize) -> io::Result<()> {
         for _ in 0..BATCH {
             let [key, frame] = self.sockets[queue].receive()?;
-            let heartbeat = lock(&self.kernel).on_upcall(key, frame, queue != Queue::Heartbeats as usize);
+            let heartbeat =
+                lock(&self.kernel).on_upcall(key, frame, queue != Queue::Heartbeats as usize);
             if let Some(heartbeat) = heartbeat {
                 (self.on_heartbeat)(heartbeat);
             }

@@ -94,7 +94,10 @@ impl Banks {
                 protocol: prefix.first.protocol,
                 port: prefix.first.number.to_be_bytes(),
             };
-            ((key, RuleKey::FIXED_BITS + u32::from(prefix.bits)), *verdict)
+            (
+                (key, RuleKey::FIXED_BITS + u32::from(prefix.bits)),
+                *verdict,
+            )
         });
         std::thread::sleep(SWITCH_GRACE.saturating_sub(self.switched.elapsed()));
         self.addresses
@@ -120,7 +123,9 @@ impl Banks {
         }
         self.ports.replace(&ports)?;
 
-        self.map.set(0, settings, 0).map_err(failed(pins::SETTINGS))?;
+        self.map
+            .set(0, settings, 0)
+            .map_err(failed(pins::SETTINGS))?;
         self.settings = settings;
         self.switched = Instant::now();
         Ok(())
@@ -137,7 +142,9 @@ impl Banks {
         }
         // A new number empties the programs' cache.
         self.settings.generation = self.settings.generation.wrapping_add(2);
-        self.map.set(0, self.settings, 0).map_err(failed(pins::SETTINGS))
+        self.map
+            .set(0, self.settings, 0)
+            .map_err(failed(pins::SETTINGS))
     }
 
     /// Switches the policy off, and empties both banks.

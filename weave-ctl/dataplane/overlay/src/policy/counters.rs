@@ -40,7 +40,12 @@ impl Counters {
     /// Creates the counters of these rules, so that the programs need not, and removes all others.
     pub(super) fn set_rules(&mut self, numbers: impl Iterator<Item = u32>) -> anyhow::Result<()> {
         let fixed = [0, Verdict::CLOSED.rule, Verdict::SPOOFED.rule];
-        let wanted = BTreeSet::from_iter(fixed.into_iter().chain(numbers).take(MAX_COUNTED_RULES as usize));
+        let wanted = BTreeSet::from_iter(
+            fixed
+                .into_iter()
+                .chain(numbers)
+                .take(MAX_COUNTED_RULES as usize),
+        );
         for number in self.rules.extract_if(.., |number| !wanted.contains(number)) {
             self.denied.remove(&number)?;
         }

@@ -7,7 +7,9 @@ use std::path::Path;
 
 use aya::maps::lpm_trie::Key;
 use aya::maps::{Array, LpmTrie, MapData};
-use weave_common::policy::{Direction, FLOW_LEVELS, FLOW_WAYS, FlowSet, FlowSetKey, HostSettings, mac_word};
+use weave_common::policy::{
+    Direction, FLOW_LEVELS, FLOW_WAYS, FlowSet, FlowSetKey, HostSettings, mac_word,
+};
 
 use super::banks::monotonic_s;
 use super::pins;
@@ -72,8 +74,8 @@ impl Flows {
     pub(super) fn remove(&mut self, ifindex: u32) {
         for origin in Direction::BOTH {
             for level in 0..FLOW_LEVELS {
-                let keys =
-                    (0..self.host.sets_in(level)).map(|index| FlowSetKey::new(ifindex, origin, level, index));
+                let keys = (0..self.host.sets_in(level))
+                    .map(|index| FlowSetKey::new(ifindex, origin, level, index));
                 let mut was_used = false;
                 for key in keys {
                     was_used |= self.sets.remove(&Key::new(FlowSetKey::BITS, key)).is_ok();
@@ -94,8 +96,9 @@ impl Flows {
         for level in 0..FLOW_LEVELS {
             let keys = (0..self.host.sets_in(level))
                 .map(|index| FlowSetKey::new(ifindex, Direction::Egress, level, index));
-            let sets =
-                Vec::from_iter(keys.flat_map(|key| self.sets.get(&Key::new(FlowSetKey::BITS, key), 0)));
+            let sets = Vec::from_iter(
+                keys.flat_map(|key| self.sets.get(&Key::new(FlowSetKey::BITS, key), 0)),
+            );
             if sets.is_empty() {
                 break;
             }

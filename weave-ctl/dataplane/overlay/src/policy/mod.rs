@@ -93,7 +93,8 @@ impl Enforcer {
     /// If the rules do not fit into the BPF maps, or the kernel refuses an update.
     pub fn set_rules(&mut self, world: &World, tables: &Tables, flags: u32) -> anyhow::Result<()> {
         let denying = tables.rules.iter().filter(|(_, name)| name.denies);
-        self.counters.set_rules(denying.map(|(number, _)| *number))?;
+        self.counters
+            .set_rules(denying.map(|(number, _)| *number))?;
         let before = self.banks.restricted();
         let named = self.names.prepare(world, tables)?;
         self.banks.commit(tables, flags)?;
@@ -109,7 +110,10 @@ impl Enforcer {
     ///
     /// # Errors
     /// If the kernel refuses an update, for example because the map is full.
-    pub fn set_addresses(&mut self, changes: &[(Block, Option<AddressIdentity>)]) -> anyhow::Result<()> {
+    pub fn set_addresses(
+        &mut self,
+        changes: &[(Block, Option<AddressIdentity>)],
+    ) -> anyhow::Result<()> {
         Ok(self.banks.set_addresses(changes)?)
     }
 
@@ -121,7 +125,8 @@ impl Enforcer {
             let old = self.banks.rule_sets(**ifindex);
             let gets_rules = |direction: Direction| {
                 let has_rules = |sets: [u32; 2]| sets[direction as usize] != PortRules::OPEN;
-                has_rules(new.rule_sets) && old.is_some_and(|old| self.flows.is_new || !has_rules(old))
+                has_rules(new.rule_sets)
+                    && old.is_some_and(|old| self.flows.is_new || !has_rules(old))
             };
             gets_rules(Direction::Egress) || new.is_secondary != 0 && gets_rules(Direction::Ingress)
         });
@@ -132,8 +137,17 @@ impl Enforcer {
     ///
     /// # Errors
     /// If the BPF program that records the connection cannot be loaded or run.
-    pub fn track(&mut self, ifindex: u32, local: SocketAddr, remote: SocketAddr) -> anyhow::Result<()> {
-        self.remember(ifindex, Direction::Ingress, probe::acknowledgement(remote, local))
+    pub fn track(
+        &mut self,
+        ifindex: u32,
+        local: SocketAddr,
+        remote: SocketAddr,
+    ) -> anyhow::Result<()> {
+        self.remember(
+            ifindex,
+            Direction::Ingress,
+            probe::acknowledgement(remote, local),
+        )
     }
 
     /// Enters a TCP connection that the container behind a port has opened.
@@ -146,7 +160,11 @@ impl Enforcer {
         local: SocketAddr,
         remote: SocketAddr,
     ) -> anyhow::Result<()> {
-        self.remember(ifindex, Direction::Egress, probe::acknowledgement(local, remote))
+        self.remember(
+            ifindex,
+            Direction::Egress,
+            probe::acknowledgement(local, remote),
+        )
     }
 
     /// Lets the reset of a TCP connection leave a port, although the rules forbid the connection.
@@ -159,7 +177,11 @@ impl Enforcer {
         local: SocketAddr,
         remote: SocketAddr,
     ) -> anyhow::Result<()> {
-        self.remember(ifindex, Direction::Egress, probe::first_frame(TCP, local, remote))
+        self.remember(
+            ifindex,
+            Direction::Egress,
+            probe::first_frame(TCP, local, remote),
+        )
     }
 
     fn remember(&mut self, ifindex: u32, origin: Direction, bytes: Vec<u8>) -> anyhow::Result<()> {
@@ -185,7 +207,9 @@ impl Enforcer {
             .filter_map(|(ifindex, port)| Some((*ifindex, port.source?)));
         self.sources.replace(&sources.collect())?;
         // A port keeps its entry whatever its rules are, so that no frame is deferred and then not recognised.
-        let senders = ports.iter().filter(|(ifindex, _)| **ifindex <= mark::MAX_SENDER);
+        let senders = ports
+            .iter()
+            .filter(|(ifindex, _)| **ifindex <= mark::MAX_SENDER);
         let senders = senders.filter_map(|(ifindex, port)| Some((mac_word(port.mac?), *ifindex)));
         self.senders.replace(&senders.collect())?;
         let is_unwanted =
@@ -219,8 +243,9 @@ impl Enforcer {
             let _ = std::fs::remove_file(&path);
             program.pin(path)?;
         }
-        self.filters
-            .retain(|(ifindex, hook)| HOOKS.contains(hook) || exits.iter().any(|exit| exit.1 == *ifindex));
+        self.filters.retain(|(ifindex, hook)| {
+            HOOKS.contains(hook) || exits.iter().any(|exit| exit.1 == *ifindex)
+        });
         exits
             .iter()
             .try_for_each(|(hook, ifindex, name)| self.attach(*hook, *ifindex, name))
@@ -253,7 +278,10 @@ impl Enforcer {
     ///
     /// # Errors
     /// If the BPF maps cannot be cleared. The filters then stay attached.
-    pub fn disable<'a>(&mut self, interfaces: impl Iterator<Item = &'a String>) -> anyhow::Result<()> {
+    pub fn disable<'a>(
+        &mut self,
+        interfaces: impl Iterator<Item = &'a String>,
+    ) -> anyhow::Result<()> {
         self.counters.set_rules(std::iter::empty())?;
         let before = self.banks.restricted();
         self.banks.clear()?;

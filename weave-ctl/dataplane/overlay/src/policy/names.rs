@@ -143,7 +143,9 @@ impl Names {
     pub fn leading_to(&self, ifindex: u32, address: IpAddr) -> Vec<String> {
         let address = ip_bytes(host_ip(address));
         let entries = self.names_in(ifindex, address..=address);
-        entries.map(|(key, entry)| resolution(key, entry).name).collect()
+        entries
+            .map(|(key, entry)| resolution(key, entry).name)
+            .collect()
     }
 
     /// Returns whether a port needs [`Self::sweep`] before further names.
@@ -195,7 +197,11 @@ impl Names {
                 },
                 NameKey::BITS,
             );
-            let earlier = self.names.written().get(&key).map_or(0, |entry| entry.expires_s);
+            let earlier = self
+                .names
+                .written()
+                .get(&key)
+                .map_or(0, |entry| entry.expires_s);
             let mut entry = ResolvedName {
                 resolved_s: now,
                 expires_s: expires_s.max(earlier),
@@ -224,7 +230,9 @@ impl Names {
     ) -> BTreeMap<(NamedKey, u32), Verdict> {
         let address = ip_bytes(host_ip(ip));
         let mut verdicts = BTreeMap::new();
-        for (first, bits, verdict) in tables.named_verdicts(rules, ip, &self.leading_to(ifindex, ip)) {
+        for (first, bits, verdict) in
+            tables.named_verdicts(rules, ip, &self.leading_to(ifindex, ip))
+        {
             let port = protocol_port(first.protocol, first.number).to_be_bytes();
             let length = NamedKey::FIXED_BITS + u32::from(bits);
             verdicts.insert(
@@ -259,7 +267,9 @@ impl Names {
         for (key, verdict) in wanted {
             self.verdicts.set(key, Some(verdict))?;
         }
-        stale.into_iter().try_for_each(|key| self.verdicts.set(key, None))
+        stale
+            .into_iter()
+            .try_for_each(|key| self.verdicts.set(key, None))
     }
 
     /// Adds the verdicts for rules that are about to take effect, and returns them all for [`Self::retain`]. Forgets the names of
@@ -276,9 +286,14 @@ impl Names {
             let is_current = world.ports.contains_key(&key.ifindex)
                 && [0, owner].contains(&entry.owner)
                 && world.accepts_at(key.ifindex, &resolution(&key, &entry));
-            self.names
-                .set((key, bits), is_current.then_some(ResolvedName { owner, ..entry }))?;
-            addresses.entry(key.ifindex).or_default().insert(ip_of(&key));
+            self.names.set(
+                (key, bits),
+                is_current.then_some(ResolvedName { owner, ..entry }),
+            )?;
+            addresses
+                .entry(key.ifindex)
+                .or_default()
+                .insert(ip_of(&key));
         }
         let mut wanted = BTreeMap::new();
         for (ifindex, addresses) in addresses {
@@ -296,7 +311,10 @@ impl Names {
     }
 
     /// Removes all other verdicts.
-    pub(super) fn retain(&mut self, wanted: BTreeMap<(NamedKey, u32), Verdict>) -> Result<(), MapsError> {
+    pub(super) fn retain(
+        &mut self,
+        wanted: BTreeMap<(NamedKey, u32), Verdict>,
+    ) -> Result<(), MapsError> {
         self.verdicts.replace(wanted, |_| true)
     }
 
@@ -340,11 +358,14 @@ impl Names {
             *time = entry.resolved_s.max(*time);
         }
         for (rank, (key, mut entry)) in entries.into_iter().enumerate() {
-            if used.contains_key(&ip_of(&key)) || latest.get(&question(&key)) == Some(&entry.resolved_s) {
+            if used.contains_key(&ip_of(&key))
+                || latest.get(&question(&key)) == Some(&entry.resolved_s)
+            {
                 entry.expires_s = entry.expires_s.max(now + GRACE_S);
             }
             let stays = rank >= excess && entry.expires_s >= now;
-            self.names.set((key, NameKey::BITS), stays.then_some(entry))?;
+            self.names
+                .set((key, NameKey::BITS), stays.then_some(entry))?;
             if !stays {
                 self.write(&rules, tables, ifindex, ip_of(&key))?;
             }

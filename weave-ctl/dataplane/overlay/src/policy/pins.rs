@@ -21,7 +21,8 @@ pub(super) const EVENTS: &str = "POLICY_EVENTS";
 pub(super) const NAMED: &str = "POLICY_NAMED";
 pub(super) const NAMES: &str = "POLICY_NAMES";
 pub(crate) const MAPS: [&str; 12] = [
-    SETTINGS, HOST, PORTS, SENDERS, ADDRESSES, RULES, TRACKED, DENIED, BLOCKED, EVENTS, NAMED, NAMES,
+    SETTINGS, HOST, PORTS, SENDERS, ADDRESSES, RULES, TRACKED, DENIED, BLOCKED, EVENTS, NAMED,
+    NAMES,
 ];
 /// File name under which the policy programs pin their own map for source validation.
 pub(crate) const SOURCES: &str = "POLICY_SOURCES";
@@ -64,7 +65,9 @@ pub fn remove_others(bpf_dir: &Path) -> std::io::Result<()> {
     if !is_enabled(bpf_dir) {
         return std::fs::remove_dir_all(bpf_dir);
     }
-    let entries = std::fs::read_dir(bpf_dir)?.flatten().map(|entry| entry.path());
+    let entries = std::fs::read_dir(bpf_dir)?
+        .flatten()
+        .map(|entry| entry.path());
     entries
         .filter(|path| *path != dir(bpf_dir))
         .try_for_each(std::fs::remove_dir_all)

@@ -41,7 +41,11 @@ impl From<&Probe> for TestFrame {
 
 impl TestFrame {
     /// Runs the frame. If it has no destination MAC address, it gets `host_mac`.
-    pub(super) fn run(&self, program: &SchedClassifier, host_mac: [u8; 6]) -> Result<Verdict, ProgramError> {
+    pub(super) fn run(
+        &self,
+        program: &SchedClassifier,
+        host_mac: [u8; 6],
+    ) -> Result<Verdict, ProgramError> {
         let bytes = match self.bytes.strip_prefix(&[0; 6]) {
             Some(rest) => [&host_mac, rest].concat(),
             None => self.bytes.clone(),
@@ -57,7 +61,8 @@ impl TestFrame {
             ctx_out: Some(output.as_flattened_mut()),
             ..TestRunOptions::default()
         })?;
-        let [action, rule] = [test_run::ACTION, test_run::RULE].map(|at| u32::from_ne_bytes(output[CB + at]));
+        let [action, rule] =
+            [test_run::ACTION, test_run::RULE].map(|at| u32::from_ne_bytes(output[CB + at]));
         Ok(Verdict { action, rule })
     }
 }
@@ -102,7 +107,13 @@ pub fn frame(protocol: u8, source: IpAddr, destination: IpAddr, payload: &[u8]) 
             &from[12..],
             &to[12..],
         ],
-        IpAddr::V6(_) => [&[0x86, 0xdd, 0x60, 0, 0, 0], &len(0), &[protocol, 64], &from, &to],
+        IpAddr::V6(_) => [
+            &[0x86, 0xdd, 0x60, 0, 0, 0],
+            &len(0),
+            &[protocol, 64],
+            &from,
+            &to,
+        ],
     };
     [&[0; 12], parts.concat().as_slice(), payload].concat()
 }

@@ -103,7 +103,12 @@ pub(crate) struct Checker<'a> {
 
 impl Checker<'_> {
     /// Returns the authority of a frame from the peer `src`; `None` if the frame is refused.
-    pub(crate) fn admit(&self, packet: &Packet, src: PeerName, is_relayed: bool) -> Option<Authority> {
+    pub(crate) fn admit(
+        &self,
+        packet: &Packet,
+        src: PeerName,
+        is_relayed: bool,
+    ) -> Option<Authority> {
         let counters = &self.context.counters;
         match packet.admit(self, src, is_relayed) {
             Admission::Refused if is_relayed => counters.flood_filtered.count(),
@@ -125,7 +130,9 @@ impl Checker<'_> {
             if let Some((peer, ip)) = by_mac.zip(packet.addressee()) {
                 self.record_refusal(peer, ip);
             }
-        } else if route != Route::To(own_name) && packet.admit(self, own_name, false) == Admission::Refused {
+        } else if route != Route::To(own_name)
+            && packet.admit(self, own_name, false) == Admission::Refused
+        {
             // The receiver decides, but the sender's operator should learn of it too.
             self.context.counters.sent_unallowed.count();
             self.record_refusal(own_name, packet.claimed());
@@ -164,8 +171,9 @@ impl Table for Checker<'_> {
         let address = ip_addr(ip);
         self.allowed.owner(address).or_else(|| {
             let grants = self.allowed.grants.iter();
-            let others =
-                grants.filter(|(host, prefix)| *host != self.context.own_name && prefix.contains(address));
+            let others = grants.filter(|(host, prefix)| {
+                *host != self.context.own_name && prefix.contains(address)
+            });
             others
                 .max_by_key(|(_, prefix)| prefix.prefix())
                 .map(|(host, _)| *host)

@@ -128,7 +128,8 @@ impl Coalescer {
             self.finish(0, buffer, sink);
         }
         let chunks = self.spare.pop().unwrap_or_default();
-        self.flows.extend(Flow::new(frame, segment, range, tag, chunks));
+        self.flows
+            .extend(Flow::new(frame, segment, range, tag, chunks));
     }
 
     /// Writes all coalesced frames.
@@ -262,7 +263,8 @@ impl Flow {
         let tcp_len = (headers - l4 + self.total) as u16;
         let partial = fold(pseudo_header_sum(head, v6)? + word(tcp_len));
         let at = l4 + usize::from(TCP_CHECKSUM);
-        head.get_mut(at..at + 2)?.copy_from_slice(&partial.to_ne_bytes());
+        head.get_mut(at..at + 2)?
+            .copy_from_slice(&partial.to_ne_bytes());
 
         let tag = self.tag.map(tag_bytes);
         let tag = tag.as_ref().map_or(&[][..], |tag| tag);
@@ -278,7 +280,11 @@ impl Flow {
         let (macs, rest) = self.head.get(..headers)?.split_at_checked(12)?;
         let mut parts = [IoSlice::new(&[]); MAX_CHUNKS + 4];
         let slices = [&vnet[..], macs, tag, rest].into_iter();
-        let slices = slices.chain(self.chunks.iter().filter_map(|chunk| buffer.get(chunk.clone())));
+        let slices = slices.chain(
+            self.chunks
+                .iter()
+                .filter_map(|chunk| buffer.get(chunk.clone())),
+        );
         let mut count = 0;
         for (part, slice) in parts.iter_mut().zip(slices) {
             *part = IoSlice::new(slice);
@@ -315,7 +321,11 @@ pub(super) fn write_single(frame: &[u8], flags: u8, tag: Option<u16>, sink: &mut
 
 /// Returns the checksum part of the pseudo header: addresses and protocol.
 fn pseudo_header_sum(frame: &[u8], v6: bool) -> Option<u64> {
-    let addresses = if v6 { L3 + 8..L3 + 40 } else { L3 + 12..L3 + 20 };
+    let addresses = if v6 {
+        L3 + 8..L3 + 40
+    } else {
+        L3 + 12..L3 + 20
+    };
     Some(sum(frame.get(addresses)?) + word(6))
 }
 
@@ -374,6 +384,7 @@ fn has_valid_checksums(frame: &[u8], v6: bool, l4: usize) -> Option<bool> {
     let tcp = frame.get(l4..)?;
     let ip = v6 || fold(sum(frame.get(L3..l4)?)) == 0xffff;
     Some(
-        ip && fold(pseudo_header_sum(frame, v6)? + word(u16::try_from(tcp.len()).ok()?) + sum(tcp)) == 0xffff,
+        ip && fold(pseudo_header_sum(frame, v6)? + word(u16::try_from(tcp.len()).ok()?) + sum(tcp))
+            == 0xffff,
     )
 }

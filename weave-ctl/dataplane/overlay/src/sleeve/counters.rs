@@ -51,7 +51,8 @@ impl Counter {
     #[inline]
     pub(crate) fn add(&self, more: u64) {
         // A load and a store are cheaper than an atomic addition, and sufficient for a single writer.
-        self.0.store(self.get().wrapping_add(more), Ordering::Relaxed);
+        self.0
+            .store(self.get().wrapping_add(more), Ordering::Relaxed);
     }
 
     /// Returns the count.

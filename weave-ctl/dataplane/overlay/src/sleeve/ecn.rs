@@ -42,8 +42,9 @@ pub(super) fn class(frame: &[u8]) -> u8 {
 /// Returns whether a frame must be dropped, because it cannot take the mark of its packet.
 pub(super) fn refuses(frame: &[u8], outer: u8) -> bool {
     outer == ecn::CE
-        && ip_start(frame)
-            .is_some_and(|IpStart { start, is_ipv6 }| ecn::decapsulate(start, is_ipv6, outer).is_none())
+        && ip_start(frame).is_some_and(|IpStart { start, is_ipv6 }| {
+            ecn::decapsulate(start, is_ipv6, outer).is_none()
+        })
 }
 
 /// Passes the mark of a packet on to the frames in its records.
@@ -64,7 +65,10 @@ pub(super) fn mark_all(records: &mut [u8], outer: u8) {
 }
 
 fn mark(frame: &mut [u8], outer: u8) -> Option<()> {
-    let IpStart { start: old, is_ipv6 } = ip_start(frame)?;
+    let IpStart {
+        start: old,
+        is_ipv6,
+    } = ip_start(frame)?;
     let new = ecn::decapsulate(old, is_ipv6, outer)?;
     if !is_ipv6 {
         // Incremental update of the checksum (RFC 1624, equation 3).

@@ -188,7 +188,8 @@ impl Engine {
         };
         let taps = Tap::open(&self.tap, self.sockets.len()).map_err(tap_error)?;
         self.ifindex = taps.first().map_or(0, Tap::ifindex);
-        self.thread_counters.push(Arc::clone(&self.context.counters));
+        self.thread_counters
+            .push(Arc::clone(&self.context.counters));
         let (stop_reader, stop) = io::pipe()?;
         self.stop = Some(stop);
         let stop_reader = Arc::new(stop_reader);
@@ -294,8 +295,8 @@ impl Engine {
     pub fn receive_esp(&mut self, local: IpAddr) -> io::Result<()> {
         let [ipv4, ipv6] = self.context.sockets.df.both();
         let socket = if local.is_ipv4() { ipv4 } else { ipv6 };
-        let socket =
-            socket.filter(|socket| socket.address.ip().is_unspecified() || socket.address.ip() == local);
+        let socket = socket
+            .filter(|socket| socket.address.ip().is_unspecified() || socket.address.ip() == local);
         self.esp
             .open_beside(socket.ok_or(io::ErrorKind::AddrNotAvailable)?)
     }
@@ -304,7 +305,11 @@ impl Engine {
     /// [`Engine::restart`].
     #[must_use]
     pub fn error(&self) -> Option<String> {
-        let failed = self.failed.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let failed = self
+            .failed
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .clone();
         failed.or_else(|| {
             let ended = self.threads.iter().find(|thread| thread.is_finished())?;
             Some(format!(
@@ -336,7 +341,10 @@ impl Engine {
     pub fn set_tables(&self, tables: Tables) {
         self.published
             .change(|snapshot| snapshot.tables = Arc::new(tables));
-        let mut sender = self.held_sender.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut sender = self
+            .held_sender
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
         if let Some(sender) = sender.as_mut() {
             sender.send_held(&self.published.get());
         }
@@ -373,7 +381,10 @@ impl Engine {
     /// to send.
     pub fn send(&self, id: SessionId, special: SpecialFrame) -> io::Result<()> {
         let snapshot = self.published.get();
-        let connection = snapshot.connections.get(&id).ok_or(io::ErrorKind::NotConnected)?;
+        let connection = snapshot
+            .connections
+            .get(&id)
+            .ok_or(io::ErrorKind::NotConnected)?;
         let remote = connection.state.remote.ok_or(io::ErrorKind::NotConnected)?;
         let df = Df::from(special_df(special));
         let packet = connection.special_packet(self.context.own_name, special, df)?;
@@ -411,14 +422,19 @@ impl Engine {
         probe: Probe,
     ) -> io::Result<()> {
         let snapshot = self.published.get();
-        let connection = snapshot.connections.get(&id).ok_or(io::ErrorKind::NotConnected)?;
+        let connection = snapshot
+            .connections
+            .get(&id)
+            .ok_or(io::ErrorKind::NotConnected)?;
         let packet = ProbePacket::new(&self.context, connection, probe)?;
         match route {
             Route::Udp(to) => packet.send_udp(to, local, ttl),
             Route::Tcp => packet.send_tcp(),
-            Route::Relay(relay) => {
-                packet.send_through(snapshot.relay(relay).ok_or(io::ErrorKind::HostUnreachable)?)
-            }
+            Route::Relay(relay) => packet.send_through(
+                snapshot
+                    .relay(relay)
+                    .ok_or(io::ErrorKind::HostUnreachable)?,
+            ),
         }
     }
 
@@ -437,7 +453,10 @@ impl Engine {
     /// Handles the complete packets at the start of what has arrived on a peer's TCP stream, and returns their length in
     /// bytes.
     pub fn receive(&self, peer: PeerName, bytes: &mut [u8]) -> usize {
-        let mut incoming = self.from_streams.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut incoming = self
+            .from_streams
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
         let packets = super::stream::packets(bytes);
         let end = packets.last().map_or(0, |last| last.end);
         if let Some(incoming) = incoming.as_mut() {

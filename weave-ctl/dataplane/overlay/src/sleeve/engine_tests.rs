@@ -25,8 +25,8 @@ use weave_types::name::PeerName;
 use super::engine::{Config, Engine};
 use super::packet::Headers;
 use super::{
-    FloodTree, FrameSource, Limits, NextHop, PathEvent, PathState, Session, SleeveConnection, SpecialFrame,
-    Tables,
+    FloodTree, FrameSource, Limits, NextHop, PathEvent, PathState, Session, SleeveConnection,
+    SpecialFrame, Tables,
 };
 
 const PORT: u16 = 6783;
@@ -85,7 +85,10 @@ impl Host {
             .run(move || {
                 let out = Command::new(program).args(args).output().unwrap();
                 let text = [out.stdout, out.stderr].concat();
-                (out.status.success(), String::from_utf8_lossy(&text).into_owned())
+                (
+                    out.status.success(),
+                    String::from_utf8_lossy(&text).into_owned(),
+                )
             })
             .await
             .unwrap()
@@ -121,7 +124,10 @@ impl Host {
 
     /// Connects two hosts by a veth pair and by connection number `conn`.
     async fn connect(&self, other: &Self, conn: u64, sealed: bool) {
-        let headers = Headers { ipv6: false, sealed };
+        let headers = Headers {
+            ipv6: false,
+            sealed,
+        };
         self.connect_over(other, conn, headers).await;
     }
 
@@ -178,7 +184,8 @@ impl Host {
 
     /// Sends `bytes` by TCP and checks that they arrive.
     async fn assert_transfer(&self, to: &Self, bytes: usize) {
-        self.assert_transfer_to(to, IpAddr::V4(to.address()), bytes).await;
+        self.assert_transfer_to(to, IpAddr::V4(to.address()), bytes)
+            .await;
     }
 
     async fn assert_transfer_to(&self, to: &Self, target: IpAddr, bytes: usize) {
@@ -197,7 +204,9 @@ impl Host {
             .unwrap()
         });
         let address = listening.await.unwrap();
-        let data: Vec<u8> = (0..bytes).map(|i| (i ^ (i >> 8) ^ (i >> 16)) as u8).collect();
+        let data: Vec<u8> = (0..bytes)
+            .map(|i| (i ^ (i >> 8) ^ (i >> 16)) as u8)
+            .collect();
         let sent = data.clone();
         self.ns
             .run(move || {
@@ -253,14 +262,26 @@ async fn move_interface(from: &Netns, to: &Netns, dev: &str) {
         .run(move || Command::new("ip").args(args).output().unwrap())
         .await
         .unwrap();
-    assert!(out.status.success(), "{}", String::from_utf8_lossy(&out.stderr));
+    assert!(
+        out.status.success(),
+        "{}",
+        String::from_utf8_lossy(&out.stderr)
+    );
 }
 
 /// Builds forwarding tables. `unicast` has the connection for each destination; `floods` has, for each origin of
 /// broadcasts, the neighbours that get a copy.
-fn tables(peers: &[&Host], unicast: &[(&Host, u64)], floods: &[(&Host, &[(&Host, u64)])]) -> Tables {
+fn tables(
+    peers: &[&Host],
+    unicast: &[(&Host, u64)],
+    floods: &[(&Host, &[(&Host, u64)])],
+) -> Tables {
     let hop = |conn: &u64| NextHop::Sleeve(SessionId::Connection(ConnId(*conn)));
-    let hops = |to: &[(&Host, u64)]| to.iter().map(|(host, conn)| (host.name, hop(conn))).collect();
+    let hops = |to: &[(&Host, u64)]| {
+        to.iter()
+            .map(|(host, conn)| (host.name, hop(conn)))
+            .collect()
+    };
     Tables {
         known: peers.iter().map(|host| host.name).collect::<HashSet<_>>(),
         unicast: unicast
@@ -271,7 +292,13 @@ fn tables(peers: &[&Host], unicast: &[(&Host, u64)], floods: &[(&Host, &[(&Host,
             .iter()
             .map(|(origin, to)| {
                 let from = Some(origin.name);
-                (origin.name, FloodTree { from, hops: hops(to) })
+                (
+                    origin.name,
+                    FloodTree {
+                        from,
+                        hops: hops(to),
+                    },
+                )
             })
             .collect::<HashMap<_, _>>(),
         ..Tables::default()
@@ -288,7 +315,11 @@ fn underlay_address(ipv6: bool, conn: u64, end: u8) -> IpAddr {
 }
 
 async fn pair(sealed: bool) -> (Host, Host) {
-    pair_over(Headers { ipv6: false, sealed }).await
+    pair_over(Headers {
+        ipv6: false,
+        sealed,
+    })
+    .await
 }
 
 async fn pair_over(headers: Headers) -> (Host, Host) {
@@ -333,7 +364,10 @@ async fn check_transfers(headers: Headers) {
         "{traffic:?}"
     );
     let macs = b.engine.macs();
-    assert!(macs.iter().any(|known| known.peer == a.name) && macs.iter().any(|known| known.peer == b.name));
+    assert!(
+        macs.iter().any(|known| known.peer == a.name)
+            && macs.iter().any(|known| known.peer == b.name)
+    );
     assert_eq!(a.engine.error(), None);
 }
 
@@ -341,7 +375,11 @@ async fn check_transfers(headers: Headers) {
 #[ignore = "needs root"]
 async fn unencrypted_frames_are_transferred() {
     for ipv6 in [false, true] {
-        check_transfers(Headers { ipv6, sealed: false }).await;
+        check_transfers(Headers {
+            ipv6,
+            sealed: false,
+        })
+        .await;
     }
 }
 
@@ -360,14 +398,20 @@ async fn special_frames_are_reported_as_events() {
         let (a, b) = pair_over(Headers { ipv6, sealed }).await;
         let from = SocketAddr::new(underlay_address(ipv6, 1, 1), PORT);
         let conn_uid = 0x0123_4567_89ab_cdef;
-        a.send(1, SpecialFrame::Heartbeat { conn_uid }).await.unwrap();
-        b.wait_event((1, PathEvent::Heartbeat { conn_uid, from })).await;
+        a.send(1, SpecialFrame::Heartbeat { conn_uid })
+            .await
+            .unwrap();
+        b.wait_event((1, PathEvent::Heartbeat { conn_uid, from }))
+            .await;
         a.send(1, SpecialFrame::FragmentationTest).await.unwrap();
         b.wait_event((1, PathEvent::FragmentationTest)).await;
-        a.send(1, SpecialFrame::MtuTest { mtu: 1390 }).await.unwrap();
+        a.send(1, SpecialFrame::MtuTest { mtu: 1390 })
+            .await
+            .unwrap();
         b.wait_event((1, PathEvent::MtuTest { mtu: 1390 })).await;
         a.send(1, SpecialFrame::MtuProvocation).await.unwrap();
-        a.wait_event((1, PathEvent::TooBig { path_mtu: 1500 })).await;
+        a.wait_event((1, PathEvent::TooBig { path_mtu: 1500 }))
+            .await;
         assert!(
             a.send(2, SpecialFrame::FragmentationTest).await.is_err(),
             "unknown connection"
@@ -384,9 +428,12 @@ async fn a_smaller_path_mtu_is_reported_to_daemon_and_containers() {
     }
     a.assert_ping(&b, 1300).await;
     a.ip("link set v1 mtu 1400").await;
-    let (ok, _) = a.command("ping", "-M do -c 1 -W 0.2 -s 1386 10.9.0.2").await;
+    let (ok, _) = a
+        .command("ping", "-M do -c 1 -W 0.2 -s 1386 10.9.0.2")
+        .await;
     assert!(!ok, "the packet exceeds the path's MTU");
-    a.wait_event((1, PathEvent::TooBig { path_mtu: 1400 })).await;
+    a.wait_event((1, PathEvent::TooBig { path_mtu: 1400 }))
+        .await;
     let limits = Limits {
         mtu: 1314,
         max_payload: 1372,
@@ -404,10 +451,15 @@ async fn a_smaller_path_mtu_is_reported_to_daemon_and_containers() {
         host.engine.update(SessionId::Connection(ConnId(1)), state);
     }
     let (ok, text) = a.command("ping", "-M do -c 1 -w 10 -s 1386 10.9.0.2").await;
-    assert!(!ok && text.contains("mtu") && text.contains("1314"), "{text}");
+    assert!(
+        !ok && text.contains("mtu") && text.contains("1314"),
+        "{text}"
+    );
     // Packets without DF are fragmented by the engine, because no test has shown that fragments of the
     // underlay arrive.
-    let (ok, text) = a.command("ping", "-M dont -c 1 -w 10 -s 1380 10.9.0.2").await;
+    let (ok, text) = a
+        .command("ping", "-M dont -c 1 -w 10 -s 1380 10.9.0.2")
+        .await;
     assert!(ok && b.engine.counters().fragmented > 0, "{text}");
 }
 
@@ -421,13 +473,24 @@ async fn frames_are_relayed_by_a_third_peer() {
         a.connect(&relay, 1, sealed).await;
         relay.connect(&b, 2, false).await;
         let all = [&a, &b, &relay];
-        a.engine
-            .set_tables(tables(&all, &[(&relay, 1), (&b, 1)], &[(&a, &[(&relay, 1)])]));
-        b.engine
-            .set_tables(tables(&all, &[(&relay, 2), (&a, 2)], &[(&b, &[(&relay, 2)])]));
-        let floods: &[(&Host, &[(&Host, u64)])] =
-            &[(&a, &[(&b, 2)]), (&b, &[(&a, 1)]), (&relay, &[(&a, 1), (&b, 2)])];
-        relay.engine.set_tables(tables(&all, &[(&a, 1), (&b, 2)], floods));
+        a.engine.set_tables(tables(
+            &all,
+            &[(&relay, 1), (&b, 1)],
+            &[(&a, &[(&relay, 1)])],
+        ));
+        b.engine.set_tables(tables(
+            &all,
+            &[(&relay, 2), (&a, 2)],
+            &[(&b, &[(&relay, 2)])],
+        ));
+        let floods: &[(&Host, &[(&Host, u64)])] = &[
+            (&a, &[(&b, 2)]),
+            (&b, &[(&a, 1)]),
+            (&relay, &[(&a, 1), (&b, 2)]),
+        ];
+        relay
+            .engine
+            .set_tables(tables(&all, &[(&a, 1), (&b, 2)], floods));
         for host in all {
             host.set_mtu(1414).await;
         }
@@ -454,7 +517,11 @@ async fn a_broadcast_from_an_unexpected_neighbour_is_not_relayed() {
     // The relay expects broadcasts of `a` from `b`.
     relay_tables.floods.get_mut(&a.name).unwrap().from = Some(b.name);
     relay.engine.set_tables(relay_tables.clone());
-    let socket = relay.ns.run(|| packet_socket("sleeve", true)).await.unwrap();
+    let socket = relay
+        .ns
+        .run(|| packet_socket("sleeve", true))
+        .await
+        .unwrap();
     a.send_raw("sleeve", datagram(1, 2, "astray")).await;
     receive_vlan_tag(&socket, "astray");
     relay_tables.floods.get_mut(&a.name).unwrap().from = Some(a.name);
@@ -481,8 +548,11 @@ async fn a_broadcast_to_several_neighbours_is_sent_by_one_system_call() {
         for (host, conn) in [(&b, 1), (&c, 2)] {
             host.engine.set_tables(tables(&all, &[(&a, conn)], &[]));
         }
-        a.engine
-            .set_tables(tables(&all, &[(&b, 1), (&c, 2)], &[(&a, &[(&b, 1), (&c, 2)])]));
+        a.engine.set_tables(tables(
+            &all,
+            &[(&b, 1), (&c, 2)],
+            &[(&a, &[(&b, 1), (&c, 2)])],
+        ));
         let sockets = [
             b.ns.run(|| packet_socket("sleeve", true)).await.unwrap(),
             c.ns.run(|| packet_socket("sleeve", true)).await.unwrap(),
@@ -604,13 +674,16 @@ async fn unencrypted_data_from_another_address_is_dropped() {
         },
     };
     let moved = IpAddr::from([192, 0, 1, 7]);
-    a.engine.update(SessionId::Connection(ConnId(1)), state(moved));
+    a.engine
+        .update(SessionId::Connection(ConnId(1)), state(moved));
     let (ok, _) = a.command("ping", "-c 1 -W 0.2 10.9.0.2").await;
     assert!(!ok);
     b.wait_for("the drop", |b| b.engine.counters().drop_wrong_source > 0)
         .await;
     // A heartbeat is accepted: the daemon learns the new address from the heartbeat.
-    a.send(1, SpecialFrame::Heartbeat { conn_uid: 5 }).await.unwrap();
+    a.send(1, SpecialFrame::Heartbeat { conn_uid: 5 })
+        .await
+        .unwrap();
     let from = SocketAddr::new(moved, PORT);
     b.wait_event((1, PathEvent::Heartbeat { conn_uid: 5, from }))
         .await;
@@ -659,7 +732,10 @@ pub(crate) fn packet_socket(dev: &str, all: bool) -> OwnedFd {
             libc::setsockopt(raw, libc::SOL_PACKET, libc::PACKET_AUXDATA, on, 4),
             0
         );
-        assert_eq!(libc::bind(raw, address, size_of::<libc::sockaddr_ll>() as u32), 0);
+        assert_eq!(
+            libc::bind(raw, address, size_of::<libc::sockaddr_ll>() as u32),
+            0
+        );
         fd
     }
 }
@@ -686,7 +762,8 @@ fn receive_vlan_tag(socket: &OwnedFd, text: &str) -> Option<u16> {
             if len > 0 && !message.is_null() {
                 let data: *const libc::tpacket_auxdata = libc::CMSG_DATA(message).cast();
                 let data = data.read_unaligned();
-                tag = (data.tp_status & libc::TP_STATUS_VLAN_VALID != 0).then_some(data.tp_vlan_tci);
+                tag =
+                    (data.tp_status & libc::TP_STATUS_VLAN_VALID != 0).then_some(data.tp_vlan_tci);
             }
             len
         };
@@ -704,7 +781,12 @@ fn send_raw(dev: &str, bytes: &[u8]) {
     let socket = packet_socket(dev, false);
     // SAFETY: the buffer is valid for the length given.
     let sent = unsafe { libc::send(socket.as_raw_fd(), bytes.as_ptr().cast(), bytes.len(), 0) };
-    assert_eq!(sent, bytes.len() as isize, "{}", std::io::Error::last_os_error());
+    assert_eq!(
+        sent,
+        bytes.len() as isize,
+        "{}",
+        std::io::Error::last_os_error()
+    );
 }
 
 impl Host {
@@ -754,8 +836,10 @@ async fn prefixes_select_the_destination_and_tags_name_the_source() {
     assert_eq!(receive_vlan_tag(&seen, "to all"), Some(0x123));
     let before = a.engine.counters().drop_unknown_peer;
     a.send_raw("sleeve", prefixed(0x777, "to nobody")).await;
-    a.wait_for("drop", |a| a.engine.counters().drop_unknown_peer == before + 1)
-        .await;
+    a.wait_for("drop", |a| {
+        a.engine.counters().drop_unknown_peer == before + 1
+    })
+    .await;
     // A frame without prefix is sent to all peers, because its destination address is not known.
     a.send_raw("sleeve", datagram(1, 2, "unmarked")).await;
     assert_eq!(receive_vlan_tag(&seen, "unmarked"), Some(0x123));
@@ -823,8 +907,10 @@ async fn the_engine_learns_addresses_of_peers_without_short_id() {
     // by the MAC table of the engine.
     let before = a.engine.counters().received_frames;
     b.send_raw("sleeve", datagram(2, 1, "back")).await;
-    a.wait_for("answer", |a| a.engine.counters().received_frames == before + 1)
-        .await;
+    a.wait_for("answer", |a| {
+        a.engine.counters().received_frames == before + 1
+    })
+    .await;
     b.engine.forget_peer(a.name);
     assert!(b.engine.macs().iter().all(|known| known.peer == b.name));
 }
@@ -887,7 +973,10 @@ async fn frames_are_relayed_to_the_fast_path() {
         .await;
     // `-W` sends one packet only. `-w` would send another one each second, which would be counted too.
     let (ok, text) = a.command("ping", "-M do -c 1 -W 20 -s 1300 10.9.0.2").await;
-    assert!(!ok && text.contains("mtu") && text.contains("1000"), "{text}");
+    assert!(
+        !ok && text.contains("mtu") && text.contains("1000"),
+        "{text}"
+    );
     let counters = relay.engine.counters();
     assert_eq!((counters.too_big, counters.relayed_vxlan), (1, 3), "{text}");
 }

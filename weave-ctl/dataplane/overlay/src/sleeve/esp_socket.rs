@@ -69,7 +69,8 @@ impl EspSockets {
         if self.by_address.contains_key(&sleeve.address) {
             return Ok(());
         }
-        let opened = weave_sockets::open(Key::Udp(sleeve.address, INDEX), || bind(sleeve, self.count))?;
+        let opened =
+            weave_sockets::open(Key::Udp(sleeve.address, INDEX), || bind(sleeve, self.count))?;
         self.by_address.insert(sleeve.address, opened);
         Ok(())
     }
@@ -78,7 +79,11 @@ impl EspSockets {
 /// Binds a socket behind the `count` that share the address of `sleeve`.
 fn bind(sleeve: &Socket, count: u32) -> io::Result<RawSocket> {
     let address = sleeve.address;
-    let socket = RawSocket::new(Domain::for_address(address), Type::DGRAM, Some(Protocol::UDP))?;
+    let socket = RawSocket::new(
+        Domain::for_address(address),
+        Type::DGRAM,
+        Some(Protocol::UDP),
+    )?;
     socket.set_reuse_port(true)?;
     if address.is_ipv6() {
         socket.set_only_v6(true)?;

@@ -80,7 +80,12 @@ pub(crate) fn kind(frame: &[u8]) -> Kind {
 /// Fragments the IP packet in a frame, even if it forbids that. Passes each fragment to `emit` as an Ethernet frame with
 /// an IP packet of at most `mtu` bytes, built in `scratch`. Returns the number of fragments, or 0 if the frame cannot be
 /// fragmented.
-pub(crate) fn split(frame: &[u8], mtu: u16, scratch: &mut Vec<u8>, emit: impl FnMut(&[u8])) -> usize {
+pub(crate) fn split(
+    frame: &[u8],
+    mtu: u16,
+    scratch: &mut Vec<u8>,
+    emit: impl FnMut(&[u8]),
+) -> usize {
     match kind(frame) {
         Kind::Ipv6 => ipv6(frame, mtu, scratch, emit).unwrap_or(0),
         _ => ipv4(frame, mtu, scratch, emit),
@@ -88,7 +93,12 @@ pub(crate) fn split(frame: &[u8], mtu: u16, scratch: &mut Vec<u8>, emit: impl Fn
 }
 
 /// Fragments an IPv6 packet as its sender would (RFC 8200 section 4.5). A fragment is divided further.
-fn ipv6(frame: &[u8], mtu: u16, scratch: &mut Vec<u8>, mut emit: impl FnMut(&[u8])) -> Option<usize> {
+fn ipv6(
+    frame: &[u8],
+    mtu: u16,
+    scratch: &mut Vec<u8>,
+    mut emit: impl FnMut(&[u8]),
+) -> Option<usize> {
     /// Offset of the first extension header in a frame.
     const EXTENSIONS: usize = ETH_LEN + 40;
     const FRAGMENT_HEADER: u8 = 44;
@@ -104,7 +114,9 @@ fn ipv6(frame: &[u8], mtu: u16, scratch: &mut Vec<u8>, mut emit: impl FnMut(&[u8
     let (head, rest) = frame.split_at_checked(end)?;
     let [a, b, c, d] = rand::random();
     let (mut header, payload) = match head[next] {
-        FRAGMENT_HEADER => rest.split_first_chunk().map(|(header, rest)| (*header, rest))?,
+        FRAGMENT_HEADER => rest
+            .split_first_chunk()
+            .map(|(header, rest)| (*header, rest))?,
         protocol => ([protocol, 0, 0, 0, a, b, c, d], rest),
     };
     // The offset in bytes, with "more fragments" in the lowest bit.
@@ -183,7 +195,12 @@ pub(super) mod tests {
 
     /// Returns a frame with an IPv4 packet: `options` bytes of options, `payload`, and `padding` bytes at the
     /// end.
-    pub(in super::super) fn frame(options: usize, fragment: u16, payload: &[u8], padding: usize) -> Vec<u8> {
+    pub(in super::super) fn frame(
+        options: usize,
+        fragment: u16,
+        payload: &[u8],
+        padding: usize,
+    ) -> Vec<u8> {
         let head = 20 + options;
         let mut frame = vec![2, 0, 0, 0, 0, 2, 2, 0, 0, 0, 0, 1, 8, 0];
         frame.extend_from_slice(&[0x40 | (head / 4) as u8, 0x12]);
@@ -236,8 +253,16 @@ pub(super) mod tests {
             kind(&frame)
         };
         assert_eq!(altered(14, 0x44), Kind::Other, "header of 16 bytes");
-        assert_eq!(altered(14, 0x48), Kind::Other, "header longer than the packet");
-        assert_eq!(altered(17, 0), Kind::Ipv4 { df: false }, "length 0: the frame's");
+        assert_eq!(
+            altered(14, 0x48),
+            Kind::Other,
+            "header longer than the packet"
+        );
+        assert_eq!(
+            altered(17, 0),
+            Kind::Ipv4 { df: false },
+            "length 0: the frame's"
+        );
         assert_eq!(altered(13, 6), Kind::Other);
         assert_eq!(kind(&frame(0, 0, &[], 0)[..33]), Kind::Other);
         assert_eq!(kind(&[&[0; 12][..], &[0x86, 0xdd]].concat()), Kind::Ipv6);
@@ -277,7 +302,8 @@ pub(super) mod tests {
         let first = fragments(&whole, 1000);
         let mut parts = Parts::new();
         for fragment in first.iter().flat_map(|fragment| fragments(fragment, 600)) {
-            let number = |at: usize| usize::from(u16::from_be_bytes([fragment[at], fragment[at + 1]]));
+            let number =
+                |at: usize| usize::from(u16::from_be_bytes([fragment[at], fragment[at + 1]]));
             assert!(fragment.len() <= 614 && number(18) == fragment.len() - 54);
             assert_eq!(
                 (fragment[20], fragment[54], fragment[62]),
@@ -285,7 +311,10 @@ pub(super) mod tests {
                 "the chain of headers"
             );
             assert_eq!(fragment[66..70], first[0][66..70], "the ID");
-            parts.insert(number(64) & !7, (fragment[70..].to_vec(), number(64) & 1 != 0));
+            parts.insert(
+                number(64) & !7,
+                (fragment[70..].to_vec(), number(64) & 1 != 0),
+            );
         }
         assert_eq!((parts.len(), assemble(&parts)), (3, Some(payload)));
         assert_eq!(fragments(&whole[..1000], 600).len(), 0, "cut off");

@@ -116,7 +116,12 @@ impl FrameSender {
     }
 
     /// Has the daemon open the path to a peer, and keeps the frames until it is open.
-    pub(crate) fn hold(&mut self, reader: &mut SnapshotReader, peers: PeerPair, frames: &Frames<'_>) {
+    pub(crate) fn hold(
+        &mut self,
+        reader: &mut SnapshotReader,
+        peers: PeerPair,
+        frames: &Frames<'_>,
+    ) {
         let context = Arc::clone(&self.context);
         let now = context.now();
         let mut held = context.held.lock().unwrap_or_else(PoisonError::into_inner);
@@ -145,13 +150,20 @@ impl FrameSender {
 
     /// Sends the held frames whose peers have got a path.
     pub(crate) fn send_held(&mut self, snapshot: &Snapshot) {
-        let mut held = self.context.held.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut held = self
+            .context
+            .held
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
         let expired = held.expire(self.context.now());
         self.context.counters.drop_held.add(expired);
         let frames = held.take(|dst| snapshot.tables.unicast.contains_key(&dst));
         drop(held);
         for (dst, frame) in frames {
-            let peers = PeerPair { src: frame.src, dst };
+            let peers = PeerPair {
+                src: frame.src,
+                dst,
+            };
             self.unicast(snapshot, peers, &Frames::single(&frame.bytes));
         }
         self.flush();
@@ -173,11 +185,12 @@ impl FrameSender {
         } else {
             snapshot.allowed.as_ref()
         };
-        let scopes = scopes.map(|allowed| (allowed, ip_addr(allowed::parse(frames.head()).source())));
+        let scopes =
+            scopes.map(|allowed| (allowed, ip_addr(allowed::parse(frames.head()).source())));
         for (neighbour, next_hop) in &tree.hops {
             // If there is a fast path, it has already sent the copies for its own next hops.
-            let in_userspace =
-                self.context.source == FrameSource::Bridge || matches!(next_hop, NextHop::Sleeve(_));
+            let in_userspace = self.context.source == FrameSource::Bridge
+                || matches!(next_hop, NextHop::Sleeve(_));
             if in_userspace && *neighbour != peers.dst {
                 if group.is_some_and(|group| {
                     snapshot
@@ -222,7 +235,9 @@ impl FrameSender {
                         class & !weave_common::ecn::MASK
                     };
                     let count = frames.count() as u64;
-                    let bytes: u64 = (0..frames.count()).map(|index| frames.len(index) as u64).sum();
+                    let bytes: u64 = (0..frames.count())
+                        .map(|index| frames.len(index) as u64)
+                        .sum();
                     let is_traffic = match delivery {
                         Delivery::Unicast => true,
                         // Every host floods now and then, which is no reason for all pairs to punch holes.
@@ -233,7 +248,9 @@ impl FrameSender {
                         connection.peer.frames.count_sent(count, bytes);
                     }
                     let resolved = match connection.state.transport {
-                        Transport::Udp | Transport::Tcp => ResolvedNextHop::Sleeve(connection, class),
+                        Transport::Udp | Transport::Tcp => {
+                            ResolvedNextHop::Sleeve(connection, class)
+                        }
                         Transport::MtuLimited => ResolvedNextHop::Fragments(connection, connection),
                         Transport::Relay => {
                             let Some(relay) = snapshot.relay(connection.remote) else {
@@ -257,7 +274,10 @@ impl FrameSender {
                     max_payload: u16::MAX,
                     fragmentation: false,
                 };
-                (ResolvedNextHop::Vxlan(next_hop, dst << 12 | src, class), limits)
+                (
+                    ResolvedNextHop::Vxlan(next_hop, dst << 12 | src, class),
+                    limits,
+                )
             }
         };
         let kind = fragment::kind(frames.head());
@@ -388,9 +408,12 @@ impl FrameSender {
     #[must_use]
     pub(crate) fn tag(&self, snapshot: &Snapshot, src: weave_types::name::PeerName) -> Option<u16> {
         match self.context.source {
-            FrameSource::Bpf | FrameSource::Ovs => {
-                snapshot.tables.ids.get(&src).copied().filter(|id| *id < 4096)
-            }
+            FrameSource::Bpf | FrameSource::Ovs => snapshot
+                .tables
+                .ids
+                .get(&src)
+                .copied()
+                .filter(|id| *id < 4096),
             FrameSource::Bridge => None,
         }
     }

@@ -29,7 +29,10 @@ pub fn packet(data: &[u8]) {
     for record in &read {
         let _ = packet::kind(record.frame);
         if let Some(probe) = super::probe::decode(record.frame) {
-            assert_eq!(super::probe::decode(&super::probe::encode(probe)), Some(probe));
+            assert_eq!(
+                super::probe::decode(&super::probe::encode(probe)),
+                Some(probe)
+            );
         }
         if let Some((fragment, data)) = super::reassembly::Fragment::parse(record.frame) {
             assert!(record.frame.starts_with(&fragment.header()));
@@ -127,7 +130,9 @@ fn check(forwarder: &Forwarder, before: State, actions: &[Action]) {
     assert_eq!(before.0 != forwarder.usable(), reported(Action::Changed));
     assert_eq!(before.1 != forwarder.remote(), reported(Action::Moved));
     assert_eq!(before.2 != forwarder.limits(), reported(Action::Limits));
-    let sends = actions.iter().any(|action| matches!(action, Action::Send(_)));
+    let sends = actions
+        .iter()
+        .any(|action| matches!(action, Action::Send(_)));
     assert!(!sends || forwarder.remote().is_some());
     let limits = forwarder.limits();
     assert!(limits.mtu >= MIN_MTU && limits.max_payload <= packet::MAX_PAYLOAD);
@@ -192,7 +197,13 @@ mod tests {
     #[test]
     fn forwarder() {
         // Heartbeat, acknowledgement, path MTU of 1500 bytes, its test, time, a smaller path MTU, more time.
-        let start = [[0, 0x1a, 0x7f], [4, 1, 0], [3, 5, 0xdc], [5, 0, 0], [7, 0xff, 0]];
+        let start = [
+            [0, 0x1a, 0x7f],
+            [4, 1, 0],
+            [3, 5, 0xdc],
+            [5, 0, 0],
+            [7, 0xff, 0],
+        ];
         let later = [[3, 5, 0x14], [5, 0, 0], [6, 0, 0], [0, 0, 1], [6, 0, 1]];
         let ticks = [[7, 0xff, 0]; 40];
         let history = [&start[..], &ticks, &later, &ticks].concat().concat();

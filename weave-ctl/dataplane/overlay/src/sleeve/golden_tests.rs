@@ -20,14 +20,17 @@ use super::{PathEvent, Session, SpecialFrame};
 use weave_paths::weave_net::forwarder::{Action, CONTROL_ACK, CONTROL_MTU, Forwarder};
 
 const PLAIN: &[u8] = include_bytes!("../../../../../tests/testkit/fixtures/pcap/01-plain-udp.pcap");
-const SEALED: &[u8] = include_bytes!("../../../../../tests/testkit/fixtures/pcap/02-encrypted-udp.pcap");
+const SEALED: &[u8] =
+    include_bytes!("../../../../../tests/testkit/fixtures/pcap/02-encrypted-udp.pcap");
 const BLACK_HOLE: &[u8] =
     include_bytes!("../../../../../tests/testkit/fixtures/pcap/03-pmtu-blackhole1300-udp.pcap");
-const RELAY: &[u8] = include_bytes!("../../../../../tests/testkit/fixtures/pcap/10-relay-h2view.pcap");
+const RELAY: &[u8] =
+    include_bytes!("../../../../../tests/testkit/fixtures/pcap/10-relay-h2view.pcap");
 const RELAY_SEALED: &[u8] =
     include_bytes!("../../../../../tests/testkit/fixtures/pcap/11-relay-encrypted-h2view.pcap");
 
-const KEYS: &str = include_str!("../../../../../tests/testkit/fixtures/pcap/02-encrypted.h1.keylog");
+const KEYS: &str =
+    include_str!("../../../../../tests/testkit/fixtures/pcap/02-encrypted.h1.keylog");
 const RELAY_KEYS: &str =
     include_str!("../../../../../tests/testkit/fixtures/pcap/11-relay-encrypted.h2.keylog");
 
@@ -61,7 +64,9 @@ fn datagrams(pcap: &[u8]) -> Vec<Datagram> {
         } else {
             let parts = incomplete.entry(id).or_default();
             parts.insert(offset, (ip.payload.to_vec(), more));
-            let Some(whole) = assemble(parts) else { continue };
+            let Some(whole) = assemble(parts) else {
+                continue;
+            };
             incomplete.remove(&id);
             whole
         };
@@ -70,7 +75,10 @@ fn datagrams(pcap: &[u8]) -> Vec<Datagram> {
             [0x1a, 0x7f, 0x1a, 0x7f],
             "source and destination port 6783"
         );
-        assert_eq!(usize::from(u16::from_be_bytes([whole[4], whole[5]])), whole.len());
+        assert_eq!(
+            usize::from(u16::from_be_bytes([whole[4], whole[5]])),
+            whole.len()
+        );
         datagrams.push(Datagram {
             from,
             to,
@@ -107,10 +115,16 @@ impl Capture {
             assert!(known.contains(&record.src) && known.contains(&record.dst));
             match packet::kind(record.frame) {
                 Kind::Special(special) => {
-                    assert_eq!((record.src, record.dst), (name(datagram.from), name(datagram.to)));
+                    assert_eq!(
+                        (record.src, record.dst),
+                        (name(datagram.from), name(datagram.to))
+                    );
                     assert_eq!(packet::special_df(special), datagram.df, "{special:?}");
                     if let SpecialFrame::Heartbeat { conn_uid } = special {
-                        let keys = (datagram.from.min(datagram.to), datagram.from.max(datagram.to));
+                        let keys = (
+                            datagram.from.min(datagram.to),
+                            datagram.from.max(datagram.to),
+                        );
                         self.conn_uids.entry(keys).or_default().insert(conn_uid);
                     }
                     self.specials.push((datagram.from, special));
@@ -118,9 +132,11 @@ impl Capture {
                 }
                 kind => {
                     assert_eq!(kind, Kind::Data);
-                    self.relayed +=
-                        usize::from(record.src != name(datagram.from) || record.dst != name(datagram.to));
-                    packet::append_record(&mut written, record.src, record.dst, record.frame).unwrap();
+                    self.relayed += usize::from(
+                        record.src != name(datagram.from) || record.dst != name(datagram.to),
+                    );
+                    packet::append_record(&mut written, record.src, record.dst, record.frame)
+                        .unwrap();
                 }
             }
         }
@@ -199,7 +215,10 @@ fn sealed(pcap: &[u8], packets: usize, keylog: &str) -> Capture {
         let mut opened = datagram.payload.clone();
         let mut records = opener.open(&mut opened).unwrap().to_vec();
         capture.check_records(&datagram, &records);
-        assert_eq!(opener.open(&mut datagram.payload.clone()), Err(OpenError::Replay));
+        assert_eq!(
+            opener.open(&mut datagram.payload.clone()),
+            Err(OpenError::Replay)
+        );
         let tag = theirs.seal(number, &mut records).unwrap();
         assert_eq!(datagram.payload[14..SEALED_OVERHEAD], tag);
         assert_eq!(datagram.payload[SEALED_OVERHEAD..], records);
@@ -267,12 +286,15 @@ fn relayed_packets_match_the_capture() {
 /// of up to 1300 bytes arrive. The tests must be those in the capture.
 #[test]
 fn the_mtu_search_sends_the_tests_of_weave_net_2() {
-    let captured = plain(BLACK_HOLE, 84).specials.into_iter().filter_map(|special| {
-        let (1, SpecialFrame::MtuTest { mtu }) = special else {
-            return None;
-        };
-        Some(mtu)
-    });
+    let captured = plain(BLACK_HOLE, 84)
+        .specials
+        .into_iter()
+        .filter_map(|special| {
+            let (1, SpecialFrame::MtuTest { mtu }) = special else {
+                return None;
+            };
+            Some(mtu)
+        });
     let there = SocketAddr::from(([172, 31, 0, 2], 6783));
     let mut forwarder = Forwarder::new(Now::ZERO, 1, Some(there), Headers::default());
     let mut actions = forwarder.on_control(Now::ZERO, CONTROL_ACK, &[]);

@@ -113,7 +113,10 @@ impl Held {
     pub(crate) fn expire(&mut self, now: Now) -> u64 {
         let mut count = 0;
         for queue in self.queues.values_mut() {
-            while let Some(frame) = queue.frames.pop_front_if(|frame| frame.since + TIMEOUT <= now) {
+            while let Some(frame) = queue
+                .frames
+                .pop_front_if(|frame| frame.since + TIMEOUT <= now)
+            {
                 queue.usage.remove(&frame);
                 self.usage.remove(&frame);
                 count += 1;
@@ -125,7 +128,10 @@ impl Held {
     }
 
     /// Removes the frames of the peers that no longer wait, and returns them in order, each with its peer.
-    pub(crate) fn take(&mut self, has_path: impl Fn(PeerName) -> bool) -> Vec<(PeerName, HeldFrame)> {
+    pub(crate) fn take(
+        &mut self,
+        has_path: impl Fn(PeerName) -> bool,
+    ) -> Vec<(PeerName, HeldFrame)> {
         let mut frames = Vec::new();
         for (dst, queue) in self.queues.extract_if(.., |dst, _| has_path(*dst)) {
             for frame in queue.frames {
@@ -148,8 +154,8 @@ mod tests {
 
     /// Adds frames until one is refused, and returns their number.
     fn fill(held: &mut Held, now: Now, dst: u64) -> usize {
-        let accepted =
-            (0..).take_while(|_| held.push(now, name(1), name(dst), vec![0; 1024 - FRAME_OVERHEAD]));
+        let accepted = (0..)
+            .take_while(|_| held.push(now, name(1), name(dst), vec![0; 1024 - FRAME_OVERHEAD]));
         accepted.count()
     }
 

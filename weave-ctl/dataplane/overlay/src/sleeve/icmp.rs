@@ -37,13 +37,21 @@ pub(crate) fn too_big(frame: &[u8], mtu: u16) -> Option<Vec<u8>> {
 fn ipv4(frame: &[u8], mtu: u16) -> Option<Vec<u8>> {
     let packet = fragment::parse(frame)?;
     let header = packet.header;
-    let address = |at: usize| header.get(at..at + 4)?.try_into().ok().map(Ipv4Addr::from_octets);
+    let address = |at: usize| {
+        header
+            .get(at..at + 4)?
+            .try_into()
+            .ok()
+            .map(Ipv4Addr::from_octets)
+    };
     let src = address(12)?;
     let dst = address(16)?;
-    let invalid_address =
-        |ip: Ipv4Addr| ip.is_multicast() || ip.is_broadcast() || ip.is_unspecified() || ip.is_loopback();
+    let invalid_address = |ip: Ipv4Addr| {
+        ip.is_multicast() || ip.is_broadcast() || ip.is_unspecified() || ip.is_loopback()
+    };
     // Destination unreachable, source quench, redirect, time exceeded, parameter problem.
-    let error = header[9] == 1 && matches!(packet.payload.first(), None | Some(3 | 4 | 5 | 11 | 12));
+    let error =
+        header[9] == 1 && matches!(packet.payload.first(), None | Some(3 | 4 | 5 | 11 | 12));
     if header[0] >> 4 != 4
         || packet.fragment & 0x1fff != 0
         || invalid_address(src)
@@ -92,8 +100,11 @@ fn ipv6(packet: &[u8], mtu: u16) -> Option<Vec<u8>> {
     };
     let src = address(8)?;
     let dst = address(24)?;
-    let invalid_address = |ip: Ipv6Addr| ip.is_multicast() || ip.is_unspecified() || ip.is_loopback();
-    if invalid_address(src) || invalid_address(dst) || !may_be_answered(header[6], &packet[IPV6_HEADER_LEN..])
+    let invalid_address =
+        |ip: Ipv6Addr| ip.is_multicast() || ip.is_unspecified() || ip.is_loopback();
+    if invalid_address(src)
+        || invalid_address(dst)
+        || !may_be_answered(header[6], &packet[IPV6_HEADER_LEN..])
     {
         return None;
     }
@@ -157,7 +168,9 @@ mod tests {
 
     /// Returns an IPv6 frame with `payload` behind the fixed header. `next` is the type of the next header.
     fn frame6(next: u8, payload: &[u8]) -> Vec<u8> {
-        let mut frame = vec![2, 0, 0, 0, 0, 2, 2, 0, 0, 0, 0, 1, 0x86, 0xdd, 0x60, 1, 2, 3];
+        let mut frame = vec![
+            2, 0, 0, 0, 0, 2, 2, 0, 0, 0, 0, 1, 0x86, 0xdd, 0x60, 1, 2, 3,
+        ];
         frame.extend_from_slice(&(payload.len() as u16).to_be_bytes());
         frame.extend_from_slice(&[next, 64]);
         frame.extend_from_slice(&"fd00::1".parse::<Ipv6Addr>().unwrap().octets());
@@ -220,7 +233,10 @@ mod tests {
     fn ipv6_errors_report_the_mtu() {
         let original = frame6(6, &[7; 1460]);
         let answer = too_big(&original, 1438).unwrap();
-        assert_eq!(answer[..14], [2, 0, 0, 0, 0, 1, 2, 0, 0, 0, 0, 2, 0x86, 0xdd]);
+        assert_eq!(
+            answer[..14],
+            [2, 0, 0, 0, 0, 1, 2, 0, 0, 0, 0, 2, 0x86, 0xdd]
+        );
         assert_eq!(answer.len(), 14 + 1280);
         assert_eq!(answer[14..22], [0x60, 0, 0, 0, 4, 0xd8, 58, 64]);
         assert_eq!(answer[22..38], original[38..54]);
@@ -233,7 +249,11 @@ mod tests {
             0
         );
         let small = too_big(&original, 600).unwrap();
-        assert_eq!(small[58..62], [0, 0, 5, 0], "never below the minimum MTU of IPv6");
+        assert_eq!(
+            small[58..62],
+            [0, 0, 5, 0],
+            "never below the minimum MTU of IPv6"
+        );
     }
 
     #[test]
@@ -254,7 +274,10 @@ mod tests {
         assert!(hop_by_hop(128) && !hop_by_hop(3));
         let fragment = |offset| behind(&[44, 17, 0, 0, offset, 0, 0, 0, 0]);
         assert!(fragment(1) && !fragment(8), "the first only");
-        assert!(!behind(&[0, 0, 255]), "an extension header that does not end");
+        assert!(
+            !behind(&[0, 0, 255]),
+            "an extension header that does not end"
+        );
     }
 
     #[test]

@@ -136,7 +136,12 @@ impl Incoming {
     }
 
     /// Processes the packets at these positions of a buffer, which have come over the TCP stream of a peer.
-    pub(crate) fn process_stream(&mut self, peer: PeerName, buffer: &mut [u8], packets: &[Range<usize>]) {
+    pub(crate) fn process_stream(
+        &mut self,
+        peer: PeerName,
+        buffer: &mut [u8],
+        packets: &[Range<usize>],
+    ) {
         let snapshot = self.reader.latest();
         self.batch = BatchCache::default();
         for range in packets {
@@ -159,7 +164,13 @@ impl Incoming {
         self.sender.flush();
     }
 
-    fn on_packet(&mut self, snapshot: &Snapshot, arrival: Arrival, buffer: &mut [u8], range: Range<usize>) {
+    fn on_packet(
+        &mut self,
+        snapshot: &Snapshot,
+        arrival: Arrival,
+        buffer: &mut [u8],
+        range: Range<usize>,
+    ) {
         let counters = &self.sender.context.counters;
         counters.received_packets.count();
         let Some(bytes) = buffer.get_mut(range.clone()) else {
@@ -183,7 +194,9 @@ impl Incoming {
         let (from, mark) = match arrival {
             Arrival::Udp(from, mark) => (Some(from), mark),
             Arrival::Stream(peer) if peer == connection.remote => (None, 0),
-            Arrival::Fragments { src, .. } if src == connection.remote && connection.sealed() => (None, 0),
+            Arrival::Fragments { src, .. } if src == connection.remote && connection.sealed() => {
+                (None, 0)
+            }
             _ => return counters.drop_unknown_sender.count(),
         };
         let mut trusted = true;
@@ -201,16 +214,22 @@ impl Incoming {
             },
             None => {
                 let address = connection.state.remote.map(|remote| remote.ip());
-                trusted = !connection.strict_source || from.is_none_or(|from| address == Some(from.ip()));
+                trusted =
+                    !connection.strict_source || from.is_none_or(|from| address == Some(from.ip()));
                 NAME_LEN
             }
         };
-        connection.peer.traffic.record_received(1, range.len() as u64);
+        connection
+            .peer
+            .traffic
+            .record_received(1, range.len() as u64);
         if may_mark(mark) {
             ecn::mark_all(bytes.get_mut(start..).unwrap_or_default(), mark);
         }
         let buffer = &*buffer;
-        let records = buffer.get(range.start + start..range.end).unwrap_or_default();
+        let records = buffer
+            .get(range.start + start..range.end)
+            .unwrap_or_default();
         for record in packet::records(records) {
             let counters = &self.sender.context.counters;
             match record {
@@ -267,7 +286,9 @@ impl Incoming {
         }
         connection.peer.frames.count_received(1);
         let is_relayed = snapshot.allowed.is_some() && src != connection.remote;
-        if is_relayed && !(snapshot.tables.shares_tree && dst == context.own_name && is_for_group(frame)) {
+        if is_relayed
+            && !(snapshot.tables.shares_tree && dst == context.own_name && is_for_group(frame))
+        {
             return counters.drop_forged_origin.count();
         }
         let tag = match self.batch.known {
@@ -350,10 +371,18 @@ impl Incoming {
         }
     }
 
-    fn on_special_frame(&self, connection: &Connection, route: Route, trusted: bool, special: SpecialFrame) {
+    fn on_special_frame(
+        &self,
+        connection: &Connection,
+        route: Route,
+        trusted: bool,
+        special: SpecialFrame,
+    ) {
         let context = &self.sender.context;
         let event = match (special, route) {
-            (SpecialFrame::Probe(probe), _) if connection.has_probes() => PathEvent::Probe(probe, route),
+            (SpecialFrame::Probe(probe), _) if connection.has_probes() => {
+                PathEvent::Probe(probe, route)
+            }
             (SpecialFrame::Heartbeat { conn_uid }, Route::Udp(from)) => {
                 PathEvent::Heartbeat { conn_uid, from }
             }
@@ -375,9 +404,17 @@ impl Incoming {
         (context.events)(connection.id, event);
     }
 
-    fn relay(&mut self, snapshot: &Snapshot, connection: &Connection, peers: PeerPair, frame: &[u8]) {
+    fn relay(
+        &mut self,
+        snapshot: &Snapshot,
+        connection: &Connection,
+        peers: PeerPair,
+        frame: &[u8],
+    ) {
         if snapshot.tables.on_demand.contains(&peers.dst) {
-            return self.sender.hold(&mut self.reader, peers, &Frames::single(frame));
+            return self
+                .sender
+                .hold(&mut self.reader, peers, &Frames::single(frame));
         }
         let counters = &self.sender.context.counters;
         let Some(next_hop) = snapshot.tables.unicast.get(&peers.dst) else {
@@ -452,11 +489,15 @@ impl Incoming {
             if (tag.is_none() || checked.is_some()) && !self.learn(src_mac, src, authority) {
                 return;
             }
-            let holder = checked.and_then(|(_, packet)| self.local_holder(snapshot, &packet, dst_mac));
+            let holder =
+                checked.and_then(|(_, packet)| self.local_holder(snapshot, &packet, dst_mac));
             self.inject(snapshot, src, tag, holder, frame, buffer);
         }
         let is_checked_unicast = snapshot.allowed.is_some() && dst_mac[0] & 1 == 0;
-        if self.sender.context.source != FrameSource::Bridge || is_checked_unicast || self.is_local(dst_mac) {
+        if self.sender.context.source != FrameSource::Bridge
+            || is_checked_unicast
+            || self.is_local(dst_mac)
+        {
             return;
         }
         if !on_tree(snapshot, connection, src) {

@@ -103,7 +103,9 @@ impl Macs {
     }
 
     fn container_macs(&self) -> RwLockReadGuard<'_, BTreeSet<Mac>> {
-        self.container_macs.read().unwrap_or_else(PoisonError::into_inner)
+        self.container_macs
+            .read()
+            .unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Returns the location of an address, if known. Multicast addresses have none.
@@ -209,11 +211,15 @@ impl Macs {
 
     /// A poisoned lock can be ignored: no operation leaves a map in an inconsistent state.
     fn read(&self, mac: Mac) -> RwLockReadGuard<'_, Shard> {
-        self.shard(mac).read().unwrap_or_else(PoisonError::into_inner)
+        self.shard(mac)
+            .read()
+            .unwrap_or_else(PoisonError::into_inner)
     }
 
     fn write(&self, mac: Mac) -> RwLockWriteGuard<'_, Shard> {
-        self.shard(mac).write().unwrap_or_else(PoisonError::into_inner)
+        self.shard(mac)
+            .write()
+            .unwrap_or_else(PoisonError::into_inner)
     }
 
     fn shard(&self, mac: Mac) -> &RwLock<Shard> {
@@ -260,10 +266,16 @@ mod tests {
         // The address was learnt before the container's interface was known.
         macs.learn_remote(MAC, peer(1), Unchecked, at(0)).unwrap();
         macs.set_container_macs([MAC].into());
-        assert_eq!(macs.learn_remote(MAC, peer(1), Unchecked, at(1)), Err(Spoofed));
+        assert_eq!(
+            macs.learn_remote(MAC, peer(1), Unchecked, at(1)),
+            Err(Spoofed)
+        );
         assert_eq!(macs.lookup(MAC), None);
         macs.learn_local(MAC, at(2));
-        assert_eq!(macs.learn_remote(MAC, peer(1), Unchecked, at(3)), Err(Spoofed));
+        assert_eq!(
+            macs.learn_remote(MAC, peer(1), Unchecked, at(3)),
+            Err(Spoofed)
+        );
         assert_eq!(macs.lookup(MAC), Some(Location::Local));
         // The container is gone, and may have moved to another host.
         macs.set_container_macs(BTreeSet::new());

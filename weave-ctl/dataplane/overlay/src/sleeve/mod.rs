@@ -37,7 +37,10 @@
 //! to VXLAN by sleeve's threads, which write the VXLAN header.
 
 mod allowed;
-#[allow(unsafe_code, reason = "selects instructions by the features of the processor")]
+#[allow(
+    unsafe_code,
+    reason = "selects instructions by the features of the processor"
+)]
 mod checksum;
 pub(crate) mod cipher;
 mod coalesce;
@@ -83,8 +86,8 @@ mod worker;
 
 pub use cipher::gcm::has_aes_instructions;
 pub use weave_paths::sleeve::{
-    FloodTree, Limits, NextHop, PathEvent, PathState, Probe, Route, Session, SleeveConnection, SpecialFrame,
-    Tables, Transport,
+    FloodTree, Limits, NextHop, PathEvent, PathState, Probe, Route, Session, SleeveConnection,
+    SpecialFrame, Tables, Transport,
 };
 
 /// Destination MAC address of spanning tree frames.

@@ -187,19 +187,27 @@ fn sample() -> impl Strategy<Value = Sample> {
     let flags = prop_oneof![3 => Just(0x10), 2 => Just(0x18), 1 => any::<u8>()];
     let payload = prop::collection::vec(any::<u8>(), 1..20000);
     let bools = (any::<bool>(), any::<bool>(), any::<bool>(), any::<bool>());
-    (bools, 0..=10usize, payload, 100..3000u16, flags, any::<u32>()).prop_map(
-        |((v6, tcp, vlan, df), options, payload, size, flags, seq)| Sample {
-            v6,
-            tcp,
-            vlan,
-            options,
-            payload,
-            size,
-            flags,
-            seq,
-            df,
-        },
+    (
+        bools,
+        0..=10usize,
+        payload,
+        100..3000u16,
+        flags,
+        any::<u32>(),
     )
+        .prop_map(
+            |((v6, tcp, vlan, df), options, payload, size, flags, seq)| Sample {
+                v6,
+                tcp,
+                vlan,
+                options,
+                payload,
+                size,
+                flags,
+                seq,
+                df,
+            },
+        )
 }
 
 proptest! {

@@ -47,7 +47,12 @@ pub(crate) struct Outgoing {
 impl Outgoing {
     /// Creates the state before the thread starts.
     #[must_use]
-    pub(crate) fn new(tap: Arc<Tap>, sender: FrameSender, reader: SnapshotReader, macs: Arc<Macs>) -> Self {
+    pub(crate) fn new(
+        tap: Arc<Tap>,
+        sender: FrameSender,
+        reader: SnapshotReader,
+        macs: Arc<Macs>,
+    ) -> Self {
         Self {
             tap,
             sender,
@@ -145,7 +150,10 @@ impl Outgoing {
             return self.sender.context.counters.drop_unknown_peer.count();
         };
         let peers = PeerPair { src, dst };
-        if self.sender.context.source == FrameSource::Ovs && snapshot.allowed.is_some() && src == own_name {
+        if self.sender.context.source == FrameSource::Ovs
+            && snapshot.allowed.is_some()
+            && src == own_name
+        {
             // Open vSwitch lets any peer take a MAC address, so its choice comes last.
             let learnt = macs(frames.head()).and_then(|(dst_mac, _)| self.macs.lookup(dst_mac));
             let by_mac = match learnt {
@@ -188,14 +196,19 @@ impl Outgoing {
     fn flood(&mut self, snapshot: &Snapshot, frames: &Frames<'_>) {
         let context = &self.sender.context;
         let src = context.own_name;
-        let Some((recipients, delivery)) = allowed::direct_copies(snapshot, context, frames.head()) else {
-            return self.sender.flood(snapshot, PeerPair { src, dst: src }, frames);
+        let Some((recipients, delivery)) = allowed::direct_copies(snapshot, context, frames.head())
+        else {
+            return self
+                .sender
+                .flood(snapshot, PeerPair { src, dst: src }, frames);
         };
         context.counters.flood_copies.add(recipients.len() as u64);
         for dst in recipients {
             let peers = PeerPair { src, dst };
             match snapshot.tables.unicast.get(&dst) {
-                Some(next_hop) => self.sender.send(snapshot, *next_hop, peers, frames, delivery),
+                Some(next_hop) => self
+                    .sender
+                    .send(snapshot, *next_hop, peers, frames, delivery),
                 None => self.unicast(snapshot, peers, frames),
             }
         }

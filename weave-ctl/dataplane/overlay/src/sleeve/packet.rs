@@ -173,7 +173,12 @@ pub(crate) fn special_df(special: SpecialFrame) -> bool {
 }
 
 /// Appends a record with a special frame. All bytes are zero, except the contents of a heartbeat or a probe.
-pub(crate) fn append_special(packet: &mut Vec<u8>, src: PeerName, dst: PeerName, special: SpecialFrame) {
+pub(crate) fn append_special(
+    packet: &mut Vec<u8>,
+    src: PeerName,
+    dst: PeerName,
+    special: SpecialFrame,
+) {
     let len = special_len(special);
     packet.extend_from_slice(&record_header(src, dst, len));
     let end = packet.len() + usize::from(len);
@@ -207,7 +212,9 @@ pub(crate) fn kind(frame: &[u8]) -> Kind {
         return Kind::Damaged;
     };
     if *head != [0; ETH_LEN] {
-        return probe::decode(frame).map_or(Kind::Data, |probe| Kind::Special(SpecialFrame::Probe(probe)));
+        return probe::decode(frame).map_or(Kind::Data, |probe| {
+            Kind::Special(SpecialFrame::Probe(probe))
+        });
     }
     if let Ok(conn_uid) = rest.try_into().map(u64::from_be_bytes) {
         return Kind::Special(SpecialFrame::Heartbeat { conn_uid });
@@ -219,7 +226,9 @@ pub(crate) fn kind(frame: &[u8]) -> Kind {
             Kind::Damaged
         };
     }
-    u16::try_from(rest.len()).map_or(Kind::Damaged, |mtu| Kind::Special(SpecialFrame::MtuTest { mtu }))
+    u16::try_from(rest.len()).map_or(Kind::Damaged, |mtu| {
+        Kind::Special(SpecialFrame::MtuTest { mtu })
+    })
 }
 
 #[cfg(test)]
@@ -305,7 +314,11 @@ mod tests {
             [Ok(good), Err(DecodeError::TrailingGarbage(13))]
         );
         assert_eq!(
-            DecodeError::TooShort { expected: 20, got: 3 }.to_string(),
+            DecodeError::TooShort {
+                expected: 20,
+                got: 3
+            }
+            .to_string(),
             "too short; expected frame of length 20, got 3"
         );
         for without_name in [&[1, 2, 3, 4, 5][..], &[0; 40]] {
@@ -321,7 +334,10 @@ mod tests {
         packet.extend_from_slice(&[0, 1, 9]);
         append_record(&mut packet, a, b, &[7; 13]).unwrap();
         append_record(&mut packet, a, b, &[8; 14]).unwrap();
-        let left: Vec<_> = decoded(&packet).into_iter().map(|r| r.unwrap().frame).collect();
+        let left: Vec<_> = decoded(&packet)
+            .into_iter()
+            .map(|r| r.unwrap().frame)
+            .collect();
         assert_eq!(left, [&[8; 14]]);
         assert_eq!(
             append_record(&mut packet, a, b, &vec![0; 65536]),
@@ -334,7 +350,9 @@ mod tests {
         let sent = |special| {
             let mut packet = Vec::new();
             append_special(&mut packet, name(1), name(2), special);
-            decoded(&packet)[0].map(|record| kind(record.frame)).unwrap()
+            decoded(&packet)[0]
+                .map(|record| kind(record.frame))
+                .unwrap()
         };
         for special in [
             SpecialFrame::FragmentationTest,
@@ -353,6 +371,9 @@ mod tests {
         let mut data = vec![0; HEARTBEAT_LEN];
         data[13] = 1;
         assert_eq!(kind(&data), Kind::Data);
-        assert!(special_df(SpecialFrame::MtuProvocation) && !special_df(SpecialFrame::FragmentationTest));
+        assert!(
+            special_df(SpecialFrame::MtuProvocation)
+                && !special_df(SpecialFrame::FragmentationTest)
+        );
     }
 }

@@ -106,7 +106,8 @@ impl<'a> ProbePacket<'a> {
         }
         // Frames on a fast route would push a probe on a slow one out of the replay window. Probes therefore take the
         // numbers of packets without DF, of which weave peers send few.
-        let bytes = connection.special_packet(context.own_name, SpecialFrame::Probe(probe), Df::Clear)?;
+        let bytes =
+            connection.special_packet(context.own_name, SpecialFrame::Probe(probe), Df::Clear)?;
         if bytes.len() > usize::from(packet::MAX_PAYLOAD) {
             return Err(io::ErrorKind::InvalidInput.into());
         }
@@ -119,7 +120,12 @@ impl<'a> ProbePacket<'a> {
     }
 
     /// Sends the packet with DF. If the kernel thinks it too long, that is reported as an event, and is not an error.
-    pub(crate) fn send_udp(&self, to: SocketAddr, local: Option<IpAddr>, ttl: Option<u8>) -> io::Result<()> {
+    pub(crate) fn send_udp(
+        &self,
+        to: SocketAddr,
+        local: Option<IpAddr>,
+        ttl: Option<u8>,
+    ) -> io::Result<()> {
         match self
             .context
             .socket(Df::Set)

@@ -95,7 +95,12 @@ type PacketId = (PeerName, Content, u16);
 
 impl Reassembler {
     /// Adds a fragment from the peer `src`, and returns the packet if that is complete.
-    pub(crate) fn add(&mut self, src: PeerName, fragment: Fragment, data: &[u8]) -> Option<Vec<u8>> {
+    pub(crate) fn add(
+        &mut self,
+        src: PeerName,
+        fragment: Fragment,
+        data: &[u8],
+    ) -> Option<Vec<u8>> {
         let id = (src, fragment.content, fragment.id);
         let earlier = self.0.iter().position(|(known, _)| *known == id);
         let earlier = match earlier {

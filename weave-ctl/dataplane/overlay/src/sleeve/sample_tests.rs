@@ -56,7 +56,10 @@ fn the_recorded_sample_of_sleeves_packets_is_unchanged() {
             sample.check_bytes(&format!("{name} with {cipher}"), &bytes);
 
             let records = Opener::new(&session(false)).open(&mut bytes).unwrap();
-            assert_eq!(packet::records(records).next().unwrap().unwrap().frame, frame);
+            assert_eq!(
+                packet::records(records).next().unwrap().unwrap().frame,
+                frame
+            );
         }
     }
 }

@@ -119,7 +119,9 @@ impl Opener {
             .split_first_chunk_mut::<SEALED_OVERHEAD>()
             .ok_or(OpenError::Short)?;
         let [_, _, _, _, _, _, rest @ ..] = head;
-        let (number, tag) = rest.split_first_chunk::<NUMBER_LEN>().ok_or(OpenError::Short)?;
+        let (number, tag) = rest
+            .split_first_chunk::<NUMBER_LEN>()
+            .ok_or(OpenError::Short)?;
         let tag: &[u8; TAG_LEN] = tag.try_into().map_err(|_| OpenError::Short)?;
         let number = u64::from_be_bytes(*number);
         let opened = match &self.cipher {
@@ -297,7 +299,11 @@ mod tests {
             let mut forged = good.clone();
             forged[at] ^= 1 << (at % 8);
             let before = forged.clone();
-            assert_eq!(opener.open(&mut forged), Err(OpenError::Forged), "byte {at}");
+            assert_eq!(
+                opener.open(&mut forged),
+                Err(OpenError::Forged),
+                "byte {at}"
+            );
             assert_eq!(forged, before);
         }
         // If the forged number were accepted, the good packet would be too old.
@@ -306,7 +312,10 @@ mod tests {
         assert_eq!(opener.open(&mut ahead), Err(OpenError::Forged));
         assert!(opener.open(&mut good.clone()).is_ok());
         for len in 0..SEALED_OVERHEAD {
-            assert_eq!(opener.open(&mut good[..len].to_vec()), Err(OpenError::Short));
+            assert_eq!(
+                opener.open(&mut good[..len].to_vec()),
+                Err(OpenError::Short)
+            );
             assert_eq!(
                 sealer.seal(Df::Set, &mut good[..len].to_vec()),
                 Err(SealError::Short(len))
@@ -323,7 +332,10 @@ mod tests {
             [0xff; NUMBER_LEN]
         );
         for _ in 0..2 {
-            assert_eq!(sealer.seal(Df::Set, &mut heartbeat()), Err(SealError::Exhausted));
+            assert_eq!(
+                sealer.seal(Df::Set, &mut heartbeat()),
+                Err(SealError::Exhausted)
+            );
         }
         assert!(
             sealer.seal(Df::Clear, &mut heartbeat()).is_ok(),
@@ -340,12 +352,19 @@ mod tests {
                 .map(|_| {
                     scope.spawn(|| {
                         (0..500)
-                            .filter(|i| opener.open(&mut sealed(&sealer, Df::from(i % 3 == 0))).is_ok())
+                            .filter(|i| {
+                                opener
+                                    .open(&mut sealed(&sealer, Df::from(i % 3 == 0)))
+                                    .is_ok()
+                            })
                             .count()
                     })
                 })
                 .collect();
-            threads.into_iter().map(|thread| thread.join().unwrap()).sum()
+            threads
+                .into_iter()
+                .map(|thread| thread.join().unwrap())
+                .sum()
         });
         assert_eq!(accepted, 2000);
     }

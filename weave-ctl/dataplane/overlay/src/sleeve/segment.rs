@@ -63,7 +63,12 @@ impl VnetHeader {
     #[must_use]
     pub(crate) fn bytes(&self) -> [u8; VNET_HEADER_LEN] {
         let mut bytes = [self.flags, self.gso_type, 0, 0, 0, 0, 0, 0, 0, 0];
-        let rest = [self.hdr_len, self.gso_size, self.csum_start, self.csum_offset];
+        let rest = [
+            self.hdr_len,
+            self.gso_size,
+            self.csum_start,
+            self.csum_offset,
+        ];
         for (to, number) in bytes[2..].chunks_exact_mut(2).zip(rest) {
             to.copy_from_slice(&number.to_ne_bytes());
         }
@@ -149,7 +154,8 @@ impl<'a> Frames<'a> {
     /// Returns the number of frames.
     #[must_use]
     pub(crate) fn count(&self) -> usize {
-        self.segmentation.map_or(1, |segmentation| segmentation.count)
+        self.segmentation
+            .map_or(1, |segmentation| segmentation.count)
     }
 
     /// Returns the length of frame number `index`, in bytes.
@@ -159,7 +165,12 @@ impl<'a> Frames<'a> {
             return self.frame.len();
         };
         let start = segmentation.headers + index * segmentation.size;
-        segmentation.headers + self.frame.len().saturating_sub(start).min(segmentation.size)
+        segmentation.headers
+            + self
+                .frame
+                .len()
+                .saturating_sub(start)
+                .min(segmentation.size)
     }
 
     /// Returns the data that starts with the headers shared by all frames.
@@ -221,14 +232,19 @@ impl Segmentation {
             } else {
                 8
             };
-        if headers < l4 + if tcp { 20 } else { 8 } || headers > frame.len() || header.gso_size == 0 {
+        if headers < l4 + if tcp { 20 } else { 8 } || headers > frame.len() || header.gso_size == 0
+        {
             return None;
         }
         if !v6 && usize::from(frame.get(l3)? & 15) * 4 != l4 - l3 {
             return None;
         }
         let size = usize::from(header.gso_size);
-        let addresses = if v6 { l3 + 8..l3 + 40 } else { l3 + 12..l3 + 20 };
+        let addresses = if v6 {
+            l3 + 8..l3 + 40
+        } else {
+            l3 + 12..l3 + 20
+        };
         Some(Self {
             l3,
             l4,
@@ -279,7 +295,8 @@ impl Segmentation {
             0 => 0xffff,
             other => other,
         };
-        l4.get_mut(at..at + 2)?.copy_from_slice(&checksum.to_ne_bytes());
+        l4.get_mut(at..at + 2)?
+            .copy_from_slice(&checksum.to_ne_bytes());
         Some(())
     }
 
@@ -301,6 +318,7 @@ impl Segmentation {
 }
 
 pub(super) fn put(to: &mut [u8], at: usize, number: u16) -> Option<()> {
-    to.get_mut(at..at + 2)?.copy_from_slice(&number.to_be_bytes());
+    to.get_mut(at..at + 2)?
+        .copy_from_slice(&number.to_be_bytes());
     Some(())
 }

@@ -133,7 +133,8 @@ impl SendQueue {
                     connection.our_session_id(self.context.own_name),
                     true,
                 );
-                self.whole.extend(record_header(peers.src, peers.dst, len as u16));
+                self.whole
+                    .extend(record_header(peers.src, peers.dst, len as u16));
                 self.whole.resize(total.into(), 0);
                 self.uncut = Some((Arc::clone(connection), Arc::clone(next)));
                 self.whole.get_mut(SEALED_OVERHEAD + RECORD_HEADER_LEN..)
@@ -197,7 +198,8 @@ impl SendQueue {
                 .and_then(|index| self.builders.get(index))
         {
             let room = |used: usize| {
-                usize::from(next.limits().max_payload).saturating_sub(used + RECORD_HEADER_LEN + ETH_LEN)
+                usize::from(next.limits().max_payload)
+                    .saturating_sub(used + RECORD_HEADER_LEN + ETH_LEN)
             };
             let rest = room(builder.buffer.len() - builder.start);
             let room = if builder.frames > 0 && rest >= MIN_FRAGMENT {
@@ -220,7 +222,9 @@ impl SendQueue {
     }
 
     fn builder(&mut self, connection: &Arc<Connection>, df: Df) -> Option<usize> {
-        let same = |builder: &PacketBuilder| builder.df == df && Arc::ptr_eq(&builder.connection, connection);
+        let same = |builder: &PacketBuilder| {
+            builder.df == df && Arc::ptr_eq(&builder.connection, connection)
+        };
         if let Some(index) = self.builders.iter().position(same) {
             return Some(index);
         }
@@ -277,11 +281,15 @@ impl SendQueue {
                 && !builder.buffer.is_empty()
                 && (builder.finished <= 1 || socket.supports_gso())
         };
-        let mut ready: Vec<&mut PacketBuilder> = self.builders.iter_mut().filter(can_send).collect();
+        let mut ready: Vec<&mut PacketBuilder> =
+            self.builders.iter_mut().filter(can_send).collect();
         if ready.len() < 2 {
             return;
         }
-        let messages: Vec<Message<'_>> = ready.iter().filter_map(|builder| builder.message()).collect();
+        let messages: Vec<Message<'_>> = ready
+            .iter()
+            .filter_map(|builder| builder.message())
+            .collect();
         // All connections have an address, or there would be no builder. Should one be missing, each message
         // is sent separately.
         if messages.len() != ready.len() {
@@ -325,7 +333,12 @@ impl PacketBuilder {
         self.finished = 0;
     }
 
-    fn reserve_frame(&mut self, context: &ThreadContext, peers: PeerPair, len: usize) -> Option<&mut [u8]> {
+    fn reserve_frame(
+        &mut self,
+        context: &ThreadContext,
+        peers: PeerPair,
+        len: usize,
+    ) -> Option<&mut [u8]> {
         let max_payload = usize::from(self.connection.limits().max_payload);
         let record = RECORD_HEADER_LEN + len;
         let overhead = packet_overhead(self.connection.sealed());
@@ -374,9 +387,10 @@ impl PacketBuilder {
             return;
         }
         self.frames = 0;
-        if let (Some(sealer), Some(packet)) =
-            (&self.connection.shared.sealer, self.buffer.get_mut(self.start..))
-            && sealer.seal(self.df, packet).is_err()
+        if let (Some(sealer), Some(packet)) = (
+            &self.connection.shared.sealer,
+            self.buffer.get_mut(self.start..),
+        ) && sealer.seal(self.df, packet).is_err()
         {
             context.counters.drop_exhausted.count();
             self.buffer.truncate(self.start);
@@ -427,7 +441,10 @@ fn transmit(
     let count = packets.len().div_ceil(segment.max(1)) as u64;
     if connection.state.transport == Transport::Tcp {
         return if connection.peer.stream.push(packets.chunks(segment.max(1))) {
-            connection.peer.traffic.record_sent(count, packets.len() as u64)
+            connection
+                .peer
+                .traffic
+                .record_sent(count, packets.len() as u64)
         } else {
             context.counters.drop_busy.add(count)
         };
@@ -443,7 +460,10 @@ fn transmit(
         segment,
         class,
     };
-    connection.peer.traffic.record_sent(count, packets.len() as u64);
+    connection
+        .peer
+        .traffic
+        .record_sent(count, packets.len() as u64);
     if count > 1 && socket.supports_gso() {
         let error = match socket.send(&[message(packets, u16::try_from(segment).ok())]) {
             Ok(_) => {
@@ -475,7 +495,13 @@ fn transmit(
     }
 }
 
-fn on_send_error(context: &ThreadContext, connection: &Connection, df: Df, error: &io::Error, count: u64) {
+fn on_send_error(
+    context: &ThreadContext,
+    connection: &Connection,
+    df: Df,
+    error: &io::Error,
+    count: u64,
+) {
     match error.raw_os_error() {
         Some(libc::EMSGSIZE) => {
             context.counters.drop_path_mtu.add(count);

@@ -126,7 +126,9 @@ impl Connection {
         packet::start(&mut packet, self.our_session_id(own_name), self.sealed());
         packet::append_special(&mut packet, own_name, self.remote, special);
         if let Some(sealer) = &self.shared.sealer {
-            sealer.seal(sequence, &mut packet).map_err(io::Error::other)?;
+            sealer
+                .seal(sequence, &mut packet)
+                .map_err(io::Error::other)?;
         }
         Ok(packet)
     }
@@ -148,7 +150,10 @@ impl Connection {
         } else {
             0
         };
-        reports.store(period << 32 | (count + 1).min(MAX_REPORTS + 1), Ordering::Relaxed);
+        reports.store(
+            period << 32 | (count + 1).min(MAX_REPORTS + 1),
+            Ordering::Relaxed,
+        );
         count < MAX_REPORTS
     }
 }

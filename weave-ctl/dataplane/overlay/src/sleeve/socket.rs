@@ -9,7 +9,9 @@ use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use libc::{in_pktinfo, in6_pktinfo};
-use nix::sys::socket::{ControlMessage, MsgFlags, SockaddrStorage, getsockopt, sendmsg, sockopt::IpMtu};
+use nix::sys::socket::{
+    ControlMessage, MsgFlags, SockaddrStorage, getsockopt, sendmsg, sockopt::IpMtu,
+};
 use nix::{getsockopt_impl, sockopt_impl};
 use quinn_udp::{RecvMeta, UdpSocketState};
 use socket2::{Domain, Protocol, SockAddr, Socket as RawSocket, Type};
@@ -67,7 +69,12 @@ enum Purpose {
 impl DualSocket {
     /// Opens one of several pairs of sockets on the same port, for all addresses or for `host` only. `df`: packets are
     /// never fragmented.
-    pub(crate) fn shared(host: Option<IpAddr>, port: u16, index: usize, df: Df) -> io::Result<Self> {
+    pub(crate) fn shared(
+        host: Option<IpAddr>,
+        port: u16,
+        index: usize,
+        df: Df,
+    ) -> io::Result<Self> {
         Self::open(host, port, Purpose::Sleeve { df, index })
     }
 
@@ -198,7 +205,8 @@ impl Socket {
             Purpose::Sleeve { df, index } => (df, index),
             Purpose::Vxlan => (Df::Set, 0),
         };
-        let (socket, claim) = weave_sockets::open(Key::Udp(address, index), || Self::bind(address, purpose))?;
+        let (socket, claim) =
+            weave_sockets::open(Key::Udp(address, index), || Self::bind(address, purpose))?;
         let state = UdpSocketState::new((&socket).into())?;
         // `UdpSocketState::new` has set these options to other values.
         sockopt::set_df(&socket, address.ip(), df == Df::Set)?;
@@ -221,7 +229,11 @@ impl Socket {
     }
 
     fn bind(address: SocketAddr, purpose: Purpose) -> io::Result<RawSocket> {
-        let socket = RawSocket::new(Domain::for_address(address), Type::DGRAM, Some(Protocol::UDP))?;
+        let socket = RawSocket::new(
+            Domain::for_address(address),
+            Type::DGRAM,
+            Some(Protocol::UDP),
+        )?;
         match purpose {
             Purpose::Sleeve { .. } => socket.set_reuse_port(true)?,
             Purpose::Vxlan => sockopt::omit_checksum(&socket, address.ip())?,
@@ -235,7 +247,11 @@ impl Socket {
     }
 
     /// Receives pending messages without waiting, each into a buffer of its own. Returns their number.
-    pub(crate) fn receive(&self, buffers: &mut [IoSliceMut<'_>], meta: &mut [RecvMeta]) -> io::Result<usize> {
+    pub(crate) fn receive(
+        &self,
+        buffers: &mut [IoSliceMut<'_>],
+        meta: &mut [RecvMeta],
+    ) -> io::Result<usize> {
         self.state.recv((&self.socket).into(), buffers, meta)
     }
 }
@@ -275,17 +291,31 @@ impl Controls {
         };
         let mut pktinfo = [0; 24];
         match (message.remote, message.local) {
-            (SocketAddr::V4(_), IpAddr::V4(local)) => pktinfo[4..8].copy_from_slice(&local.octets()),
-            (SocketAddr::V6(_), IpAddr::V6(local)) => pktinfo[..16].copy_from_slice(&local.octets()),
+            (SocketAddr::V4(_), IpAddr::V4(local)) => {
+                pktinfo[4..8].copy_from_slice(&local.octets())
+            }
+            (SocketAddr::V6(_), IpAddr::V6(local)) => {
+                pktinfo[..16].copy_from_slice(&local.octets())
+            }
             _ => {}
         }
         let source = match message.remote {
-            SocketAddr::V4(_) => header(libc::IPPROTO_IP, libc::IP_PKTINFO, size_of::<in_pktinfo>()),
-            SocketAddr::V6(_) => header(libc::IPPROTO_IPV6, libc::IPV6_PKTINFO, size_of::<in6_pktinfo>()),
+            SocketAddr::V4(_) => {
+                header(libc::IPPROTO_IP, libc::IP_PKTINFO, size_of::<in_pktinfo>())
+            }
+            SocketAddr::V6(_) => header(
+                libc::IPPROTO_IPV6,
+                libc::IPV6_PKTINFO,
+                size_of::<in6_pktinfo>(),
+            ),
         };
         let class = match message.remote {
             SocketAddr::V4(_) => header(libc::IPPROTO_IP, libc::IP_TOS, size_of::<libc::c_int>()),
-            SocketAddr::V6(_) => header(libc::IPPROTO_IPV6, libc::IPV6_TCLASS, size_of::<libc::c_int>()),
+            SocketAddr::V6(_) => header(
+                libc::IPPROTO_IPV6,
+                libc::IPV6_TCLASS,
+                size_of::<libc::c_int>(),
+            ),
         };
         Self {
             segment: header(libc::SOL_UDP, libc::UDP_SEGMENT, size_of::<u16>()),
@@ -321,7 +351,9 @@ fn send_many(socket: &RawSocket, messages: &[Message<'_>]) -> io::Result<usize> 
         // `CMSG_SPACE` of the source address.
         let pktinfo = if message.remote.is_ipv4() { 32 } else { 40 };
         header.msg_controllen = (source - skipped + pktinfo) as _;
-        header.msg_control = std::ptr::from_mut(controls).wrapping_byte_add(skipped).cast();
+        header.msg_control = std::ptr::from_mut(controls)
+            .wrapping_byte_add(skipped)
+            .cast();
         header.msg_iov = vector.write(libc::iovec {
             iov_base: message.contents.as_ptr().cast_mut().cast(),
             iov_len: message.contents.len(),
@@ -330,15 +362,32 @@ fn send_many(socket: &RawSocket, messages: &[Message<'_>]) -> io::Result<usize> 
     }
     // SAFETY: the first `count` headers are initialised, and point to data that outlives the call. The kernel
     // only reads the messages.
-    let sent = unsafe { libc::sendmmsg(socket.as_raw_fd(), headers.as_mut_ptr().cast(), count as u32, 0) };
+    let sent = unsafe {
+        libc::sendmmsg(
+            socket.as_raw_fd(),
+            headers.as_mut_ptr().cast(),
+            count as u32,
+            0,
+        )
+    };
     usize::try_from(sent).map_err(|_| io::Error::last_os_error())
 }
 
-sockopt_impl!(Ipv6Mtu, GetOnly, libc::IPPROTO_IPV6, libc::IPV6_MTU, libc::c_int);
+sockopt_impl!(
+    Ipv6Mtu,
+    GetOnly,
+    libc::IPPROTO_IPV6,
+    libc::IPV6_MTU,
+    libc::c_int
+);
 
 /// Returns the path MTU as known to the kernel, in bytes of IP packet.
 pub(crate) fn path_mtu(local: IpAddr, remote: SocketAddr) -> io::Result<u16> {
-    let socket = RawSocket::new(Domain::for_address(remote), Type::DGRAM, Some(Protocol::UDP))?;
+    let socket = RawSocket::new(
+        Domain::for_address(remote),
+        Type::DGRAM,
+        Some(Protocol::UDP),
+    )?;
     sockopt::set_df(&socket, remote.ip(), true)?;
     if !local.is_unspecified() {
         // The source address is built from `remote` to keep its scope ID, which a link-local address needs.
@@ -374,7 +423,13 @@ pub(crate) fn wait<const N: usize>(
         revents: 0,
     });
     // SAFETY: `polled` has N entries.
-    let result = unsafe { libc::poll(polled.as_mut_ptr(), N as libc::nfds_t, timeout as libc::c_int) };
+    let result = unsafe {
+        libc::poll(
+            polled.as_mut_ptr(),
+            N as libc::nfds_t,
+            timeout as libc::c_int,
+        )
+    };
     if result < 0 {
         let error = io::Error::last_os_error();
         if error.kind() != io::ErrorKind::Interrupted {

@@ -30,7 +30,10 @@ impl StreamQueue {
 
     /// Drops the waiting packets.
     pub fn clear(&self) {
-        self.bytes.lock().unwrap_or_else(PoisonError::into_inner).clear();
+        self.bytes
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .clear();
     }
 
     fn push_below<'a>(&self, capacity: usize, packets: impl Iterator<Item = &'a [u8]>) -> bool {

@@ -51,7 +51,10 @@ impl Tap {
         configure(&socket, libc::SIOCSIFMTU, name, Argument { ifru_mtu: MTU })?;
         configure(&socket, libc::SIOCSIFFLAGS, name, flags(UP))?;
         let ifindex = nix::net::if_::if_nametoindex(name)?;
-        Ok(queues.into_iter().map(|queue| Self { queue, ifindex }).collect())
+        Ok(queues
+            .into_iter()
+            .map(|queue| Self { queue, ifindex })
+            .collect())
     }
 
     /// Index of the interface.
@@ -105,7 +108,12 @@ fn flags(bits: c_int) -> Argument {
 }
 
 /// Sends a request whose argument is a `struct ifreq`.
-fn configure(file: &impl AsFd, request: libc::Ioctl, name: &str, argument: Argument) -> io::Result<()> {
+fn configure(
+    file: &impl AsFd,
+    request: libc::Ioctl,
+    name: &str,
+    argument: Argument,
+) -> io::Result<()> {
     let mut ifreq = libc::ifreq {
         ifr_name: [0; libc::IFNAMSIZ],
         ifr_ifru: argument,

@@ -140,7 +140,9 @@ impl VxlanOut {
                 Err(error) => {
                     match error.raw_os_error() {
                         Some(libc::EMSGSIZE) => counters.drop_path_mtu.count(),
-                        Some(libc::EAGAIN | libc::ENOBUFS | libc::ENOMEM) => counters.drop_busy.count(),
+                        Some(libc::EAGAIN | libc::ENOBUFS | libc::ENOMEM) => {
+                            counters.drop_busy.count()
+                        }
                         _ => counters.drop_send_error.count(),
                     }
                     1
@@ -168,7 +170,9 @@ impl VxlanOut {
         for (trailer, range) in &self.tunnelled {
             let frame = self.buffer.get(range.clone()).unwrap_or_default();
             match with_trailer(frame, *trailer) {
-                Some(bytes) if socket.send_to(&bytes, &address).is_ok() => counters.sent_packets.count(),
+                Some(bytes) if socket.send_to(&bytes, &address).is_ok() => {
+                    counters.sent_packets.count()
+                }
                 _ => counters.drop_send_error.count(),
             }
         }

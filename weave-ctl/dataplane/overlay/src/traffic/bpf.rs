@@ -25,7 +25,10 @@ impl BpfMeter {
     ///
     /// # Errors
     /// If a pin is missing, or the kernel refuses access to a map.
-    pub fn open(bpf_dir: &Path, inherited: impl IntoIterator<Item = u32>) -> Result<Self, MapsError> {
+    pub fn open(
+        bpf_dir: &Path,
+        inherited: impl IntoIterator<Item = u32>,
+    ) -> Result<Self, MapsError> {
         let mut meter = Self {
             flags: open(bpf_dir, "TRAFFIC")?,
             totals: open(bpf_dir, "NEIGHBOURS")?,

@@ -156,7 +156,11 @@ mod tests {
     fn interval(sampler: &mut Sampler) -> Option<[u64; 3]> {
         sampler.wake();
         let sample = sampler.end_interval().pop()?;
-        Some([sample.sent_packets, sample.sent_bytes, sample.received_packets])
+        Some([
+            sample.sent_packets,
+            sample.sent_bytes,
+            sample.received_packets,
+        ])
     }
 
     #[test]

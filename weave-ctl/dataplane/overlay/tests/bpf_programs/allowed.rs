@@ -35,7 +35,11 @@ fn addresses() -> AllowedAddresses {
         ("fd00::100/120", THEIR_ID),
         ("fd00::200/120", OTHER_ID),
     ];
-    let grants = [(THEIR_ID, FLOATING), (THEIR_ID, "::/1"), (THEIR_ID, "fe80::7")];
+    let grants = [
+        (THEIR_ID, FLOATING),
+        (THEIR_ID, "::/1"),
+        (THEIR_ID, "fe80::7"),
+    ];
     AllowedAddresses {
         owners: owners
             .map(|(prefix, id)| (prefix.parse().unwrap(), name(id)))
@@ -205,9 +209,17 @@ fn sources() -> Vec<(&'static str, Vec<u8>, &'static [u32])> {
         ("DHCP", flood("0.0.0.0", "255.255.255.255"), BOTH),
         ("link-local flood", flood("fe80::1", "ff02::12"), BOTH),
         ("link-local unicast", ip("fe80::1", "fd00::1"), &[]),
-        ("link-local unicast as a flood", flood("fe80::1", "fd00::1"), &[]),
+        (
+            "link-local unicast as a flood",
+            flood("fe80::1", "fd00::1"),
+            &[],
+        ),
         ("ARP", arp(LOCAL_MAC, OTHER_MAC, THEIRS, OURS), &[THEIR_ID]),
-        ("ARP probe", arp(BROADCAST, OTHER_MAC, "0.0.0.0", OURS), BOTH),
+        (
+            "ARP probe",
+            arp(BROADCAST, OTHER_MAC, "0.0.0.0", OURS),
+            BOTH,
+        ),
         ("ARP for another MAC", other_sender, &[]),
         ("solicitation", message("fe80::1", 135, "fd00::1"), BOTH),
         (
@@ -215,7 +227,11 @@ fn sources() -> Vec<(&'static str, Vec<u8>, &'static [u32])> {
             message("::", 135, "fd00::101"),
             &[THEIR_ID],
         ),
-        ("advertisement", message("fe80::1", 136, "fd00::201"), &[OTHER_ID]),
+        (
+            "advertisement",
+            message("fe80::1", 136, "fd00::201"),
+            &[OTHER_ID],
+        ),
         (
             "advertisement for another host",
             message("fd00::201", 136, "fd00::101"),
@@ -226,7 +242,11 @@ fn sources() -> Vec<(&'static str, Vec<u8>, &'static [u32])> {
             discovery("fd00::101", 58, &icmpv6(136, "fd00::101", UNKNOWN_MAC)),
             &[],
         ),
-        ("hidden advertisement", discovery("fd00::201", 60, &hidden), &[]),
+        (
+            "hidden advertisement",
+            discovery("fd00::201", 60, &hidden),
+            &[],
+        ),
         ("router", message("fe80::7", 134, "::"), &[THEIR_ID]),
         ("redirect", message("fd00::201", 137, "::"), &[]),
     ]
@@ -239,10 +259,16 @@ fn a_frame_is_accepted_only_from_a_host_that_may_use_its_source() {
     for (what, frame, peers) in sources() {
         for (peer, ip) in [(THEIR_ID, THEIR_IP), (OTHER_ID, OTHER_IP)] {
             let is_allowed = peers.contains(&peer);
-            host.fixture.maps.set_mac(MacKey::new(OTHER_MAC), None).unwrap();
+            host.fixture
+                .maps
+                .set_mac(MacKey::new(OTHER_MAC), None)
+                .unwrap();
             let plain = vxlan(ip, OUR_IP, OUR_ID, peer, 64, &frame);
             let skips_stack = host.fixture.tc("weave_underlay", &plain).0 != NEXT;
-            assert!(is_allowed || !skips_stack, "{what} from {peer:x}, unencrypted");
+            assert!(
+                is_allowed || !skips_stack,
+                "{what} from {peer:x}, unencrypted"
+            );
             assert_eq!(
                 host.receives(peer, peer, &frame),
                 is_allowed,
@@ -255,7 +281,11 @@ fn a_frame_is_accepted_only_from_a_host_that_may_use_its_source() {
             );
         }
     }
-    host.receives(OTHER_ID, OTHER_ID, &packet(LOCAL_MAC, OTHER_MAC, THEIRS, OURS));
+    host.receives(
+        OTHER_ID,
+        OTHER_ID,
+        &packet(LOCAL_MAC, OTHER_MAC, THEIRS, OURS),
+    );
     let refusals = host.fixture.maps.unallowed().unwrap();
     let (_, latest) = refusals.iter().find(|(id, _)| *id == OTHER_ID).unwrap();
     assert_eq!(ip_addr(latest.ip).to_string(), THEIRS);
@@ -275,7 +305,11 @@ fn a_frame_is_accepted_only_from_a_host_that_may_use_its_source() {
         ] {
             let frame = packet(dst, REMOTE_MAC, source, destination);
             let is_accepted = host.receives(OTHER_ID, THEIR_ID, &frame);
-            assert_eq!(is_accepted, shares_tree && is_flood, "{source} to {destination}");
+            assert_eq!(
+                is_accepted,
+                shares_tree && is_flood,
+                "{source} to {destination}"
+            );
             let plain = vxlan(OTHER_IP, OUR_IP, OUR_ID, THEIR_ID, 64, &frame);
             assert_eq!(host.fixture.tc("weave_underlay", &plain).0, NEXT);
             assert_eq!(host.peer_of(REMOTE_MAC), Some(OTHER_ID));
@@ -288,7 +322,11 @@ fn a_frame_is_accepted_only_from_a_host_that_may_use_its_source() {
 fn a_packet_goes_to_the_holder_of_its_destination_wherever_its_mac_is() {
     let mut host = Host::new("allowed-routes");
     // A stolen MAC address diverts nothing.
-    assert!(host.receives(OTHER_ID, OTHER_ID, &packet(LOCAL_MAC, REMOTE_MAC, OTHERS, OURS)));
+    assert!(host.receives(
+        OTHER_ID,
+        OTHER_ID,
+        &packet(LOCAL_MAC, REMOTE_MAC, OTHERS, OURS)
+    ));
     assert_eq!(host.peer_of(REMOTE_MAC), Some(OTHER_ID));
     assert_eq!(host.peer_for(REMOTE_MAC, THEIRS), Some(THEIR_ID));
     assert_eq!(host.peer_for(REMOTE_MAC, FLOATING), Some(THEIR_ID));
@@ -303,10 +341,18 @@ fn a_packet_goes_to_the_holder_of_its_destination_wherever_its_mac_is() {
         THEIR_ID,
         &arp(BROADCAST, REMOTE_MAC, FLOATING, FLOATING)
     ));
-    assert!(host.receives(OTHER_ID, OTHER_ID, &packet(LOCAL_MAC, REMOTE_MAC, OTHERS, OURS)));
+    assert!(host.receives(
+        OTHER_ID,
+        OTHER_ID,
+        &packet(LOCAL_MAC, REMOTE_MAC, OTHERS, OURS)
+    ));
     assert_eq!(host.peer_of(REMOTE_MAC), Some(THEIR_ID));
     for local in [LOCAL_MAC, name(OUR_ID).to_bytes()] {
-        assert!(!host.receives(OTHER_ID, OTHER_ID, &packet(BROADCAST, local, OTHERS, "239.1.1.1")));
+        assert!(!host.receives(
+            OTHER_ID,
+            OTHER_ID,
+            &packet(BROADCAST, local, OTHERS, "239.1.1.1")
+        ));
     }
 
     // A stale or poisoned neighbour cache loses nothing.
@@ -317,12 +363,18 @@ fn a_packet_goes_to_the_holder_of_its_destination_wherever_its_mac_is() {
 
     // No unicast is flooded.
     let unicast = |dst, destination| packet(dst, LOCAL_MAC, OURS, destination);
-    assert_eq!(host.counted_for(&unicast(UNKNOWN_MAC, THEIRS)), ["bridge_out"]);
+    assert_eq!(
+        host.counted_for(&unicast(UNKNOWN_MAC, THEIRS)),
+        ["bridge_out"]
+    );
     assert_eq!(
         host.counted_for(&arp(UNKNOWN_MAC, LOCAL_MAC, OURS, THEIRS)),
         ["bridge_out"]
     );
-    for refused in [unicast(UNKNOWN_MAC, "192.0.2.1"), unicast(BROADCAST, THEIRS)] {
+    for refused in [
+        unicast(UNKNOWN_MAC, "192.0.2.1"),
+        unicast(BROADCAST, THEIRS),
+    ] {
         assert_eq!(host.counted_for(&refused), ["drop_unallowed_destination"]);
     }
     let foreign = packet(REMOTE_MAC, LOCAL_MAC, "192.0.2.1", THEIRS);
@@ -331,7 +383,9 @@ fn a_packet_goes_to_the_holder_of_its_destination_wherever_its_mac_is() {
     assert_eq!(host.counted_for(&of_network), ["flood", "flood_hidden"]);
 
     // A new daemon keeps the addresses of the hosts that it has not heard of, until their short IDs go to others.
-    host.tables.short_ids.retain(|_, id| u32::from(*id) == OUR_ID);
+    host.tables
+        .short_ids
+        .retain(|_, id| u32::from(*id) == OUR_ID);
     host.datapath = Host::start(&host.fixture, &host.tables);
     assert_eq!(host.peer_for(REMOTE_MAC, OTHERS), Some(OTHER_ID));
     host.tables.short_ids.insert(name(9), OTHER_ID as u16);
@@ -360,7 +414,10 @@ fn arp_and_neighbour_discovery_count_only_from_their_origin() {
         ("tagged", tagged),
         ("gratuitous", arp(BROADCAST, OTHER_MAC, FLOATING, FLOATING)),
         ("solicitation", message("fd00::101", 135, "fd00::1")),
-        ("duplicate address detection", message("::", 135, "fd00::101")),
+        (
+            "duplicate address detection",
+            message("::", 135, "fd00::101"),
+        ),
         ("advertisement", message("fd00::101", 136, "fd00::101")),
         (
             "router solicitation",
@@ -368,11 +425,18 @@ fn arp_and_neighbour_discovery_count_only_from_their_origin() {
         ),
         ("router advertisement", message("fe80::7", 134, "::")),
     ] {
-        host.fixture.maps.set_mac(MacKey::new(OTHER_MAC), None).unwrap();
+        host.fixture
+            .maps
+            .set_mac(MacKey::new(OTHER_MAC), None)
+            .unwrap();
         assert!(!host.receives(OTHER_ID, THEIR_ID, &frame), "{what}");
         assert_eq!(host.peer_of(OTHER_MAC), None, "{what}");
         assert!(host.receives(THEIR_ID, THEIR_ID, &frame), "{what}");
-        assert_eq!(host.fixture.maps.counters().unwrap().flood_relay, 0, "{what}");
+        assert_eq!(
+            host.fixture.maps.counters().unwrap().flood_relay,
+            0,
+            "{what}"
+        );
     }
 }
 

@@ -51,7 +51,10 @@ fn decrypted_packets_belong_to_the_peer_of_their_tunnel() {
     assert_eq!(fixture.maps.neighbour(THEIR_ID).unwrap().packets_in, 1);
     let mut events = maps::open_events(&fixture.dir.0).unwrap();
     let mut reported = std::iter::from_fn(|| Heartbeat::read(&events.next()?));
-    assert_eq!(reported.find(|event| event.conn_uid == 7).unwrap().src, THEIR_ID);
+    assert_eq!(
+        reported.find(|event| event.conn_uid == 7).unwrap().src,
+        THEIR_ID
+    );
 
     let mut congested = packet(theirs, OTHER_ID, &frame);
     congested[15] = 3;
@@ -59,7 +62,10 @@ fn decrypted_packets_belong_to_the_peer_of_their_tunnel() {
         (packet(THEIR_IP, THEIR_ID, &frame), "drop_malformed"),
         (packet(label(9), THEIR_ID, &frame), "drop_unknown_sender"),
         (packet(theirs, OUR_ID, &frame), "drop_own_source"),
-        (vxlan(theirs, [0; 4], OTHER_ID, THEIR_ID, 1, &frame), "drop_ttl"),
+        (
+            vxlan(theirs, [0; 4], OTHER_ID, THEIR_ID, 1, &frame),
+            "drop_ttl",
+        ),
         (congested, "drop_congested"),
     ] {
         let before = fixture.maps.counters().unwrap();

@@ -56,7 +56,9 @@ impl Fixture {
             flags: MacEntry::local_flags(true),
             ..self.mac(LOCAL_MAC).unwrap()
         };
-        self.maps.set_mac(MacKey::new(LOCAL_MAC), Some(entry)).unwrap();
+        self.maps
+            .set_mac(MacKey::new(LOCAL_MAC), Some(entry))
+            .unwrap();
     }
 }
 
@@ -116,13 +118,20 @@ fn changes_of_the_maps_apply_to_the_next_packet() {
         }),
         ("moved by learning", |fixture| {
             let frame = ipv4_frame(LOCAL_MAC, REMOTE_MAC, 100, true);
-            fixture.tc(UNDERLAY, &vxlan(OTHER_IP, OUR_IP, OUR_ID, OTHER_ID, 64, &frame));
+            fixture.tc(
+                UNDERLAY,
+                &vxlan(OTHER_IP, OUR_IP, OUR_ID, OTHER_ID, 64, &frame),
+            );
         }),
         ("encrypted", |fixture| {
             fixture.change_hop(|hop| hop.flags |= NextHop::ENCRYPTED)
         }),
-        ("unreachable", |fixture| fixture.change_hop(|hop| hop.flags = 0)),
-        ("smaller MTU", |fixture| fixture.change_hop(|hop| hop.mtu = 99)),
+        ("unreachable", |fixture| {
+            fixture.change_hop(|hop| hop.flags = 0)
+        }),
+        ("smaller MTU", |fixture| {
+            fixture.change_hop(|hop| hop.mtu = 99)
+        }),
         ("new short ID", |fixture| {
             fixture.change_config(|config| config.short_id = 1)
         }),
@@ -191,7 +200,10 @@ fn the_program_for_netkit_sends_or_leaves_frames_untouched() {
     loader::program(&mut fixture.loaded.ebpf, Hook::Netkit).unwrap();
     let netkit = Hook::Netkit.program();
     for frame in sent() {
-        assert_eq!(fixture.cache(netkit, &frame), fixture.cache(PORT_PROGRAM, &frame));
+        assert_eq!(
+            fixture.cache(netkit, &frame),
+            fixture.cache(PORT_PROGRAM, &frame)
+        );
     }
     let [mut forged, mut advertisement] = sent();
     forged[29] = 2;

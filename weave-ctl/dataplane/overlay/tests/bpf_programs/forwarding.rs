@@ -11,9 +11,15 @@ fn frames_for_a_known_peer_get_a_vxlan_header() {
     let before = fixture.maps.counters().unwrap();
     let (verdict, out) = fixture.tc("weave_port", &frame);
     assert_eq!(verdict, REDIRECT);
-    assert_eq!(fixture.counted_since(&before), [("encap", 1), ("learnt", 1)]);
+    assert_eq!(
+        fixture.counted_since(&before),
+        [("encap", 1), ("learnt", 1)]
+    );
     assert_eq!(out.len(), frame.len() + 50);
-    assert_eq!(out[..14], [&NEIGHBOUR_MAC[..], &OWN_MAC[..], &[8, 0]].concat());
+    assert_eq!(
+        out[..14],
+        [&NEIGHBOUR_MAC[..], &OWN_MAC[..], &[8, 0]].concat()
+    );
     assert_eq!(checksum(&out[14..34]), 0);
     assert_eq!(
         out[14..24],
@@ -233,7 +239,11 @@ fn verdicts_for_packets_on_the_underlay() {
     ];
     for (what, packet, verdict, counters) in table {
         let before = fixture.maps.counters().unwrap();
-        assert_eq!(fixture.tc("weave_underlay", &packet), (verdict, packet), "{what}");
+        assert_eq!(
+            fixture.tc("weave_underlay", &packet),
+            (verdict, packet),
+            "{what}"
+        );
         let counted: Vec<_> = fixture
             .counted_since(&before)
             .into_iter()
@@ -338,7 +348,14 @@ fn xdp_drops_only_vxlan_packets_of_unknown_senders() {
         ),
         (
             "a heartbeat of an unknown sender",
-            vxlan(UNKNOWN_SENDER, OUR_IP, OUR_ID, THEIR_ID, 64, &heartbeat(7, 100)),
+            vxlan(
+                UNKNOWN_SENDER,
+                OUR_IP,
+                OUR_ID,
+                THEIR_ID,
+                64,
+                &heartbeat(7, 100),
+            ),
             XDP_PASS,
         ),
         (
@@ -364,7 +381,10 @@ fn only_local_traffic_passes_while_disabled() {
     let mut fixture = Fixture::new("stopped");
     fixture.set_local_mac(LOCAL_MAC, VETH);
     let config = fixture.maps.config().unwrap();
-    fixture.maps.set_config(Config { flags: 0, ..config }).unwrap();
+    fixture
+        .maps
+        .set_config(Config { flags: 0, ..config })
+        .unwrap();
     let inner = ipv4_frame(LOCAL_MAC, REMOTE_MAC, 60, true);
     assert_eq!(
         fixture

@@ -141,7 +141,10 @@ fn frames_for_local_containers_lose_the_ipv6_header() {
         );
     }
     let [frame, _] = frames(LOCAL_MAC, REMOTE_MAC);
-    let (verdict, _) = fixture.tc("weave_underlay", &vxlan(ip(99), OUR_ID, THEIR_ID, 64, &frame));
+    let (verdict, _) = fixture.tc(
+        "weave_underlay",
+        &vxlan(ip(99), OUR_ID, THEIR_ID, 64, &frame),
+    );
     assert_eq!(verdict, DROP, "an unknown sender");
     let mut elsewhere = vxlan(THEIR_IP, OUR_ID, THEIR_ID, 64, &frame);
     elsewhere[53] = 9;
@@ -152,7 +155,11 @@ fn frames_for_local_containers_lose_the_ipv6_header() {
     );
     let mut fragment = vxlan(THEIR_IP, OUR_ID, THEIR_ID, 64, &frame);
     fragment[20] = 44;
-    assert_eq!(fixture.tc("weave_underlay", &fragment).0, NEXT, "a fragment");
+    assert_eq!(
+        fixture.tc("weave_underlay", &fragment).0,
+        NEXT,
+        "a fragment"
+    );
 }
 
 #[test]
@@ -169,12 +176,17 @@ fn packets_for_other_peers_are_relayed() {
     }
     assert_eq!(
         fixture
-            .tc("weave_underlay", &vxlan(THEIR_IP, OTHER_ID, THEIR_ID, 1, &frame))
+            .tc(
+                "weave_underlay",
+                &vxlan(THEIR_IP, OTHER_ID, THEIR_ID, 1, &frame)
+            )
             .0,
         DROP
     );
     assert_eq!(
-        fixture.xdp(&vxlan(ip(99), OTHER_ID, THEIR_ID, 64, &frame)).0,
+        fixture
+            .xdp(&vxlan(ip(99), OTHER_ID, THEIR_ID, 64, &frame))
+            .0,
         XDP_DROP
     );
 

@@ -44,7 +44,9 @@ impl Fixture {
         let range = "10.32.0.0/12".parse().unwrap();
         let networks = Networks::new(None, Ipv6Range::new(range, "fd00::/64").ok(), entries);
         let addresses = Vec::from_iter(addresses.iter().map(|ip| ip.parse().unwrap()));
-        self.maps.sync_subnets(subnets(&networks, Some(range))).unwrap();
+        self.maps
+            .sync_subnets(subnets(&networks, Some(range)))
+            .unwrap();
         self.maps
             .set_memberships(port, &memberships(&networks, &addresses))
             .unwrap();
@@ -153,7 +155,11 @@ fn reports_reach_only_the_daemon_and_foreign_addresses_are_not_learnt() {
     let mut fixture = Fixture::new("networks-messages");
     fixture.join(LO, &[SHOP]);
     let before = fixture.maps.counters().unwrap();
-    let report = ipv6_with("::", 0, &[58, 0, 5, 2, 0, 0, 1, 0, 143, 0, 0, 0, 0, 0, 0, 0]);
+    let report = ipv6_with(
+        "::",
+        0,
+        &[58, 0, 5, 2, 0, 0, 1, 0, 143, 0, 0, 0, 0, 0, 0, 0],
+    );
     let (verdict, passed) = fixture.tc("weave_port", &report);
     assert_eq!(verdict, REDIRECT);
     assert_eq!(passed[..6], [0; 6]);

@@ -44,7 +44,10 @@ fn maps_get_another_size_without_losing_their_entries() {
         let maps = Maps::open(dir).unwrap();
         let usage = maps.usage().unwrap();
         let resized = usage.iter().filter(|map| map.capacity == 2 * containers);
-        assert_eq!(Vec::from_iter(resized.map(|map| map.name)), ["MACS", "OWNERS"]);
+        assert_eq!(
+            Vec::from_iter(resized.map(|map| map.name)),
+            ["MACS", "OWNERS"]
+        );
         let macs = maps.macs().unwrap();
         assert_eq!(macs.len(), entries);
         assert!(macs.iter().any(|(mac, _)| *mac == key(77)));

@@ -51,7 +51,8 @@ fn packets_and_bytes_are_counted_by_neighbour() {
     fixture.maps.sync_peers(&peers).unwrap();
     fixture.set_remote_mac(REMOTE_MAC, THEIR_ID);
     fixture.set_local_mac(LOCAL_MAC, VETH);
-    let both = |fixture: &Fixture| [THEIR_ID, OTHER_ID].map(|id| fixture.maps.neighbour(id).unwrap());
+    let both =
+        |fixture: &Fixture| [THEIR_ID, OTHER_ID].map(|id| fixture.maps.neighbour(id).unwrap());
     let traffic = |[packets_in, bytes_in, packets_out, bytes_out]: [u64; 4]| NeighbourTraffic {
         packets_in,
         bytes_in,
@@ -64,7 +65,11 @@ fn packets_and_bytes_are_counted_by_neighbour() {
     for _ in 0..3 {
         assert_eq!(fixture.tc("weave_port", &frame).0, REDIRECT);
     }
-    assert_eq!(both(&fixture), [traffic([0, 0, 3, 342]), none], "sent by BPF");
+    assert_eq!(
+        both(&fixture),
+        [traffic([0, 0, 3, 342]), none],
+        "sent by BPF"
+    );
     let mut arp = frame.clone();
     arp[13] = 6;
     assert_eq!(fixture.tc("weave_port", &arp).0, REDIRECT);
@@ -79,7 +84,11 @@ fn packets_and_bytes_are_counted_by_neighbour() {
     for _ in 0..2 {
         assert_eq!(fixture.tc("weave_underlay", &packet).0, REDIRECT);
     }
-    assert_eq!(both(&fixture), [traffic([2, 196, 4, 456]), none], "received");
+    assert_eq!(
+        both(&fixture),
+        [traffic([2, 196, 4, 456]), none],
+        "received"
+    );
 
     // A packet relayed from one neighbour to the other counts for both, independently of its origin.
     let packet = vxlan(THEIR_IP, OUR_IP, OTHER_ID, 0x555, 64, &inner);
@@ -115,13 +124,17 @@ fn packets_and_bytes_are_counted_by_neighbour() {
     // Each segment of a GSO packet is counted.
     assert_eq!(fixture.run_gso_packet("weave_port", &frame, 5), REDIRECT);
     let packet = vxlan(THEIR_IP, OUR_IP, OUR_ID, THEIR_ID, 64, &inner);
-    assert_eq!(fixture.run_gso_packet("weave_underlay", &packet, 7), REDIRECT);
+    assert_eq!(
+        fixture.run_gso_packet("weave_underlay", &packet, 7),
+        REDIRECT
+    );
     let theirs = traffic([11, 490, 9, 570]);
     assert_eq!(both(&fixture), [theirs, other]);
 
     // The counters outlive the daemon, and are reset when the neighbour is removed or has a new short ID.
     let mut datapath = Datapath::load(&fixture.dir.0, XdpPolicy::Off, HostNat::Off, 1024).unwrap();
-    let both = |datapath: &Datapath| [THEIR_ID, OTHER_ID].map(|id| datapath.traffic(id as u16).unwrap());
+    let both =
+        |datapath: &Datapath| [THEIR_ID, OTHER_ID].map(|id| datapath.traffic(id as u16).unwrap());
     assert_eq!(both(&datapath), [theirs, other]);
     peers.remove(&OTHER_ID);
     let mut tables = Tables {

@@ -122,11 +122,19 @@ fn questions_for_a_known_address_are_not_flooded() {
             fixture.set_remote_mac(REMOTE_MAC, THEIR_ID);
         };
         // The owner of the address is not known yet.
-        assert_eq!(handle(&mut fixture, &request), Treatment::Flooded, "{to_owner}");
+        assert_eq!(
+            handle(&mut fixture, &request),
+            Treatment::Flooded,
+            "{to_owner}"
+        );
         receive_from_owner(&mut fixture);
         let owner = || {
             let entries = owners.entries().unwrap();
-            entries.into_iter().find(|(key, _)| *key == wanted).unwrap().1
+            entries
+                .into_iter()
+                .find(|(key, _)| *key == wanted)
+                .unwrap()
+                .1
         };
         assert_eq!((owner().mac, owner().asked_ns), (REMOTE_MAC, 0));
         for frame in &for_all {
@@ -136,22 +144,50 @@ fn questions_for_a_known_address_are_not_flooded() {
                 "{to_owner}: a message for everybody"
             );
         }
-        assert_eq!(handle(&mut fixture, &request), Treatment::Answered, "{to_owner}");
+        assert_eq!(
+            handle(&mut fixture, &request),
+            Treatment::Answered,
+            "{to_owner}"
+        );
         // The answer may be outdated, so the owner itself is asked next, and then everybody.
-        assert_eq!(handle(&mut fixture, &request), Treatment::ToOwner, "{to_owner}");
+        assert_eq!(
+            handle(&mut fixture, &request),
+            Treatment::ToOwner,
+            "{to_owner}"
+        );
         assert_ne!(owner().asked_ns, 0);
-        assert_eq!(handle(&mut fixture, &request), Treatment::Flooded, "{to_owner}");
+        assert_eq!(
+            handle(&mut fixture, &request),
+            Treatment::Flooded,
+            "{to_owner}"
+        );
         receive_from_owner(&mut fixture);
-        assert_eq!(handle(&mut fixture, &request), Treatment::Answered, "{to_owner}");
+        assert_eq!(
+            handle(&mut fixture, &request),
+            Treatment::Answered,
+            "{to_owner}"
+        );
 
         // The owner's MAC address is no longer known, or there is no route to its peer.
         receive_from_owner(&mut fixture);
         fixture.maps.set_mac(MacKey::new(REMOTE_MAC), None).unwrap();
-        assert_eq!(handle(&mut fixture, &request), Treatment::Flooded, "{to_owner}");
+        assert_eq!(
+            handle(&mut fixture, &request),
+            Treatment::Flooded,
+            "{to_owner}"
+        );
         fixture.set_remote_mac(REMOTE_MAC, 0x999);
-        assert_eq!(handle(&mut fixture, &request), Treatment::Flooded, "{to_owner}");
+        assert_eq!(
+            handle(&mut fixture, &request),
+            Treatment::Flooded,
+            "{to_owner}"
+        );
         fixture.set_remote_mac(REMOTE_MAC, THEIR_ID);
-        assert_eq!(handle(&mut fixture, &request), Treatment::Answered, "{to_owner}");
+        assert_eq!(
+            handle(&mut fixture, &request),
+            Treatment::Answered,
+            "{to_owner}"
+        );
     }
 }
 

@@ -16,7 +16,9 @@ pub(crate) fn arp_frame(src: [u8; 6], sender: [u8; 6], sender_ip: [u8; 4]) -> Ve
 /// Returns a frame with VLAN tags of VLAN 0, the outermost first.
 fn tagged(frame: &[u8], tags: &[u16]) -> Vec<u8> {
     let (addresses, packet) = frame.split_at(12);
-    let tags = tags.iter().flat_map(|tag| [tag.to_be_bytes(), [0, 0]].concat());
+    let tags = tags
+        .iter()
+        .flat_map(|tag| [tag.to_be_bytes(), [0, 0]].concat());
     addresses
         .iter()
         .copied()
@@ -44,7 +46,11 @@ fn frames_with_foreign_source_addresses_are_dropped() {
     spoofed_ip[14 + 12..14 + 16].copy_from_slice(&[10, 32, 0, 2]);
     let table: [(&str, Vec<u8>, Option<&str>); 9] = [
         ("its own", ipv4_frame([0xff; 6], LOCAL_MAC, 60, true), None),
-        ("other IPv4 source", spoofed_ip.clone(), Some("drop_spoofed_ip")),
+        (
+            "other IPv4 source",
+            spoofed_ip.clone(),
+            Some("drop_spoofed_ip"),
+        ),
         (
             "other MAC",
             ipv4_frame([0xff; 6], spoofed_mac, 60, true),
@@ -119,7 +125,11 @@ fn frames_with_foreign_source_addresses_are_dropped() {
             tagged(&own, &[0x8100; 3]),
             Some("drop_spoofed_ip"),
         ),
-        ("a source with options", with_options, Some("drop_spoofed_ip")),
+        (
+            "a source with options",
+            with_options,
+            Some("drop_spoofed_ip"),
+        ),
         ("a fragment", fragment, Some("drop_spoofed_ip")),
         // Newer kernels run no program on a truncated IPv4 header directly behind the Ethernet header: see
         // the end-to-end tests.
@@ -168,7 +178,11 @@ fn frames_with_foreign_source_addresses_are_dropped() {
     ] {
         fixture.maps.set_source(LO, source).unwrap();
         let verdict = if passes { OK } else { DROP };
-        assert_eq!(fixture.tc("weave_port", &spoofed_ip).0, verdict, "{source:?}");
+        assert_eq!(
+            fixture.tc("weave_port", &spoofed_ip).0,
+            verdict,
+            "{source:?}"
+        );
     }
 }
 
@@ -224,8 +238,10 @@ fn ipv6_packets_with_foreign_addresses_are_dropped() {
     const FOREIGN: &str = "fd00::2";
     let other_mac = [2, 0, 0, 0, 0, 9];
     let tcp = [0x5a; 20];
-    let solicitation = |source, target| ipv6_with(source, ICMPV6, &icmpv6(SOLICITATION, target, LOCAL_MAC));
-    let claim = |source, target| ipv6_with(source, ICMPV6, &icmpv6(ADVERTISEMENT, target, LOCAL_MAC));
+    let solicitation =
+        |source, target| ipv6_with(source, ICMPV6, &icmpv6(SOLICITATION, target, LOCAL_MAC));
+    let claim =
+        |source, target| ipv6_with(source, ICMPV6, &icmpv6(ADVERTISEMENT, target, LOCAL_MAC));
     let router = icmpv6(ROUTER_ADVERTISEMENT, FOREIGN, LOCAL_MAC);
     let echo = [128, 0, 0, 0, 0, 1, 0, 1];
     // Multicast listener report, behind the hop-by-hop option "router alert".
@@ -288,14 +304,22 @@ fn ipv6_packets_with_foreign_addresses_are_dropped() {
             ipv6_with("::", ICMPV6, &with_nonce),
             None,
         ),
-        ("the same for a foreign address", solicitation("::", FOREIGN), ip),
+        (
+            "the same for a foreign address",
+            solicitation("::", FOREIGN),
+            ip,
+        ),
         (
             "the same for the link-local address",
             solicitation("::", LOCAL),
             None,
         ),
         ("answer", claim(OWN, OWN), None),
-        ("answer about the link-local address", claim(LOCAL, LOCAL), None),
+        (
+            "answer about the link-local address",
+            claim(LOCAL, LOCAL),
+            None,
+        ),
         ("answer about a foreign address", claim(OWN, FOREIGN), ip),
         (
             "answer with a foreign MAC address",
@@ -312,7 +336,11 @@ fn ipv6_packets_with_foreign_addresses_are_dropped() {
             ipv6_with(OWN, ICMPV6, &icmpv6(ADVERTISEMENT, OWN, LOCAL_MAC)[..20]),
             ip,
         ),
-        ("listener report", ipv6_with(LOCAL, HOP_BY_HOP, &report), None),
+        (
+            "listener report",
+            ipv6_with(LOCAL, HOP_BY_HOP, &report),
+            None,
+        ),
         (
             "listener report without a source",
             ipv6_with("::", HOP_BY_HOP, &report),
@@ -323,11 +351,19 @@ fn ipv6_packets_with_foreign_addresses_are_dropped() {
             ipv6_with(
                 LOCAL,
                 ICMPV6,
-                &[&[ROUTER_SOLICITATION, 0, 0, 0, 0, 0, 0, 0, 1, 1][..], &LOCAL_MAC].concat(),
+                &[
+                    &[ROUTER_SOLICITATION, 0, 0, 0, 0, 0, 0, 0, 1, 1][..],
+                    &LOCAL_MAC,
+                ]
+                .concat(),
             ),
             None,
         ),
-        ("router advertisement", ipv6_with(LOCAL, ICMPV6, &router), ra),
+        (
+            "router advertisement",
+            ipv6_with(LOCAL, ICMPV6, &router),
+            ra,
+        ),
         (
             "redirect",
             ipv6_with(LOCAL, ICMPV6, &icmpv6(REDIRECT, FOREIGN, LOCAL_MAC)),
@@ -437,7 +473,8 @@ fn ipv6_packets_with_foreign_addresses_are_dropped() {
 fn each_address_of_a_long_ipv6_list_is_accepted() {
     let mut fixture = Fixture::new("spoof-long-list");
     // The link-local address takes the last entry.
-    let own = Vec::from_iter((1..weave_common::MAX_SOURCE_IPS).map(|number| format!("fd00::{number}")));
+    let own =
+        Vec::from_iter((1..weave_common::MAX_SOURCE_IPS).map(|number| format!("fd00::{number}")));
     let parsed = Vec::from_iter(own.iter().map(|ip| ip.parse().unwrap()));
     let source = datapath::source(LOCAL_MAC, &parsed, &[]);
     fixture.maps.set_source(LO, Some(source)).unwrap();

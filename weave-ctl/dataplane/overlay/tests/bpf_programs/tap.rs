@@ -15,8 +15,16 @@ fn frames_for_a_peer_on_sleeve_go_to_the_tap_unchanged() {
     for program in ["weave_port", "weave_vxlan_out"] {
         for frame in [&fits, &fragmentable, &arp] {
             let before = fixture.maps.counters().unwrap();
-            assert_eq!(fixture.tc(program, frame), (REDIRECT, frame.clone()), "{program}");
-            assert_eq!(fixture.counted_since(&before), [("to_sleeve", 1)], "{program}");
+            assert_eq!(
+                fixture.tc(program, frame),
+                (REDIRECT, frame.clone()),
+                "{program}"
+            );
+            assert_eq!(
+                fixture.counted_since(&before),
+                [("to_sleeve", 1)],
+                "{program}"
+            );
             assert_eq!(
                 fixture.priority(program, frame),
                 (REDIRECT, THEIR_ID << 12 | OUR_ID),
@@ -97,13 +105,20 @@ fn verdicts_for_frames_from_the_bridge_to_the_tap() {
     ];
     for (what, frame, verdict, counter) in table {
         let before = fixture.maps.counters().unwrap();
-        assert_eq!(fixture.tc("weave_sleeve_out", &frame), (verdict, frame), "{what}");
+        assert_eq!(
+            fixture.tc("weave_sleeve_out", &frame),
+            (verdict, frame),
+            "{what}"
+        );
         let counted: Vec<_> = fixture.counted_since(&before);
         let expected = Some((counter, 1)).filter(|(name, _)| !name.is_empty());
         assert_eq!(counted, Vec::from_iter(expected), "{what}");
     }
     let config = fixture.maps.config().unwrap();
-    fixture.maps.set_config(Config { flags: 0, ..config }).unwrap();
+    fixture
+        .maps
+        .set_config(Config { flags: 0, ..config })
+        .unwrap();
     assert_eq!(fixture.tc("weave_sleeve_out", &frame).0, DROP, "stopped");
 }
 

@@ -35,11 +35,19 @@ fn packets_too_long_for_the_path_get_an_icmp_error() {
     assert_eq!(out[34..36], [3, 4], "fragmentation needed");
     assert_eq!(out[38..42], [0, 0, 5, 0x88], "MTU 1416");
     assert_eq!(checksum(&out[34..]), 0);
-    assert_eq!(out[42..], frame[14..110], "header and the start of its payload");
+    assert_eq!(
+        out[42..],
+        frame[14..110],
+        "header and the start of its payload"
+    );
 
     let frame = ipv6_frame(REMOTE_MAC, LOCAL_MAC, 1417);
     let (verdict, out) = fixture.tc("weave_port", &frame);
-    assert_eq!((verdict, out[54], out[55]), (REDIRECT, 2, 0), "packet too big");
+    assert_eq!(
+        (verdict, out[54], out[55]),
+        (REDIRECT, 2, 0),
+        "packet too big"
+    );
     assert_eq!(out[58..62], [0, 0, 5, 0x88]);
     let pseudo = [&out[22..54], &[0, 0, 0, 104, 0, 0, 0, 58], &out[54..]].concat();
     assert_eq!(checksum(&pseudo), 0);
@@ -92,7 +100,13 @@ fn packets_exceeding_an_mtu_unknown_to_the_kernel_go_to_userspace() {
             REDIRECT,
             "to_sleeve",
         ),
-        ("by the bridge", "weave_vxlan_out", fits.clone(), OK, "bridge_out"),
+        (
+            "by the bridge",
+            "weave_vxlan_out",
+            fits.clone(),
+            OK,
+            "bridge_out",
+        ),
         (
             "with DF from the bridge: to userspace",
             "weave_vxlan_out",
@@ -107,7 +121,13 @@ fn packets_exceeding_an_mtu_unknown_to_the_kernel_go_to_userspace() {
             REDIRECT,
             "to_sleeve",
         ),
-        ("relayed", "weave_underlay", relayed(&fits), REDIRECT, "relay"),
+        (
+            "relayed",
+            "weave_underlay",
+            relayed(&fits),
+            REDIRECT,
+            "relay",
+        ),
         (
             "by way of the VXLAN device",
             "weave_underlay",

@@ -60,7 +60,9 @@ impl PortRules {
     async fn update(&self, ports: &Ports) {
         match self.nl.links().await {
             Ok(links) => self.install_for(&links, ports).await,
-            Err(error) => tracing::warn!(%error, "the firewall rules for weave's ports were not updated"),
+            Err(error) => {
+                tracing::warn!(%error, "the firewall rules for weave's ports were not updated")
+            }
         }
     }
 

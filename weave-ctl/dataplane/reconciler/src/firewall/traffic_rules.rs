@@ -123,7 +123,10 @@ const REPAIRED: &str = "the firewall rules that admit container traffic had been
 impl State {
     /// Installs missing rules. Returns whether another program had changed existing ones.
     async fn update(&mut self, nl: &Netlink, backends: Backends) -> Result<bool, NetError> {
-        let chains = self.chains.reconcile(nl.ns(), &self.traffic, backends).await;
+        let chains = self
+            .chains
+            .reconcile(nl.ns(), &self.traffic, backends)
+            .await;
         if backends == Backends::Legacy {
             return chains;
         }

@@ -33,7 +33,11 @@ pub(super) struct Container<'a> {
 }
 
 /// Returns the containers behind the ports with these interface indices. Those that have ended are left out.
-pub(super) async fn containers<'a>(nl: &Netlink, world: &'a World, ports: Vec<u32>) -> Vec<Container<'a>> {
+pub(super) async fn containers<'a>(
+    nl: &Netlink,
+    world: &'a World,
+    ports: Vec<u32>,
+) -> Vec<Container<'a>> {
     let mut namespaces = weave_linux::namespaces::Finder::default();
     let mut found = Vec::new();
     for ifindex in ports {
@@ -48,7 +52,10 @@ pub(super) async fn containers<'a>(nl: &Netlink, world: &'a World, ports: Vec<u3
 }
 
 /// Returns the flows that connection tracking knows in a namespace, if `is_wanted`.
-async fn flows(ns: Option<&Netns>, is_wanted: impl Fn(&Flow) -> bool + Send + 'static) -> Vec<Flow> {
+async fn flows(
+    ns: Option<&Netns>,
+    is_wanted: impl Fn(&Flow) -> bool + Send + 'static,
+) -> Vec<Flow> {
     let Some(ns) = ns else { return Vec::new() };
     let listed = conntrack::list(ns, is_wanted).await;
     if let Err(error) = &listed {
@@ -104,9 +111,9 @@ pub(super) async fn track_existing(
                 .partition(|one| one.is_accepted);
             if container.port.secondary.is_some() {
                 block_in_place(|| {
-                    opened
-                        .iter()
-                        .try_for_each(|one| enforcer.track_opened(container.ifindex, one.local, one.remote))
+                    opened.iter().try_for_each(|one| {
+                        enforcer.track_opened(container.ifindex, one.local, one.remote)
+                    })
                 })?;
             }
             let flows = tracked
@@ -144,11 +151,15 @@ pub(super) async fn end_forbidden(
     let translations = Translations::of(host).await;
     let mut forbidden = BTreeSet::new();
     for container in containers {
-        container.end_forbidden(enforcer, worlds, &translations).await;
+        container
+            .end_forbidden(enforcer, worlds, &translations)
+            .await;
         // Answers from a Service pass as long as connection tracking has the flow, even if no socket is connected.
         let denies = denies(worlds[1], &enforcer.names, container.ifindex);
         for (&(protocol, ends), &(_, remote)) in &translations.0 {
-            if protocol == UDP && container.port.addresses.contains(&ends.0.ip()) && denies(UDP, None, remote)
+            if protocol == UDP
+                && container.port.addresses.contains(&ends.0.ip())
+                && denies(UDP, None, remote)
             {
                 forbidden.insert(ends);
             }
@@ -171,7 +182,9 @@ impl Container<'_> {
     pub(super) async fn connections(&self, limit: usize) -> std::io::Result<Vec<Connection>> {
         let list = move || {
             if connections::count() > limit {
-                return Err(std::io::Error::other(format!("it has more than {limit} sockets")));
+                return Err(std::io::Error::other(format!(
+                    "it has more than {limit} sockets"
+                )));
             }
             connections::list()
         };
@@ -197,7 +210,12 @@ impl Container<'_> {
         workload.map_or_else(|| "a container".to_owned(), ToString::to_string)
     }
 
-    async fn end_forbidden(&self, enforcer: &mut Enforcer, worlds: [&Arc<World>; 2], host: &Translations) {
+    async fn end_forbidden(
+        &self,
+        enforcer: &mut Enforcer,
+        worlds: [&Arc<World>; 2],
+        host: &Translations,
+    ) {
         let ended = async {
             let mut all = self.connections(MAX_SOCKETS).await?;
             block_in_place(|| {
@@ -217,7 +235,9 @@ impl Container<'_> {
                     let _ = enforcer.permit_reset(self.ifindex, one.local, one.remote);
                 }
             });
-            let aborted = self.ns.run(move || connections::abort(&all).map(|()| all.len()));
+            let aborted = self
+                .ns
+                .run(move || connections::abort(&all).map(|()| all.len()));
             aborted.await.map_err(std::io::Error::other)?
         };
         let name = self.name();
@@ -233,11 +253,15 @@ impl Container<'_> {
 
 /// Returns a predicate: whether the rules of a port would keep a connection from beginning. It takes the protocol,
 /// the local port if the container has accepted the connection, and the other end.
-fn denies(world: &World, names: &Names, ifindex: u32) -> impl Fn(u8, Option<u16>, SocketAddr) -> bool {
+fn denies(
+    world: &World,
+    names: &Names,
+    ifindex: u32,
+) -> impl Fn(u8, Option<u16>, SocketAddr) -> bool {
     let port = world.ports.get(&ifindex);
     let workload = port.and_then(|port| port.workload.as_deref());
-    let sets =
-        workload.map(|workload| Direction::BOTH.map(|direction| RuleSet::new(world, workload, direction)));
+    let sets = workload
+        .map(|workload| Direction::BOTH.map(|direction| RuleSet::new(world, workload, direction)));
     move |protocol, accepted_at, remote| {
         let Some([ingress, egress]) = &sets else {
             return false;

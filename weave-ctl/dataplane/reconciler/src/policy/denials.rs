@@ -35,7 +35,11 @@ impl RecentDenials {
     /// Takes room in the log for a denial at the port with this interface index. Returns `false` if the port has had its share.
     fn reserve_log_line(&mut self, now: Instant, ifindex: u32) -> bool {
         self.logged.retain(|(at, _)| now < *at + LOG_PERIOD);
-        let own = self.logged.iter().filter(|(_, port)| *port == ifindex).count();
+        let own = self
+            .logged
+            .iter()
+            .filter(|(_, port)| *port == ifindex)
+            .count();
         let has_room = own < MAX_LOGGED - self.logged.len();
         if has_room {
             self.logged.push_back((now, ifindex));
@@ -70,7 +74,10 @@ impl Kernel {
 
     async fn read_usage(&self) -> PolicyUsage {
         let state = self.state.lock().await;
-        let Some(Enforcer { counters, flows, .. }) = &state.enforcer else {
+        let Some(Enforcer {
+            counters, flows, ..
+        }) = &state.enforcer
+        else {
             return PolicyUsage::default();
         };
         let mut denied = Vec::new();
@@ -79,7 +86,10 @@ impl Kernel {
                 denied.push(state.rule(rule, packets));
             }
         }
-        let blocked = counters.blocked().into_iter().filter(|(_, count)| *count > 0);
+        let blocked = counters
+            .blocked()
+            .into_iter()
+            .filter(|(_, count)| *count > 0);
         let blocked = blocked.map(|(index, count)| {
             let port = Port::from_index(index);
             (protocol_name(port.protocol), port.number, count)
@@ -107,7 +117,9 @@ impl State {
             None => "other rules",
         };
         DeniedPackets {
-            document: name.map(|name| name.document.to_string()).unwrap_or_default(),
+            document: name
+                .map(|name| name.document.to_string())
+                .unwrap_or_default(),
             rule: rule.to_owned(),
             audit: name.is_some_and(|name| name.is_audit),
             packets,

@@ -35,9 +35,12 @@ pub(crate) async fn watch(dir: PathBuf, node: NodeHandle) {
     loop {
         let dir = dir.clone();
         let before = published.clone();
-        if let Ok(Some((listing, contents))) = spawn_blocking(move || changes(&dir, before.as_ref())).await {
+        if let Ok(Some((listing, contents))) =
+            spawn_blocking(move || changes(&dir, before.as_ref())).await
+        {
             published = Some(listing);
-            node.tell(Input::Policy(PolicyInput::Directory(contents))).await;
+            node.tell(Input::Policy(PolicyInput::Directory(contents)))
+                .await;
         }
         // Most hosts have no such directory.
         let is_missing = matches!(published, Some(Err((io::ErrorKind::NotFound, _))));
@@ -67,7 +70,10 @@ fn changes(dir: &Path, before: Option<&Listing>) -> Option<(Listing, Directory)>
 
 fn list(dir: &Path) -> Listing {
     let failed = |error: io::Error| {
-        let why = format!("cannot read the policy directory {}: {error}", dir.display());
+        let why = format!(
+            "cannot read the policy directory {}: {error}",
+            dir.display()
+        );
         (error.kind(), why)
     };
     check_trusted(dir).map_err(failed)?;
@@ -100,18 +106,27 @@ fn read(dir: &Path, listing: &Listing) -> Directory {
         let text = state
             .ok_or(io::Error::other("it is not a file"))
             .and_then(|_| check_trusted(path.as_ref()))
-            .and_then(|()| io::read_to_string(std::fs::File::open(&path)?.take(yaml::MAX_FILE as u64 + 1)));
+            .and_then(|()| {
+                io::read_to_string(std::fs::File::open(&path)?.take(yaml::MAX_FILE as u64 + 1))
+            });
         let documents = text
             .map_err(|error| format!("cannot read {path}: {error}"))
             .and_then(|text| {
                 let documents = yaml::parse(&path, &text)?;
-                if let Some((id, other)) = documents.iter().find_map(|one| owners.get_key_value(&one.id)) {
-                    return Err(format!("{path}: {id} is also in {other}: rename or remove one"));
+                if let Some((id, other)) = documents
+                    .iter()
+                    .find_map(|one| owners.get_key_value(&one.id))
+                {
+                    return Err(format!(
+                        "{path}: {id} is also in {other}: rename or remove one"
+                    ));
                 }
                 Ok(documents)
             });
         match &documents {
-            Ok(documents) => owners.extend(documents.iter().map(|document| (document.id.clone(), name))),
+            Ok(documents) => {
+                owners.extend(documents.iter().map(|document| (document.id.clone(), name)))
+            }
             Err(why) => problems.push(why.clone()),
         }
         files.insert(name.clone(), documents.ok());

@@ -88,7 +88,11 @@ impl Guards {
     }
 
     /// Returns the guards to write, and with `None` those to remove.
-    fn changes(&self, world: &World, interfaces: &BTreeMap<i32, Interfaces>) -> BTreeMap<i32, Option<Entry>> {
+    fn changes(
+        &self,
+        world: &World,
+        interfaces: &BTreeMap<i32, Interfaces>,
+    ) -> BTreeMap<i32, Option<Entry>> {
         let mut removed = BTreeMap::from_iter(self.0.keys().map(|nsid| (*nsid, None)));
         let mut wanted = BTreeMap::new();
         for (&ifindex, port) in &world.ports {
@@ -113,7 +117,13 @@ impl Guards {
                 is_sandbox,
                 limits_lookups: world.limits_lookups(ifindex),
             };
-            wanted.insert(nsid, Some(Entry { port: ifindex, guard }));
+            wanted.insert(
+                nsid,
+                Some(Entry {
+                    port: ifindex,
+                    guard,
+                }),
+            );
         }
         wanted.retain(|nsid, entry| self.0.get(nsid) != Some(entry));
         wanted.extend(removed);

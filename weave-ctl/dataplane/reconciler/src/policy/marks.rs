@@ -19,7 +19,8 @@ pub(super) struct Marks(BTreeMap<u32, bool>);
 impl Marks {
     /// Follows a snapshot. A port with unknown labels keeps what it has.
     pub(super) async fn update(&mut self, nl: &Netlink, world: &World) -> Result<(), NetError> {
-        self.0.retain(|ifindex, _| world.ports.contains_key(ifindex));
+        self.0
+            .retain(|ifindex, _| world.ports.contains_key(ifindex));
         for (&ifindex, port) in &world.ports {
             let is_restricted = world.restricts_port(ifindex);
             if port.workload.is_none() || self.0.get(&ifindex) == Some(&is_restricted) {
@@ -50,7 +51,10 @@ pub(crate) async fn close_if_rules_are_lost(
         return Ok(());
     }
     let links = nl.links().await?;
-    if !links.iter().any(|link| link.marks.contains(&Mark::Restricted)) {
+    if !links
+        .iter()
+        .any(|link| link.marks.contains(&Mark::Restricted))
+    {
         return Ok(());
     }
     tracing::warn!(

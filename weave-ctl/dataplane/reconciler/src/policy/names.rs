@@ -20,7 +20,11 @@ const MAX_SWEPT_SOCKETS: usize = 8192;
 
 /// Removes the outside names that lead to this host or to a neighbour on Docker's bridges. Only the routes tell: one of the type
 /// `local` gives the host addresses that no interface has, and a bridge can have a public subnet.
-pub async fn without_this_host(nl: &Netlink, world: &World, resolved: &[Resolution]) -> Vec<Resolution> {
+pub async fn without_this_host(
+    nl: &Netlink,
+    world: &World,
+    resolved: &[Resolution],
+) -> Vec<Resolution> {
     let secondary = world.ports.values().flat_map(|port| &port.secondary);
     let bridges = BTreeSet::from_iter(secondary.filter_map(|port| port.bridge.as_deref()));
     let mut kept = Vec::new();
@@ -42,7 +46,9 @@ impl Kernel {
     /// Adds the names by which this host's containers may reach addresses now to a snapshot, for explanations.
     pub async fn add_resolutions(&self, world: &mut World) {
         let state = self.state.lock().await;
-        let Some(enforcer) = &state.enforcer else { return };
+        let Some(enforcer) = &state.enforcer else {
+            return;
+        };
         for (ifindex, port) in &state.world.ports {
             for resolution in enforcer.names.of_port(*ifindex) {
                 for own in &port.addresses {
@@ -94,7 +100,8 @@ impl State {
             if self.tables.ports.contains_key(ifindex) {
                 continue;
             }
-            let outside = Vec::from_iter(enforcer.names.of_port(*ifindex).filter(|one| !one.is_local));
+            let outside =
+                Vec::from_iter(enforcer.names.of_port(*ifindex).filter(|one| !one.is_local));
             if let Some(own) = port.addresses.first()
                 && !outside.is_empty()
             {
@@ -113,8 +120,9 @@ impl State {
         tables: &Tables,
     ) -> anyhow::Result<()> {
         let Some(dns) = &self.dns else { return Ok(()) };
-        let rules_in =
-            |world: &World, ifindex| world.name_rules(world.ports.get(ifindex)?.workload.as_deref()?);
+        let rules_in = |world: &World, ifindex| {
+            world.name_rules(world.ports.get(ifindex)?.workload.as_deref()?)
+        };
         let has_changed = world.may_forbid_more_than(&self.world);
         for ifindex in world.ports.keys() {
             let is_new = !self.tables.ports.contains_key(ifindex);
@@ -181,10 +189,20 @@ async fn sweep(
     for ifindex in ports {
         let flows = block_in_place(|| enforcer.flows.destinations(ifindex));
         let mut used = BTreeMap::from_iter(flows.into_iter().map(|address| (address, Use::Flow)));
-        if let Some(container) = containers.iter().find(|container| container.ifindex == ifindex) {
+        if let Some(container) = containers
+            .iter()
+            .find(|container| container.ifindex == ifindex)
+        {
             // Without its sockets, the container's flows still show what it has used lately.
-            let sockets = container.connections(MAX_SWEPT_SOCKETS).await.unwrap_or_default();
-            used.extend(sockets.iter().map(|socket| (socket.remote.ip(), Use::Socket)));
+            let sockets = container
+                .connections(MAX_SWEPT_SOCKETS)
+                .await
+                .unwrap_or_default();
+            used.extend(
+                sockets
+                    .iter()
+                    .map(|socket| (socket.remote.ip(), Use::Socket)),
+            );
         }
         block_in_place(|| enforcer.names.sweep(rules, ifindex, &used))?;
     }

@@ -79,8 +79,14 @@ mod tests {
                 }
                 .verdict()
             };
-            assert_eq!(verdict(false, false) == Verdict::Open, both == [Some(false); 2]);
-            assert_eq!(verdict(true, false) != Verdict::Open, both.contains(&Some(true)));
+            assert_eq!(
+                verdict(false, false) == Verdict::Open,
+                both == [Some(false); 2]
+            );
+            assert_eq!(
+                verdict(true, false) != Verdict::Open,
+                both.contains(&Some(true))
+            );
             assert_eq!(verdict(false, true), Verdict::Leave);
         }
     }

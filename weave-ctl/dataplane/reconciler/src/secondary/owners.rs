@@ -34,7 +34,8 @@ impl<'a> Owners<'a> {
         let mut ports = Vec::new();
 
         for link in links {
-            let (Some((_, secondary)), Some(identity)) = (found.ports.get(&link.index), link.identity())
+            let (Some((_, secondary)), Some(identity)) =
+                (found.ports.get(&link.index), link.identity())
             else {
                 continue;
             };
@@ -49,7 +50,10 @@ impl<'a> Owners<'a> {
                 link,
                 addresses: identity.addrs,
                 is_on_gateway_bridge: secondary.bridge.as_deref() == Some(gwbridge::NAME),
-                is_podman_exit: secondary.bridge.as_deref().is_some_and(is_routed_podman_bridge),
+                is_podman_exit: secondary
+                    .bridge
+                    .as_deref()
+                    .is_some_and(is_routed_podman_bridge),
                 weave_ports: siblings
                     .filter_map(|port| Some((port.index, port.identity()?)))
                     .collect(),
@@ -86,7 +90,9 @@ impl<'a> Owners<'a> {
 
 impl OwnedPort<'_> {
     fn weave_addresses(&self) -> impl Iterator<Item = &IpAddr> {
-        self.weave_ports.values().flat_map(|identity| &identity.addrs)
+        self.weave_ports
+            .values()
+            .flat_map(|identity| &identity.addrs)
     }
 
     /// Returns whether the container has been allowed networks of further sources.

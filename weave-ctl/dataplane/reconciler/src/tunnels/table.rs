@@ -44,7 +44,10 @@ pub(crate) type Selector = (SocketAddr, u16);
 
 /// Returns what selects the tunnel of an encrypted next hop.
 pub(crate) fn selector_of(hop: &NextHop) -> Selector {
-    (SocketAddr::new(ip_addr(hop.remote_ip), hop.port), hop.tunnel)
+    (
+        SocketAddr::new(ip_addr(hop.remote_ip), hop.port),
+        hop.tunnel,
+    )
 }
 
 /// Identity of a tunnel's peer, as far as the kernel records it.
@@ -149,11 +152,15 @@ impl Table {
         }
         let mut tunnels = BTreeMap::new();
         for state in states {
-            entry(&mut tunnels, (state.remote, state.slot)).states.push(state);
+            entry(&mut tunnels, (state.remote, state.slot))
+                .states
+                .push(state);
         }
         for (policy, spi) in policies {
             if let Packets::Out { slot, lane } = policy.packets {
-                entry(&mut tunnels, (policy.remote, slot)).spis.insert(lane, spi);
+                entry(&mut tunnels, (policy.remote, slot))
+                    .spis
+                    .insert(lane, spi);
             } else {
                 // An empty tunnel sees to it that such a policy is deleted if no other needs it.
                 entry(&mut tunnels, (policy.remote, 0));
@@ -167,7 +174,10 @@ impl Table {
 
     /// Returns a slot that no tunnel to `remote` has. Slots take turns, so that a stale next hop finds its own empty.
     pub(super) fn assign_slot(&mut self, remote: SocketAddr) -> Option<u16> {
-        let to_remote = self.tunnels.iter().filter(|tunnel| tunnel.selector.0 == remote);
+        let to_remote = self
+            .tunnels
+            .iter()
+            .filter(|tunnel| tunnel.selector.0 == remote);
         let taken: BTreeSet<u16> = to_remote.map(|tunnel| tunnel.selector.1).collect();
         let mut slots = (self.last_slot + 1..SLOTS).chain(1..=self.last_slot);
         self.last_slot = slots.find(|slot| !taken.contains(slot))?;
@@ -187,7 +197,10 @@ impl Table {
     /// Records that only the tunnel of `owner` sends in a slot.
     pub(super) fn take_over(&mut self, now: Now, selector: Selector, owner: Owner) {
         for tunnel in &mut self.tunnels {
-            if tunnel.selector == selector && tunnel.owner() != Some(owner) && !tunnel.spis.is_empty() {
+            if tunnel.selector == selector
+                && tunnel.owner() != Some(owner)
+                && !tunnel.spis.is_empty()
+            {
                 tunnel.spis.clear();
                 tunnel.needed_at = now;
             }
@@ -206,7 +219,10 @@ impl Table {
 
     /// Removes the closed tunnels that none of `hops` has needed within `grace`.
     pub(super) fn expire(&mut self, now: Now, hops: &BTreeSet<Selector>, grace: Duration) {
-        let closed = self.tunnels.iter().filter(|tunnel| tunnel.session.is_none());
+        let closed = self
+            .tunnels
+            .iter()
+            .filter(|tunnel| tunnel.session.is_none());
         let retained: BTreeMap<Peer, Now> = closed
             .filter(|tunnel| tunnel.is_used(hops))
             .map(|tunnel| (tunnel.peer(), tunnel.closed_at))
@@ -270,7 +286,11 @@ mod tests {
     }
 
     fn slots(table: &Table) -> Vec<u16> {
-        table.tunnels.iter().map(|tunnel| tunnel.selector.1).collect()
+        table
+            .tunnels
+            .iter()
+            .map(|tunnel| tunnel.selector.1)
+            .collect()
     }
 
     #[test]
@@ -305,10 +325,16 @@ mod tests {
 
     #[test]
     fn slots_in_use_are_not_assigned_and_unused_tunnels_are_limited() {
-        assert_eq!(adopted(&[(1, 7), (SLOTS - 1, 7)]).assign_slot(REMOTE), Some(2));
+        assert_eq!(
+            adopted(&[(1, 7), (SLOTS - 1, 7)]).assign_slot(REMOTE),
+            Some(2)
+        );
         let mut full = adopted(&Vec::from_iter((1..SLOTS).map(|slot| (slot, 7))));
         assert_eq!(full.assign_slot(REMOTE), None);
-        assert_eq!(full.assign_slot((Ipv4Addr::LOCALHOST, 6784).into()), Some(1));
+        assert_eq!(
+            full.assign_slot((Ipv4Addr::LOCALHOST, 6784).into()),
+            Some(1)
+        );
         full.expire(Now::ZERO, &[(REMOTE, 1)].into(), GRACE);
         assert_eq!(slots(&full).len(), 1 + MAX_UNUSED);
         assert_eq!(slots(&full)[0], 1);

@@ -161,7 +161,8 @@ impl Endpoint {
         let route = self.route(from, id);
         let period = self.started.elapsed().as_secs() / COOKIE_PERIOD.as_secs();
         let cookie_in = |period: u64| self.sign(&format!("cookie {period} {from} {id}"));
-        let is_valid = |cookie| cookie == cookie_in(period) || cookie == cookie_in(period.saturating_sub(1));
+        let is_valid =
+            |cookie| cookie == cookie_in(period) || cookie == cookie_in(period.saturating_sub(1));
         match body {
             Body::Hello => route.send(&Body::Cookie(cookie_in(period))),
             Body::Open(cookie, _) if is_valid(cookie) => self.add_incoming(route, body),
@@ -180,12 +181,19 @@ impl Endpoint {
         let _ = sender.try_send(first);
         self.streams().insert((route.remote, route.id), sender);
         let registration = Registration(route);
-        slot.send(Incoming { registration, queue });
+        slot.send(Incoming {
+            registration,
+            queue,
+        });
     }
 
     fn route(self: &Arc<Self>, remote: SocketAddr, id: u64) -> Route {
         let endpoint = Arc::clone(self);
-        Route { endpoint, remote, id }
+        Route {
+            endpoint,
+            remote,
+            id,
+        }
     }
 
     fn sign(&self, text: &str) -> u64 {

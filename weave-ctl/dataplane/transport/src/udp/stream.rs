@@ -132,7 +132,11 @@ struct Task {
 
 impl Task {
     /// Runs until the stream is dropped, is reset or times out.
-    async fn run(mut self, mut queue: mpsc::Receiver<Body>, pipe: &mut DuplexStream) -> io::Result<()> {
+    async fn run(
+        mut self,
+        mut queue: mpsc::Receiver<Body>,
+        pipe: &mut DuplexStream,
+    ) -> io::Result<()> {
         let (mut reader, mut writer) = tokio::io::split(pipe);
         let mut outgoing = vec![0; PIPE];
         loop {

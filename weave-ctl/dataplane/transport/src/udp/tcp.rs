@@ -72,7 +72,8 @@ impl Tcp {
             received: received.map(with_ip_header),
             sent: Vec::new(),
         };
-        self.interface.poll(clock(now), &mut wire, &mut self.sockets);
+        self.interface
+            .poll(clock(now), &mut wire, &mut self.sockets);
         wire.sent
     }
 

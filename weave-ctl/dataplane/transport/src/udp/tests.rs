@@ -35,7 +35,11 @@ impl Network {
             if noise(sent.len()) % 100 >= network.loss_percent.load(Ordering::Relaxed)
                 && let Some(receiver) = network.hosts.lock().unwrap().get(&to)
             {
-                let _ = wire.send((Instant::now() + LATENCY, Arc::clone(receiver), datagram.to_vec()));
+                let _ = wire.send((
+                    Instant::now() + LATENCY,
+                    Arc::clone(receiver),
+                    datagram.to_vec(),
+                ));
             }
         };
         let (endpoint, incoming) = Endpoint::new([host; 32], Box::new(send));
@@ -95,7 +99,12 @@ async fn bytes_pass_both_ways_in_small_datagrams_despite_loss() {
         let started = Instant::now();
         tokio::join!(exchange(&mut one), exchange(&mut two));
         println!("{percent} % loss: {:?}", started.elapsed());
-        assert!(network.take_sent().iter().all(|datagram| datagram.len() <= 1200));
+        assert!(
+            network
+                .take_sent()
+                .iter()
+                .all(|datagram| datagram.len() <= 1200)
+        );
     }
 }
 
@@ -129,7 +138,11 @@ async fn an_idle_stream_is_cheap_and_a_dead_one_times_out() {
         two.write_all(&heartbeat).await.unwrap();
         one.read_exact(&mut heartbeat).await.unwrap();
         two.read_exact(&mut heartbeat).await.unwrap();
-        assert!(timeout(Duration::from_secs(30), one.read_u8()).await.is_err());
+        assert!(
+            timeout(Duration::from_secs(30), one.read_u8())
+                .await
+                .is_err()
+        );
     }
     let bytes: usize = network
         .take_sent()

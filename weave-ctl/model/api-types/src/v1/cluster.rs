@@ -314,7 +314,12 @@ impl fmt::Display for HostGrants {
         if self.projects.is_empty() {
             writeln!(f, "{} may run any project.", self.nickname)?;
         } else {
-            writeln!(f, "{} is limited to: {}", self.nickname, self.projects.join(", "))?;
+            writeln!(
+                f,
+                "{} is limited to: {}",
+                self.nickname,
+                self.projects.join(", ")
+            )?;
         }
         writeln!(f, "Grants: {}", self.grants)?;
         for network in &self.refused_networks {
@@ -438,7 +443,10 @@ pub struct PasswordFinished {
 impl fmt::Display for PasswordFinished {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if self.changed {
-            writeln!(f, "The previous password is no longer accepted on this host.")
+            writeln!(
+                f,
+                "The previous password is no longer accepted on this host."
+            )
         } else {
             writeln!(f, "No password change is in progress on this host.")
         }

@@ -88,7 +88,10 @@ impl fmt::Display for ServiceList {
         let listen_widths = self.services.iter().map(|service| service.listen.len());
         let listen_width = listen_widths.max().unwrap_or(0);
         let targets = self.services.iter().flat_map(|service| &service.targets);
-        let target_width = targets.map(|target| target.title().len()).max().unwrap_or(0);
+        let target_width = targets
+            .map(|target| target.title().len())
+            .max()
+            .unwrap_or(0);
         for service in &self.services {
             let start = format!("{:6} {:listen_width$}", service.kind, service.listen);
             for target in &service.targets {
@@ -116,6 +119,9 @@ fn state(target: &TargetStatus) -> String {
     match &target.down {
         Some(why) => format!("down: {why}"),
         None if protocols.is_empty() => format!("{state}, sees this host's address"),
-        None => format!("{state}, sees the client's address ({})", protocols.join(", ")),
+        None => format!(
+            "{state}, sees the client's address ({})",
+            protocols.join(", ")
+        ),
     }
 }

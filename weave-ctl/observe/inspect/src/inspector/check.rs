@@ -36,7 +36,8 @@ impl Inspector {
         };
         if let Some(Outcome::Failed(why)) = &outcome {
             // This host's DNS servers may give another answer than the source's.
-            if request.from_host.is_some() || explain::addresses(&view.world, &request.to).is_err() {
+            if request.from_host.is_some() || explain::addresses(&view.world, &request.to).is_err()
+            {
                 return Err(RequestError::bad(format!(
                     "the source's host gave no verdict on {}: {why}",
                     request.to
@@ -53,7 +54,11 @@ impl Inspector {
     }
 
     /// Returns the question for the host of the source, if the verdict depends on something that only that host knows.
-    fn question_for_sender(&self, view: &PolicyView, request: &CheckConnection) -> Option<RunProbe> {
+    fn question_for_sender(
+        &self,
+        view: &PolicyView,
+        request: &CheckConnection,
+    ) -> Option<RunProbe> {
         let world = &view.world;
         let address = *explain::addresses(world, &request.from).ok()?.first()?;
         let question = |peer| RunProbe {
@@ -74,8 +79,11 @@ impl Inspector {
                 .iter()
                 .any(|one| one.frontend == (*target, request.port.number).into())
         };
-        let is_container = targets.iter().any(|target| world.holders.contains_key(target));
-        if targets.iter().any(is_service) || is_container && !name_rules(world, address).has_names() {
+        let is_container = targets
+            .iter()
+            .any(|target| world.holders.contains_key(target));
+        if targets.iter().any(is_service) || is_container && !name_rules(world, address).has_names()
+        {
             return None;
         }
         Some(question(peer))
@@ -105,7 +113,9 @@ impl Inspector {
 
         let kernel = self.0.host.policy();
         kernel.add_resolutions(&mut world).await;
-        for resolution in &without_this_host(self.0.host.netlink(), &world, &lookup.resolutions).await {
+        for resolution in
+            &without_this_host(self.0.host.netlink(), &world, &lookup.resolutions).await
+        {
             world.assume_resolution(source, resolution);
         }
         let networks = with_containers(&self.0.node.networks(), &world);
@@ -115,12 +125,19 @@ impl Inspector {
             let question = (request.from.as_str(), target.as_str(), port);
             verdicts.push((
                 target,
-                kernel.check(&world, &networks, question, &forwarded).await?,
+                kernel
+                    .check(&world, &networks, question, &forwarded)
+                    .await?,
             ));
         }
         // A program may use any address of a name, so one denial decides.
-        let denied = verdicts.iter().filter(|(_, verdict)| verdict.denied).count();
-        let worst = verdicts.into_iter().min_by_key(|(_, verdict)| !verdict.denied);
+        let denied = verdicts
+            .iter()
+            .filter(|(_, verdict)| verdict.denied)
+            .count();
+        let worst = verdicts
+            .into_iter()
+            .min_by_key(|(_, verdict)| !verdict.denied);
         let (target, mut verdict) =
             worst.ok_or_else(|| RequestError::bad(PolicyError::NoContainer(request.to.clone())))?;
         if (1..targets.len()).contains(&denied) {
@@ -161,10 +178,17 @@ impl Inspector {
             return Ok(None);
         }
         let report = (self.0.report)(Detail::All).await?;
-        let mut connections = report.router.peers.iter().flat_map(|peer| &peer.connections);
+        let mut connections = report
+            .router
+            .peers
+            .iter()
+            .flat_map(|peer| &peer.connections);
         let found = connections.find(|one| {
             one.name != report.router.name
-                && one.address.parse().is_ok_and(|at: SocketAddr| at.ip() == target)
+                && one
+                    .address
+                    .parse()
+                    .is_ok_and(|at: SocketAddr| at.ip() == target)
         });
         let Some(host) = found else { return Ok(None) };
         // This host masquerades its containers.
@@ -245,7 +269,13 @@ fn seen_from_here(mut verdict: ConnectionVerdict, world: &World) -> ConnectionVe
 }
 
 /// Returns the verdict on a name that the source may not look up.
-fn refused(world: &World, source: IpAddr, name: &str, port: Port, refusal: &Refusal) -> ConnectionVerdict {
+fn refused(
+    world: &World,
+    source: IpAddr,
+    name: &str,
+    port: Port,
+    refusal: &Refusal,
+) -> ConnectionVerdict {
     let from = world
         .workload(source)
         .map(ToString::to_string)

@@ -58,7 +58,10 @@ impl Lookup {
         if let Some(side) = verdict.sides.first_mut().filter(|side| side.denied) {
             side.near_miss = self.hint.clone().or(side.near_miss.take());
         }
-        verdict.looked_up = self.resolutions.first().map(|resolution| resolution.name.clone());
+        verdict.looked_up = self
+            .resolutions
+            .first()
+            .map(|resolution| resolution.name.clone());
         if self.is_withheld && !verdict.denied {
             verdict.warnings.push(format!(
                 "{} may reach {}, but its label does not list the name {}",
@@ -116,14 +119,19 @@ impl Inspector {
             )
         };
         let local = in_cluster(&name);
-        let is_listed = rules.may_resolve(&name) || local.iter().any(|one| rules.may_resolve(&one.name));
+        let is_listed =
+            rules.may_resolve(&name) || local.iter().any(|one| rules.may_resolve(&one.name));
         let is_withheld = !is_listed && !local.is_empty();
         let fixed = Vec::from_iter(resolver.iter().flat_map(|own| own.fixed_addresses(to)));
         let texts = |addresses: &[IpAddr]| Vec::from_iter(addresses.iter().map(IpAddr::to_string));
         let mut resolutions = Vec::new();
         let targets = match known {
             Ok(targets) => {
-                let all = names.iter().take(MAX_NAMES).chain([to]).flat_map(in_cluster);
+                let all = names
+                    .iter()
+                    .take(MAX_NAMES)
+                    .chain([to])
+                    .flat_map(in_cluster);
                 resolutions.extend(all.filter(|one| targets.contains(&one.address)));
                 Ok(vec![to.clone()])
             }
@@ -154,7 +162,10 @@ impl Inspector {
             resolutions.clear();
             hint = Some(OTHER_DNS.to_owned());
         } else if local.is_empty() {
-            let mut addresses = targets.iter().flatten().filter_map(|target| target.parse().ok());
+            let mut addresses = targets
+                .iter()
+                .flatten()
+                .filter_map(|target| target.parse().ok());
             hint = addresses.find_map(|address| {
                 world.private_address_hint(source, &outside(address, &name), request.port.into())
             });
@@ -252,7 +263,12 @@ impl Inspector {
     }
 
     /// Returns the first name in a search domain that a sandbox tries for a short name, and that its label refuses.
-    fn unlisted_full_name(&self, resolver: &Resolver, rules: &NameRules, short: &str) -> Option<String> {
+    fn unlisted_full_name(
+        &self,
+        resolver: &Resolver,
+        rules: &NameRules,
+        short: &str,
+    ) -> Option<String> {
         let dns = self.0.dns.as_ref()?;
         let mut candidates = resolver.search.candidates(short).into_iter();
         candidates.find(|name| dns.is_outside(name) && !rules.may_resolve(name))
@@ -269,7 +285,9 @@ impl Inspector {
         };
         let networks = self.0.node.networks();
         let kernel = self.0.host.policy();
-        let verdict = kernel.check(world, &networks, (&from, &to, port), &[]).await;
+        let verdict = kernel
+            .check(world, &networks, (&from, &to, port), &[])
+            .await;
         verdict.is_ok_and(|verdict| !verdict.denied)
     }
 
@@ -285,7 +303,8 @@ impl Inspector {
 
     /// Returns whether WeaveDNS gets the queries of a container, as far as its settings are known.
     fn is_asked_by(&self, world: &World, resolver: Option<&Resolver>) -> bool {
-        let asks_us = |resolver: &Resolver| resolver.servers.iter().any(|server| is_ours(world, server));
+        let asks_us =
+            |resolver: &Resolver| resolver.servers.iter().any(|server| is_ours(world, server));
         self.0.dns.is_some() && resolver.is_none_or(asks_us)
     }
 

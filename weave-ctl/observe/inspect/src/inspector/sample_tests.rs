@@ -49,7 +49,10 @@ fn the_recorded_sample_of_queries_is_only_extended() {
             gateway: Some(address),
             is_weave: true,
         },
-        Outcome::Answered { micros: 1, bytes: 2 },
+        Outcome::Answered {
+            micros: 1,
+            bytes: 2,
+        },
         Outcome::Refused,
         Outcome::Silence { bytes: 2 },
         Outcome::Unreachable(text()),

@@ -16,8 +16,7 @@ use super::{Counted, Sender};
 use crate::messages::{End, FlowAggregate, Kind};
 
 const NO_RULE: &str = "no rule denies it now; the policy has changed, or one end had just started and its labels were not known yet";
-const EXPIRED: &str =
-    "no rule denies its name now; the policy has changed, or the client has used an address that has expired";
+const EXPIRED: &str = "no rule denies its name now; the policy has changed, or the client has used an address that has expired";
 
 /// Everything that gives addresses their names.
 pub(super) struct Naming<'a> {
@@ -62,7 +61,8 @@ impl Naming<'_> {
         let [world, _] = self.worlds;
         let by_name = |resolution: &Resolution| {
             let own = aggregate.rule.as_ref().and(self.own_address(counted));
-            let hint = own.and_then(|own| world.private_address_hint(own, resolution, counted.port()));
+            let hint =
+                own.and_then(|own| world.private_address_hint(own, resolution, counted.port()));
             FlowAggregate {
                 to: End {
                     address: (!world.accepts(resolution)).then_some(resolution.address),
@@ -117,10 +117,13 @@ impl Naming<'_> {
                 && world
                     .published_elsewhere
                     .contains_key(&(counted.remote(), counted.port()));
-        let is_dropped = is_judged_by_host && why.is_some() && !is_audit && counted.counts.accepted == 0;
+        let is_dropped =
+            is_judged_by_host && why.is_some() && !is_audit && counted.counts.accepted == 0;
         let (rule, near_miss) = match why {
             Some(ruling) => (Some(ruling.reason), ruling.near_miss),
-            None if counted.is_denied() && !counted.names.is_empty() => (Some(EXPIRED.to_owned()), None),
+            None if counted.is_denied() && !counted.names.is_empty() => {
+                (Some(EXPIRED.to_owned()), None)
+            }
             None => (counted.is_denied().then(|| NO_RULE.to_owned()), None),
         };
         let (from, mut to) = if counted.is_at_client() {
@@ -210,7 +213,11 @@ impl Naming<'_> {
             (None, None) => End::named(Kind::Container, &"(ended)"),
         };
         End {
-            address: if end.selector.is_empty() { address } else { None },
+            address: if end.selector.is_empty() {
+                address
+            } else {
+                None
+            },
             ..end
         }
     }
@@ -231,7 +238,9 @@ impl Naming<'_> {
             (None, None) => End::named(Kind::Outside, &address),
         };
         let needs_no_rule = counted.is_forwarded_query
-            || end.kind == Kind::Host && counted.is_at_client() && world.is_exempt(address, counted.port());
+            || end.kind == Kind::Host
+                && counted.is_at_client()
+                && world.is_exempt(address, counted.port());
         End {
             address: (end.selector.is_empty() && !needs_no_rule).then_some(address),
             ..end
@@ -247,8 +256,9 @@ impl Naming<'_> {
             .find(|world| world.ports.contains_key(&counted.key.ifindex))?;
         if let Some(service) = self.service(counted) {
             let mut backends = service.backends.iter();
-            return backends
-                .find_map(|(to, port)| explain::objection(world, Direction::Egress, [own, *to], *port));
+            return backends.find_map(|(to, port)| {
+                explain::objection(world, Direction::Egress, [own, *to], *port)
+            });
         }
         let ends = [own, counted.remote()];
         let direction = if counted.is_at_client() {

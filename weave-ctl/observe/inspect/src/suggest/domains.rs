@@ -24,13 +24,20 @@ impl End {
     }
 
     fn is_valid_domain(&self) -> bool {
-        self.kind == Kind::Domain && !self.name.contains('*') && self.name.parse::<DomainPattern>().is_ok()
+        self.kind == Kind::Domain
+            && !self.name.contains('*')
+            && self.name.parse::<DomainPattern>().is_ok()
     }
 }
 
 /// Returns the documents that let a service reach these ports, by domain name. A NetworkPolicy can't name domains, and
 /// overrules the tier `Baseline`. So they have the last priority of the tier `Admin`, where earlier Deny rules still win.
-pub(super) fn documents(name: &str, namespace: &str, selector: &Labels, domains: &Rules) -> Vec<String> {
+pub(super) fn documents(
+    name: &str,
+    namespace: &str,
+    selector: &Labels,
+    domains: &Rules,
+) -> Vec<String> {
     let mut by_port = BTreeMap::<Port, Vec<String>>::new();
     for (domain, ports) in domains {
         for port in ports {
@@ -76,10 +83,14 @@ pub(super) fn labels(subjects: &[&End], aggregates: &[FlowAggregate]) -> BTreeMa
         .iter()
         .filter(|one| !one.denied && one.answered && !one.is_only_probed())
     {
-        needed.entry(aggregate.from.folded()).or_default().push(aggregate);
+        needed
+            .entry(aggregate.from.folded())
+            .or_default()
+            .push(aggregate);
     }
-    needed
-        .retain(|client, all| subjects.contains(client) && all.iter().any(|one| one.to.kind == Kind::Domain));
+    needed.retain(|client, all| {
+        subjects.contains(client) && all.iter().any(|one| one.to.kind == Kind::Domain)
+    });
     let label = |(client, all): (End, Vec<&FlowAggregate>)| {
         let entries = BTreeSet::from_iter(all.into_iter().flat_map(entries));
         (client.to_string(), Vec::from_iter(entries).join(","))
@@ -95,7 +106,9 @@ fn entries(FlowAggregate { from, to, port, .. }: &FlowAggregate) -> Vec<String> 
         return destinations;
     }
     if to.kind == Kind::Container {
-        let is_compose = to.selector.contains_key(weave_policy::workload::COMPOSE_SERVICE);
+        let is_compose = to
+            .selector
+            .contains_key(weave_policy::workload::COMPOSE_SERVICE);
         let name = if is_compose && from.namespace == to.namespace {
             &to.service
         } else {

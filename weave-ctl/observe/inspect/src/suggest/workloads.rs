@@ -48,7 +48,10 @@ impl<'a> Workloads<'a> {
         }
         let selected = self.selected_by(end);
         for (key, value) in &end.labels {
-            if selected.iter().any(|(labels, _)| labels.get(key) != Some(value)) {
+            if selected
+                .iter()
+                .any(|(labels, _)| labels.get(key) != Some(value))
+            {
                 narrowed.selector.insert(key.clone(), value.clone());
                 narrowed.service = format!("{}-{value}", narrowed.service);
             }
@@ -59,7 +62,8 @@ impl<'a> Workloads<'a> {
     /// Returns a warning for each of `ends` whose selector also selects other workloads, because they have all its labels.
     pub(super) fn overlaps<'e>(&self, ends: impl Iterator<Item = &'e End>) -> BTreeSet<String> {
         let ends = ends.filter(|end| !end.selector.is_empty());
-        let distinct = BTreeMap::from_iter(ends.map(|end| ((&end.namespace, end.all_labels()), end)));
+        let distinct =
+            BTreeMap::from_iter(ends.map(|end| ((&end.namespace, end.all_labels()), end)));
         let mut warnings = BTreeSet::new();
         for ((_, own), end) in distinct {
             let others = self

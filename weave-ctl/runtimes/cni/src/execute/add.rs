@@ -48,9 +48,16 @@ fn invalid(text: String) -> CniError {
 }
 
 /// Checks the addresses of a request before the bridge gets one for it.
-fn check_values(ipam: Option<&Ipam>, subnet: Option<Cidr>, chosen: &[IpNetwork]) -> usable::Checked {
+fn check_values(
+    ipam: Option<&Ipam>,
+    subnet: Option<Cidr>,
+    chosen: &[IpNetwork],
+) -> usable::Checked {
     Wanted::Any(subnet).check()?;
-    chosen.iter().copied().try_for_each(usable::interface_address)?;
+    chosen
+        .iter()
+        .copied()
+        .try_for_each(usable::interface_address)?;
     let routes = ipam.iter().flat_map(|ipam| ipam.routes.iter().flatten());
     // To the kernel, the unspecified address means a route without a gateway.
     let gateway = ipam.and_then(|ipam| ipam.gateway);
@@ -84,7 +91,9 @@ impl Cni {
     /// Returns the pool of named networks, if it is only a part of `subnet`.
     fn pool_within(&self, subnet: Cidr) -> Option<Cidr> {
         let pool = self.endpoints.control().node.networks().pool();
-        pool.filter(|pool| subnet.prefix_len < pool.prefix_len && subnet.range().contains(pool.addr))
+        pool.filter(|pool| {
+            subnet.prefix_len < pool.prefix_len && subnet.range().contains(pool.addr)
+        })
     }
 
     /// Checks that neither the subnet nor a chosen address leads to another network than the configured one.
@@ -116,7 +125,8 @@ impl Cni {
     ) -> Result<AddResult, CniError> {
         let settings = self.endpoints.settings();
         let ipam = request.config.ipam.as_ref();
-        let disabled = || Code::Other.error("address allocation is disabled (launch --ipalloc-range=\"\")");
+        let disabled =
+            || Code::Other.error("address allocation is disabled (launch --ipalloc-range=\"\")");
         let default = settings.default_subnet.ok_or_else(disabled)?;
         let subnet = request.config.subnet()?.unwrap_or(default);
         let chosen = self.chosen_addresses(request, subnet)?;
@@ -151,7 +161,12 @@ impl Cni {
         let holders = self.endpoints.records(has_name).await;
         if name_lock.is_none()
             || !holders.is_empty()
-            || self.endpoints.netlink().find_link(&record.port).await?.is_some()
+            || self
+                .endpoints
+                .netlink()
+                .find_link(&record.port)
+                .await?
+                .is_some()
         {
             record.port = request.attachment.other_port();
         }
@@ -166,7 +181,8 @@ impl Cni {
         let ipam = ipam.cloned();
         let through = gateways.clone();
         let plan = move |addresses: &[IpNetwork]| {
-            let routes = plan_routes(ipam.as_ref(), &ipv6::complete(range, addresses), &through).into_iter();
+            let routes =
+                plan_routes(ipam.as_ref(), &ipv6::complete(range, addresses), &through).into_iter();
             let for_kernel = |route: Route| weave_linux::routes::Route {
                 destination: (route.dst.network(), route.dst.prefix()),
                 gateway: route.gw,
@@ -181,7 +197,10 @@ impl Cni {
             ..record.into()
         });
         let record = attaching.await?.log();
-        if request.addresses.is_empty() && request.annotated().is_some() && !settings.allows_ip_annotation {
+        if request.addresses.is_empty()
+            && request.annotated().is_some()
+            && !settings.allows_ip_annotation
+        {
             CHOSEN_ADDRESS.record(
                 &record.port,
                 Err(format!(
@@ -201,8 +220,16 @@ impl Cni {
 
     /// Returns the addresses that the runtime or the pod has chosen. Network policy on all hosts takes an address for its pod,
     /// so a pod's author chooses only with the operator's consent, and only within `subnet`.
-    fn chosen_addresses(&self, request: &Request, subnet: Cidr) -> Result<Vec<IpNetwork>, CniError> {
-        let complete = |all: &[ChosenAddress]| all.iter().map(|one| self.with_prefix(*one, subnet)).collect();
+    fn chosen_addresses(
+        &self,
+        request: &Request,
+        subnet: Cidr,
+    ) -> Result<Vec<IpNetwork>, CniError> {
+        let complete = |all: &[ChosenAddress]| {
+            all.iter()
+                .map(|one| self.with_prefix(*one, subnet))
+                .collect()
+        };
         if !request.addresses.is_empty() {
             return complete(&request.addresses);
         }
@@ -218,9 +245,12 @@ impl Cni {
             Some(_) => self.endpoints.settings().default_subnet.unwrap_or(subnet),
             None => subnet,
         };
-        let is_inside = |ip: &IpAddr| matches!(*ip, IpAddr::V4(ip) if subnet.range().contains(ip.into()));
+        let is_inside =
+            |ip: &IpAddr| matches!(*ip, IpAddr::V4(ip) if subnet.range().contains(ip.into()));
         match chosen.iter().map(IpNetwork::ip).find(|ip| !is_inside(ip)) {
-            Some(outside) => Err(invalid(format!("{ANNOTATION}: {outside} is outside {subnet}"))),
+            Some(outside) => Err(invalid(format!(
+                "{ANNOTATION}: {outside} is outside {subnet}"
+            ))),
             None => Ok(chosen),
         }
     }
@@ -232,10 +262,11 @@ impl Cni {
         let config = &request.config;
         let id = &request.attachment.container;
         let [namespace, name, uid] = &request.pod;
-        let [ingress, egress] = config
-            .bandwidth()
-            .map(|(rate, burst)| Limit::new(rate, burst).map_err(|why| invalid(format!("bandwidth: {why}"))));
-        let parse = |text| parse_mac(text).ok_or_else(|| invalid(format!("invalid MAC address {text:?}")));
+        let [ingress, egress] = config.bandwidth().map(|(rate, burst)| {
+            Limit::new(rate, burst).map_err(|why| invalid(format!("bandwidth: {why}")))
+        });
+        let parse =
+            |text| parse_mac(text).ok_or_else(|| invalid(format!("invalid MAC address {text:?}")));
         // podman adds the short ID to the aliases; users did not ask for that name.
         let is_chosen = |alias: &&String| alias.len() != 12 || !id.starts_with(*alias);
         let mut container = Container {
@@ -287,7 +318,10 @@ impl Cni {
                 mtu: config.mtu.unwrap_or(0),
                 hairpin: config.hairpin_mode.unwrap_or(true),
                 // Containers without a subnet of their own share the default subnet and need no filter.
-                multicast_filter: config.ipam.as_ref().is_some_and(|ipam| ipam.subnet.is_some()),
+                multicast_filter: config
+                    .ipam
+                    .as_ref()
+                    .is_some_and(|ipam| ipam.subnet.is_some()),
                 routes: Vec::new(),
             },
             options: Options {
@@ -311,7 +345,12 @@ impl Cni {
         let take = async {
             if chosen.is_empty() {
                 let allocated = control
-                    .allocate(&owner, subnet, Preference::default(), Lifetime::UntilReleased)
+                    .allocate(
+                        &owner,
+                        subnet,
+                        Preference::default(),
+                        Lifetime::UntilReleased,
+                    )
                     .await?;
                 return allocated.saved.await.map(|()| vec![allocated.cidr.into()]);
             }

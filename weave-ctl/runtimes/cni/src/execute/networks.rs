@@ -21,7 +21,10 @@ const UNEXPOSED_LIMIT: Duration = Duration::from_secs(600);
 
 impl Cni {
     /// Finds or creates the named network of a request; `None` for the default network.
-    pub(super) async fn hold_network(&self, request: &Request) -> Result<Option<Network>, CniError> {
+    pub(super) async fn hold_network(
+        &self,
+        request: &Request,
+    ) -> Result<Option<Network>, CniError> {
         let node = &self.endpoints.control().node;
         node.started().await?;
         // `weave-ipam` receives the options of another plugin.

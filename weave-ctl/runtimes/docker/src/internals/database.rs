@@ -56,7 +56,8 @@ struct SavedEndpoint {
 
 /// Returns the engine's data directory: the one among `known` whose database was written last, or else what the engine says.
 pub(crate) async fn current_data_root(known: BTreeSet<PathBuf>, docker: &str) -> Result<PathBuf> {
-    let with_write_time = |root: PathBuf| Some((root.join(DATABASE).metadata().ok()?.modified().ok()?, root));
+    let with_write_time =
+        |root: PathBuf| Some((root.join(DATABASE).metadata().ok()?.modified().ok()?, root));
     let latest = known.into_iter().filter_map(with_write_time).max();
 
     // A database that has not been written for a while may have been left behind by a move of the directory.
@@ -74,7 +75,11 @@ pub(crate) async fn current_data_root(known: BTreeSet<PathBuf>, docker: &str) ->
 }
 
 /// Describes the container with this ID, whose namespace is at `netns_path`, without its image.
-pub(crate) async fn container_in(root: PathBuf, id: String, netns_path: String) -> Result<DockerContainer> {
+pub(crate) async fn container_in(
+    root: PathBuf,
+    id: String,
+    netns_path: String,
+) -> Result<DockerContainer> {
     let directory = root.join("containers").join(id);
     let container = spawn_blocking(move || super::description(&directory)).await?;
     let container = container.context("cannot read Docker's description of the container")?;
@@ -109,7 +114,10 @@ fn owner_of_endpoint(database: &[u8], address: Cidr, mac: Mac) -> Option<(String
     matching.retain(|endpoint| has_addresses(&endpoint.ep_iface));
 
     // If the user has chosen both addresses, the database may still have copies of earlier runs.
-    let sandboxes: BTreeSet<String> = matching.into_iter().map(|endpoint| endpoint.sandbox).collect();
+    let sandboxes: BTreeSet<String> = matching
+        .into_iter()
+        .map(|endpoint| endpoint.sandbox)
+        .collect();
     let [sandbox] = <[String; 1]>::try_from(Vec::from_iter(sandboxes)).ok()?;
 
     let path = super::starting::namespace_path(&sandbox);
@@ -149,7 +157,10 @@ pub(crate) async fn other_interfaces(
     let root = root.context("Docker's data directory is unknown")?;
 
     let own = plugin_pair::guest_end(port);
-    let found = search(root.to_owned(), move |database| interfaces_beside(database, &own)).await?;
+    let found = search(root.to_owned(), move |database| {
+        interfaces_beside(database, &own)
+    })
+    .await?;
 
     Ok(found.unwrap_or_default())
 }
@@ -232,22 +243,29 @@ fn interfaces_beside(database: &[u8], own: &str) -> Option<Vec<PendingInterface>
     let others = all
         .into_iter()
         .filter(|endpoint| endpoint.sandbox == sandbox && endpoint.ep_iface.src_name != own);
-    let pending = others.filter_map(|SavedEndpoint { ep_iface: saved, .. }| {
-        let addresses = [&saved.addr, &saved.addrv6]
-            .into_iter()
-            .filter_map(|text| Some(network(text)?.ip()));
-        Some(PendingInterface {
-            identity: Identity::new(parse_mac(&saved.mac)?, addresses),
-            name: saved.src_name,
-        })
-    });
+    let pending = others.filter_map(
+        |SavedEndpoint {
+             ep_iface: saved, ..
+         }| {
+            let addresses = [&saved.addr, &saved.addrv6]
+                .into_iter()
+                .filter_map(|text| Some(network(text)?.ip()));
+            Some(PendingInterface {
+                identity: Identity::new(parse_mac(&saved.mac)?, addresses),
+                name: saved.src_name,
+            })
+        },
+    );
     Some(pending.collect())
 }
 
 /// Splits this number of hexadecimal digits off a text.
 fn split_digits(text: &[u8], count: usize) -> Option<(&[u8], &[u8])> {
     let (digits, rest) = text.split_at_checked(count)?;
-    digits.iter().all(u8::is_ascii_hexdigit).then_some((digits, rest))
+    digits
+        .iter()
+        .all(u8::is_ascii_hexdigit)
+        .then_some((digits, rest))
 }
 
 /// Returns the ID of the container that has a sandbox, whose path ends in the first 12 digits of its random ID.
@@ -262,7 +280,8 @@ fn owner<'a>(database: &'a [u8], sandbox: &str) -> Option<&'a str> {
         let (id, rest) = split_digits(rest.strip_prefix(br#"","Cid":""#)?, 64)?;
         rest.starts_with(b"\"").then_some(id)
     };
-    let mut ids = BTreeSet::from_iter(memmem::find_iter(database, &beginning).filter_map(container_at));
+    let mut ids =
+        BTreeSet::from_iter(memmem::find_iter(database, &beginning).filter_map(container_at));
     if ids.len() > 1 {
         return None;
     }
@@ -292,9 +311,17 @@ mod tests {
             forged,
         ]
         .join("\0");
-        let owner_of = |name: &str| owner(database.as_bytes(), &format!("/run/docker/netns/{name}"));
+        let owner_of =
+            |name: &str| owner(database.as_bytes(), &format!("/run/docker/netns/{name}"));
         assert_eq!(owner_of("111111111111"), Some("a".repeat(64).as_str()));
-        for name in ["222222222222", "333333333333", "1", "1...........", "default", ""] {
+        for name in [
+            "222222222222",
+            "333333333333",
+            "1",
+            "1...........",
+            "default",
+            "",
+        ] {
             assert_eq!(owner_of(name), None, "{name}");
         }
     }

@@ -39,18 +39,25 @@ pub(crate) async fn locked_among(docker: &str, mut ids: BTreeSet<String>) -> BTr
 }
 
 /// Returns the only container that is being started, if it has one of these names.
-pub(crate) async fn locked_container(docker: &str, names: &BTreeSet<String>) -> Option<DockerContainer> {
+pub(crate) async fn locked_container(
+    docker: &str,
+    names: &BTreeSet<String>,
+) -> Option<DockerContainer> {
     let mut silent = lookup::list_stopped(docker).await.ok()?;
     let ids = Vec::from_iter(silent.iter().map(|one| one.id.clone()));
     let probe = |id: String| async move {
         lookup::container_state(docker, &id).await;
         id
     };
-    let mut answers = stream::iter(ids).map(probe).buffer_unordered(MAX_CONCURRENT);
+    let mut answers = stream::iter(ids)
+        .map(probe)
+        .buffer_unordered(MAX_CONCURRENT);
     while silent.iter().any(|one| names.contains(&one.name)) {
         match timeout(SILENCE, answers.next()).await {
             Ok(answered) => silent.retain(|one| answered.as_ref().is_some_and(|id| *id != one.id)),
-            Err(_) if silent.len() == 1 => return lookup::with_image(docker, silent.pop()?).await.ok(),
+            Err(_) if silent.len() == 1 => {
+                return lookup::with_image(docker, silent.pop()?).await.ok();
+            }
             Err(_) => break,
         }
     }

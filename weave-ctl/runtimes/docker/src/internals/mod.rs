@@ -58,13 +58,18 @@ fn description(directory: &Path) -> Option<DockerContainer> {
     let mut config: Map<String, Value> = read_json(&directory.join(CONFIG))?;
     let id = config.remove("ID")?;
     config.insert("Id".to_owned(), id);
-    config.insert("HostConfig".to_owned(), read_json(&directory.join(HOST_CONFIG))?);
+    config.insert(
+        "HostConfig".to_owned(),
+        read_json(&directory.join(HOST_CONFIG))?,
+    );
     if let Some(Value::Object(mounts)) = config.remove("MountPoints") {
         config.insert("Mounts".to_owned(), mounts.values().cloned().collect());
     }
     let mut found: DockerContainer = serde_json::from_value(config.into()).ok()?;
     // The engine saves this path only after the first start.
-    found.hosts_file.get_or_insert_with(|| directory.join("hosts"));
+    found
+        .hosts_file
+        .get_or_insert_with(|| directory.join("hosts"));
     found.directory = Some(directory.to_owned());
     Some(found)
 }
@@ -72,7 +77,8 @@ fn description(directory: &Path) -> Option<DockerContainer> {
 /// Describes a container by the files in its directory, if it runs. After a power failure the files still say that it
 /// does, so the process is checked.
 pub(crate) fn running_container(id: &ContainerId, directory: &Path) -> Option<DockerContainer> {
-    description(directory).filter(|found| found.id == id.as_str() && found.open(id.as_str()).is_ok())
+    description(directory)
+        .filter(|found| found.id == id.as_str() && found.open(id.as_str()).is_ok())
 }
 
 /// Returns the time at which the engine last wrote the [`description`].
@@ -98,7 +104,8 @@ impl StartDelay {
             let _exists = std::fs::create_dir(directory);
         }
 
-        let lease = FileLease::take(&path).with_context(|| format!("cannot lease {namespace_path}"))?;
+        let lease =
+            FileLease::take(&path).with_context(|| format!("cannot lease {namespace_path}"))?;
 
         Ok(Self { lease, path })
     }

@@ -46,7 +46,8 @@ pub(crate) fn with_namespace(root: &Path, network: &NetworkFilter) -> Result<Vec
 
 /// Returns all containers of a network that don't run. Blocks as [`with_namespace`] does.
 pub(crate) fn stopped(root: &Path, network: &NetworkFilter) -> Result<Vec<DockerContainer>> {
-    let entries = fs::read_dir(root.join("containers")).context("cannot list Docker's containers")?;
+    let entries =
+        fs::read_dir(root.join("containers")).context("cannot list Docker's containers")?;
 
     Ok(entries
         .flatten()
@@ -144,7 +145,9 @@ mod tests {
 
     #[test]
     fn only_dockers_namespaces_are_taken_from_the_mounts() {
-        let line = |root: &str, path: &str| format!("612 29 0:4 {root} {path} rw shared:322 - nsfs nsfs rw");
+        let line = |root: &str, path: &str| {
+            format!("612 29 0:4 {root} {path} rw shared:322 - nsfs nsfs rw")
+        };
 
         let docker = line("net:[4026532633]", "/run/docker/netns/0123456789ab");
         assert_eq!(

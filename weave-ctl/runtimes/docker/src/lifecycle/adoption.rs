@@ -80,7 +80,11 @@ pub(super) async fn adopt(
     let mut slot = endpoints.lock(&port).await;
 
     // A start and an update may both get here.
-    if slot.port().await?.is_some_and(|port| port.index == veth.index) {
+    if slot
+        .port()
+        .await?
+        .is_some_and(|port| port.index == veth.index)
+    {
         return Ok(());
     }
 
@@ -157,7 +161,9 @@ impl Adoption {
             .links_where(|port| veth::is_adopted(&port.name))
             .await;
         let ports: BTreeSet<String> = ports.into_iter().flatten().map(|port| port.name).collect();
-        let connected = records.into_iter().filter(|record| ports.contains(&record.port));
+        let connected = records
+            .into_iter()
+            .filter(|record| ports.contains(&record.port));
 
         NetworkFilter {
             id: self.request.network_id.clone(),
@@ -179,7 +185,11 @@ impl Adoption {
             // Docker may have given up on this one meanwhile.
             if let Ok(ns) = Netns::open_below(Path::new(HOST_ROOT), &container.netns_path) {
                 let facts = self.facts_about(&container);
-                self.starting.push(Candidate { container, facts, ns });
+                self.starting.push(Candidate {
+                    container,
+                    facts,
+                    ns,
+                });
             }
         }
 
@@ -194,7 +204,10 @@ impl Adoption {
         let mut hidden = Vec::new();
         for container in stopped {
             let facts = self.facts_about(&container);
-            let is_visible = self.starting.iter().any(|one| one.container.id == container.id);
+            let is_visible = self
+                .starting
+                .iter()
+                .any(|one| one.container.id == container.id);
             let could_be_refused = facts.needs_guard() || facts.objection.is_some();
 
             // An engine that is starting restarts only the containers with a policy for that.
@@ -220,7 +233,10 @@ impl Adoption {
 
         // Invalid labels count as unknown ones.
         let _ = container.label(&mut described);
-        let workload = described.labels.as_ref().map(|labels| labels.workload.as_ref());
+        let workload = described
+            .labels
+            .as_ref()
+            .map(|labels| labels.workload.as_ref());
         let policy = self.host.policy();
         let is_limited = workload
             .zip(policy.as_ref())
@@ -231,7 +247,10 @@ impl Adoption {
             id: ContainerId::new(&container.id),
             name: container.name.clone(),
             // The API is silent while Docker restarts its containers, but this field has come with the same release.
-            gets_namespace_first: container.endpoints.iter().any(|one| one.gw_priority.is_some()),
+            gets_namespace_first: container
+                .endpoints
+                .iter()
+                .any(|one| one.gw_priority.is_some()),
             limits_lookups: container.is_sandbox() || is_limited,
             is_restricted: container.is_sandbox() || is_restricted,
             has_other_networks: container
@@ -311,7 +330,11 @@ impl Adoption {
     }
 
     async fn wait_for_owner(&self) -> Result<DockerContainer> {
-        let index = self.veth.as_ref().context("the interface is unknown")?.index;
+        let index = self
+            .veth
+            .as_ref()
+            .context("the interface is unknown")?
+            .index;
 
         loop {
             let Some(veth) = self.netlink().link_by_index(index).await? else {

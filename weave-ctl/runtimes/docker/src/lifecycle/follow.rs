@@ -37,17 +37,24 @@ impl Follower {
     /// Runs until it is dropped. `first_check` is notified when the network has been checked for the first time.
     pub(crate) async fn run(self, keeper: Option<Keeper>, first_check: oneshot::Sender<()>) {
         let host = &self.host;
-        let events = events::watch(&host.docker, &host.connect_now, events::FIRST_PAUSE, |event| {
-            self.on_event(event)
-        });
+        let events = events::watch(
+            &host.docker,
+            &host.connect_now,
+            events::FIRST_PAUSE,
+            |event| self.on_event(event),
+        );
 
         tokio::join!(events, self.keep_network(keeper, first_check));
     }
 
     async fn on_event(&self, event: EngineEvent) {
         match event {
-            EngineEvent::Connected { running, is_first } => self.on_connected(running, is_first).await,
-            EngineEvent::Container { id, change } => self.lifecycle.send(Event::Container { id, change }),
+            EngineEvent::Connected { running, is_first } => {
+                self.on_connected(running, is_first).await
+            }
+            EngineEvent::Container { id, change } => {
+                self.lifecycle.send(Event::Container { id, change })
+            }
             EngineEvent::NetworkCreated => self.host.networks.list_changed.notify_one(),
             EngineEvent::NetworkRemoved => {
                 self.host.networks.list_changed.notify_one();

@@ -73,7 +73,11 @@ impl LifecycleHandle {
         (call, answer)
     }
 
-    fn call_about(&self, id: &str, event_for: impl FnOnce(CallId, ContainerId) -> Event) -> ContainerCall {
+    fn call_about(
+        &self,
+        id: &str,
+        event_for: impl FnOnce(CallId, ContainerId) -> Event,
+    ) -> ContainerCall {
         let container = ContainerId::new(id);
         let (call, answer) = self.call(|call| event_for(call, container.clone()));
 
@@ -99,7 +103,10 @@ impl LifecycleHandle {
             .await
     }
 
-    async fn admission(&self, event_for: impl FnOnce(CallId) -> Event) -> Option<Result<Admission, Refusal>> {
+    async fn admission(
+        &self,
+        event_for: impl FnOnce(CallId) -> Event,
+    ) -> Option<Result<Admission, Refusal>> {
         let (_, answer) = self.call(event_for);
 
         match answer.await {

@@ -77,7 +77,13 @@ impl DockerHost {
 
     /// Returns the policy in force; `None` until the daemon knows it.
     fn policy(&self) -> Option<Arc<World>> {
-        self.endpoints.control().host.policy().enforced().borrow().clone()
+        self.endpoints
+            .control()
+            .host
+            .policy()
+            .enforced()
+            .borrow()
+            .clone()
     }
 
     /// Makes Docker's bridge the gateway of the named network with this address, and returns the bridge.
@@ -171,11 +177,16 @@ impl Lifecycle {
         let saved = store
             .load_prefixed::<SavedContainer>(STORE_PREFIX)
             .unwrap_or_default();
-        let saved = saved.into_iter().map(|(id, saved)| (ContainerId::new(id), saved));
+        let saved = saved
+            .into_iter()
+            .map(|(id, saved)| (ContainerId::new(id), saved));
 
         let config = TrackerConfig {
             follows_engine: !host.docker.is_empty(),
-            epoch: UNIX_EPOCH.elapsed().unwrap_or_default().saturating_sub(now()),
+            epoch: UNIX_EPOCH
+                .elapsed()
+                .unwrap_or_default()
+                .saturating_sub(now()),
         };
 
         Self {
@@ -248,7 +259,10 @@ impl Lifecycle {
 
                 Some(Event::UpdateStepFinished { container, outcome })
             }
-            Finished::Scan { write_times, running } => {
+            Finished::Scan {
+                write_times,
+                running,
+            } => {
                 self.write_times = write_times;
 
                 Some(Event::FilesScanned(running))
@@ -292,7 +306,10 @@ impl Lifecycle {
                 node.tell(Input::Save(format!("{STORE_PREFIX}{container}"), value))
                     .await;
             }
-            Action::SetReady { container, is_ready } => {
+            Action::SetReady {
+                container,
+                is_ready,
+            } => {
                 let readiness = if is_ready {
                     Readiness::Ready
                 } else {
@@ -387,13 +404,18 @@ fn scan_files(directories: BTreeMap<ContainerId, PathBuf>, earlier: &WriteTimes)
             continue;
         };
 
-        if earlier.get(&id) != Some(&time) && internals::running_container(&id, &directory).is_some() {
+        if earlier.get(&id) != Some(&time)
+            && internals::running_container(&id, &directory).is_some()
+        {
             running.push(id.clone());
         }
         write_times.insert(id, time);
     }
 
-    Finished::Scan { write_times, running }
+    Finished::Scan {
+        write_times,
+        running,
+    }
 }
 
 /// Describes a running container without the API. Its image is the one that was saved.

@@ -8,8 +8,8 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 use tokio::time::{sleep, timeout};
 use weave_containers::{
-    AddressRequest, ContainerId, EndpointId, JoinRequest, JoiningContainer, Restriction, SavedContainer,
-    StartOutcome, StartStep,
+    AddressRequest, ContainerId, EndpointId, JoinRequest, JoiningContainer, Restriction,
+    SavedContainer, StartOutcome, StartStep,
 };
 use weave_linux::container_guard::{self, Guard};
 use weave_linux::link::Link;
@@ -99,14 +99,18 @@ impl StartJob {
             StartStep::ListStopped => return self.list_stopped().await,
             StartStep::Label { saved } => return self.label(saved).await,
             StartStep::Guard => self.guard().await?,
-            StartStep::DelayEngine => self.delay = Some(Arc::new(StartDelay::begin(&self.namespace_path)?)),
+            StartStep::DelayEngine => {
+                self.delay = Some(Arc::new(StartDelay::begin(&self.namespace_path)?))
+            }
             StartStep::HideInterface => plugin_pair::hide(self.netlink(), &self.port).await?,
             StartStep::WaitForEngine => self.wait_for_engine().await?,
             StartStep::FilterPendingInterfaces => self.filter_pending().await?,
             StartStep::ServeDns => self.serve_dns().await,
             StartStep::RevealInterface => plugin_pair::reveal(self.netlink(), &self.port).await?,
             StartStep::ResumeEngine => self.delay = None,
-            StartStep::WaitForInterfaces => timeout(POLL_TIMEOUT, self.wait_for_interfaces()).await??,
+            StartStep::WaitForInterfaces => {
+                timeout(POLL_TIMEOUT, self.wait_for_interfaces()).await??
+            }
             StartStep::AdmitOtherInterfaces => self.admit_others().await?,
             StartStep::Configure => self.configure().await?,
 
@@ -133,7 +137,9 @@ impl StartJob {
     }
 
     fn adoption(&mut self) -> Result<&mut Adoption> {
-        self.adoption.as_mut().context("the network is not a named one")
+        self.adoption
+            .as_mut()
+            .context("the network is not a named one")
     }
 
     fn netlink(&self) -> &Netlink {
@@ -183,7 +189,8 @@ impl StartJob {
     }
 
     async fn identify(&mut self, data_roots: BTreeSet<PathBuf>) -> Result<StartOutcome> {
-        let container = internals::container(data_roots, &self.host.docker, &self.namespace_path).await?;
+        let container =
+            internals::container(data_roots, &self.host.docker, &self.namespace_path).await?;
         let container = Arc::clone(self.container.insert(Arc::new(container)));
 
         // The search reads all of `/proc`. Only a container with rules would fail if its namespace were overlooked.
@@ -218,7 +225,10 @@ impl StartJob {
             .clone();
         match saved {
             Some(saved) => found.image = saved.image,
-            None => found = availability::during_call(lookup::with_image(&self.host.docker, found)).await?,
+            None => {
+                found =
+                    availability::during_call(lookup::with_image(&self.host.docker, found)).await?
+            }
         }
 
         Ok(found.for_port()?)
@@ -270,7 +280,10 @@ impl StartJob {
     /// Gives the container its first guard. Network policy keeps it from the moment at which the port leads there.
     async fn guard(&mut self) -> Result<()> {
         let namespaces = self.namespaces().await;
-        ensure!(!namespaces.is_empty(), "no process of the container is visible");
+        ensure!(
+            !namespaces.is_empty(),
+            "no process of the container is visible"
+        );
 
         let ifindex = self.link().await?.index;
         let world = self.host.policy().unwrap_or_default();
@@ -301,7 +314,10 @@ impl StartJob {
     }
 
     async fn filter_pending(&mut self) -> Result<()> {
-        let container = self.container.as_ref().context("the container is unknown")?;
+        let container = self
+            .container
+            .as_ref()
+            .context("the container is unknown")?;
         let pending = internals::other_interfaces(container, &self.port).await?;
 
         for interface in &pending {
@@ -339,7 +355,11 @@ impl StartJob {
             Asker::Unknown
         };
 
-        let served = self.host.dns.serve(self.endpoint.as_str(), ns, client).await;
+        let served = self
+            .host
+            .dns
+            .serve(self.endpoint.as_str(), ns, client)
+            .await;
         RESOLVER.record(&self.port, served);
 
         if let Some(container) = &self.container {

@@ -5,8 +5,8 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use weave_containers::{
-    ContainerId, ContainerNetwork, ContainerStatus, EndpointId, Failure, FailureKind, RunningContainer,
-    SavedContainer, StopSettings, UpdateOutcome, UpdateStep,
+    ContainerId, ContainerNetwork, ContainerStatus, EndpointId, Failure, FailureKind,
+    RunningContainer, SavedContainer, StopSettings, UpdateOutcome, UpdateStep,
 };
 use weave_endpoints::{Endpoints, Error, Record, Request, Runtime, Wanted, qualify};
 use weave_linux::container::Container;
@@ -68,7 +68,9 @@ impl StepError {
                 };
             }
             // The next attempt, or the next daemon, attaches the container.
-            Self::Interface(error) if error.is_cancelled() || error.is_stopping() => FailureKind::Other,
+            Self::Interface(error) if error.is_cancelled() || error.is_stopping() => {
+                FailureKind::Other
+            }
             _ if is_awaited => FailureKind::Stranded,
             _ => FailureKind::Other,
         };
@@ -133,9 +135,10 @@ impl UpdateJob {
             UpdateStep::ServeDns(endpoint) => self.serve_endpoint_dns(&endpoint).await?,
             UpdateStep::DescribeEndpoint(endpoint) => self.describe_endpoint(&endpoint).await?,
             UpdateStep::ConfineOnGatewayBridge => self.confine_on_gateway_bridge().await?,
-            UpdateStep::VerifyFiles { endpoint, data_roots } => {
-                self.verify_files(&endpoint, data_roots).await?
-            }
+            UpdateStep::VerifyFiles {
+                endpoint,
+                data_roots,
+            } => self.verify_files(&endpoint, data_roots).await?,
             UpdateStep::Kill { prevents_restart } => self.kill(prevents_restart).await,
         }
 
@@ -201,7 +204,9 @@ impl UpdateJob {
             Err(NetError::Died(_) | NetError::NotRunning(_)) if self.would_escape(&found) => {
                 return Ok(UpdateOutcome::Escaping);
             }
-            Err(error @ (NetError::Died(_) | NetError::NotRunning(_) | NetError::OtherHost { .. })) => {
+            Err(
+                error @ (NetError::Died(_) | NetError::NotRunning(_) | NetError::OtherHost { .. }),
+            ) => {
                 tracing::debug!(%error, "skipping container");
                 None
             }
@@ -264,7 +269,10 @@ impl UpdateJob {
     }
 
     /// Describes the container; `None` if it doesn't exist.
-    async fn find(&self, saved: Option<SavedContainer>) -> Result<Option<DockerContainer>, NetError> {
+    async fn find(
+        &self,
+        saved: Option<SavedContainer>,
+    ) -> Result<Option<DockerContainer>, NetError> {
         if let Some(saved) = saved
             && let Some(found) = read_running(self.id.clone(), saved).await
         {
@@ -344,7 +352,10 @@ impl UpdateJob {
             endpoints: self.ours.values().cloned().collect(),
             unadopted,
             has_lost_endpoint,
-            has_docker_network: found.endpoints.iter().any(|endpoint| endpoint.network != "none"),
+            has_docker_network: found
+                .endpoints
+                .iter()
+                .any(|endpoint| endpoint.network != "none"),
             has_attachment,
             has_abandoned_guard,
             is_unguarded_sandbox: found.is_sandbox() && !container_guard::exists(&opened.ns).await,
@@ -439,7 +450,11 @@ impl UpdateJob {
 
     async fn serve_dns(&self, key: &str, port: &str) -> Result<(), NetError> {
         let client = Asker::container(&self.client_key());
-        let served = self.host.dns.serve(key, self.opened()?.ns.clone(), client).await;
+        let served = self
+            .host
+            .dns
+            .serve(key, self.opened()?.ns.clone(), client)
+            .await;
 
         // A container that was created with `weave dns-args` asks the server on the host anyway.
         let on_host = self.endpoints().control().dns_address();
@@ -451,7 +466,14 @@ impl UpdateJob {
     }
 
     async fn configure(&self) -> Result<(), NetError> {
-        match finishing::complete(&self.host, &self.opened()?.ns, self.found()?, Occasion::Update).await {
+        match finishing::complete(
+            &self.host,
+            &self.opened()?.ns,
+            self.found()?,
+            Occasion::Update,
+        )
+        .await
+        {
             // Docker is removing an interface, and an event follows.
             Err(NetError::NotAttached) => Ok(()),
             completed => completed,
@@ -469,7 +491,8 @@ impl UpdateJob {
 
         // A start that is only slow must not take a later veth for this one.
         let _turn = adoption::take_turn(self.endpoints(), address).await;
-        let waiting = veth::waiting_for(self.endpoints().netlink(), address, &self.opened()?.ns).await?;
+        let waiting =
+            veth::waiting_for(self.endpoints().netlink(), address, &self.opened()?.ns).await?;
 
         if let Some(veth) = waiting {
             let container = self.found()?.for_port()?;
@@ -539,9 +562,14 @@ impl UpdateJob {
 
     /// Returns the addresses for which the container's command waits, if it was created through the API proxy.
     fn requested_addresses(&self) -> Option<WeaveCidr> {
-        let found = self.found.as_ref().filter(|found| found.waits_for_weave())?;
+        let found = self
+            .found
+            .as_ref()
+            .filter(|found| found.waits_for_weave())?;
 
-        found.requested_addresses(self.host.proxy.default_ipalloc).ok()
+        found
+            .requested_addresses(self.host.proxy.default_ipalloc)
+            .ok()
     }
 
     /// Attaches a container that asks for addresses, or that was attached before.
@@ -558,15 +586,17 @@ impl UpdateJob {
         let has_port = slot.port().await?.is_some();
 
         // `weave attach` holds for all runs, but the proxy's options are read anew for each.
-        let earlier = slot
-            .record()
-            .filter(|earlier| earlier.runtime == Runtime::Docker || (has_port && requested.is_none()));
+        let earlier = slot.record().filter(|earlier| {
+            earlier.runtime == Runtime::Docker || (has_port && requested.is_none())
+        });
         if requested.is_none() && earlier.is_none() {
             return Ok(());
         }
 
         let record = self.attachment_record(earlier, requested.is_some()).await?;
-        let words = requested.as_ref().map_or(Ok(Vec::new()), WeaveCidr::requests)?;
+        let words = requested
+            .as_ref()
+            .map_or(Ok(Vec::new()), WeaveCidr::requests)?;
         if found.inherits_addresses() {
             self.check_addresses_of_image(&words).await?;
         }
@@ -584,14 +614,19 @@ impl UpdateJob {
                 attached.log();
                 Ok(())
             }
-            Err(Error::Address { position, source }) => {
-                Err(blame_word(words.get(position).map(|(word, _)| *word), *source))
-            }
+            Err(Error::Address { position, source }) => Err(blame_word(
+                words.get(position).map(|(word, _)| *word),
+                *source,
+            )),
             Err(error) => Err(error.into()),
         }
     }
 
-    async fn attachment_record(&self, earlier: Option<Record>, is_proxied: bool) -> Result<Record, Error> {
+    async fn attachment_record(
+        &self,
+        earlier: Option<Record>,
+        is_proxied: bool,
+    ) -> Result<Record, Error> {
         let found = self.found()?;
         let mut record = found.record(self.opened()?).await?;
 
@@ -644,18 +679,27 @@ impl UpdateJob {
         record.runtime = Runtime::Plugin;
         record.options.dns = true;
         record.container.has_fixed_address = endpoint.has_fixed_address();
-        record.container.dns_names.extend(self.dns_names(found, endpoint));
+        record
+            .container
+            .dns_names
+            .extend(self.dns_names(found, endpoint));
 
         // Docker has started the container, so an invalid label cannot refuse it any more.
-        let limited = found.bandwidth().map(|limits| record.container.limits = limits);
+        let limited = found
+            .bandwidth()
+            .map(|limits| record.container.limits = limits);
         BANDWIDTH_LIMIT.record(&port, limited);
-        let allowed = found.sources().map(|sources| record.container.sources = sources);
+        let allowed = found
+            .sources()
+            .map(|sources| record.container.sources = sources);
         ALLOWED_SOURCES.record(&port, allowed);
 
         match slot.attach(record.into()).await {
             Ok(attached) => drop(attached.log()),
             // Docker has taken the interface back, and is about to remove it.
-            Err(Error::Net(NetError::NotAttached) | Error::Control(RequestError::Stopping)) => return Ok(()),
+            Err(Error::Net(NetError::NotAttached) | Error::Control(RequestError::Stopping)) => {
+                return Ok(());
+            }
             Err(error) => return Err(error),
         }
 
@@ -695,17 +739,26 @@ impl UpdateJob {
 /// Attributes an error to the word of `WEAVE_CIDR` that has caused it.
 fn blame_word(word: Option<&str>, error: Error) -> StepError {
     match word {
-        Some(word) if !error.is_stopping() && !error.is_cancelled() => StepError::Address(WeaveCidrError {
-            word: word.to_owned(),
-            reason: error.to_string(),
-        }),
+        Some(word) if !error.is_stopping() && !error.is_cancelled() => {
+            StepError::Address(WeaveCidrError {
+                word: word.to_owned(),
+                reason: error.to_string(),
+            })
+        }
         _ => error.into(),
     }
 }
 
 /// Returns the names of a container on one network in the local domain: its name, its host name and its aliases.
-fn names(container: &DockerContainer, endpoint: &NetworkEndpoint, domain: &str) -> BTreeSet<String> {
-    let hostname = container.hostname.as_ref().filter(|_| container.fqdn().is_none());
+fn names(
+    container: &DockerContainer,
+    endpoint: &NetworkEndpoint,
+    domain: &str,
+) -> BTreeSet<String> {
+    let hostname = container
+        .hostname
+        .as_ref()
+        .filter(|_| container.fqdn().is_none());
     let aliases = endpoint.aliases.iter().flatten();
 
     // Docker makes the short ID the host name and an alias; users did not ask for that name.

@@ -97,7 +97,8 @@ pub(crate) trait Backend: Clone + Send + Sync + 'static {
 
 /// Returns the addresses of the plugin's interfaces.
 pub(super) async fn plugin_addresses(endpoints: &Endpoints) -> Vec<IpAddr> {
-    let is_attached = |record: &Record| record.runtime == Runtime::Plugin && !record.port.is_empty();
+    let is_attached =
+        |record: &Record| record.runtime == Runtime::Plugin && !record.port.is_empty();
     let records = endpoints.records(is_attached).await.into_iter();
     let addresses = records.flat_map(|record| [record.networks(), record.inherited].concat());
     addresses.map(|address| address.ip()).collect()
@@ -195,7 +196,9 @@ impl Backend for Endpoints {
     }
 
     async fn claim(&self, cidr: Cidr) -> Result<(), Refusal> {
-        let claimed = self.control().claim(ANONYMOUS, cidr, Lifetime::UntilReleased);
+        let claimed = self
+            .control()
+            .claim(ANONYMOUS, cidr, Lifetime::UntilReleased);
         Ok(self
             .within(ADDRESS_TIMEOUT, claimed.map_err(Error::Claim))
             .await?)
@@ -210,10 +213,11 @@ impl Backend for Endpoints {
         let mut preference = Preference::of(successor::address(self, docker, range).await);
         preference.excluded.clone_from(&excluded);
 
-        let allocated = self
-            .control()
-            .allocate(ANONYMOUS, range, preference, Lifetime::UntilReleased);
-        let saved = allocated.and_then(|allocated| allocated.saved.map_ok(move |()| allocated.cidr));
+        let allocated =
+            self.control()
+                .allocate(ANONYMOUS, range, preference, Lifetime::UntilReleased);
+        let saved =
+            allocated.and_then(|allocated| allocated.saved.map_ok(move |()| allocated.cidr));
 
         tokio::select! {
             biased;
@@ -240,7 +244,11 @@ impl Backend for Endpoints {
         });
         request.record.interface.mac = mac;
         request.wanted = addresses.iter().copied().map(Wanted::Exact).collect();
-        let attached = self.lock(request.record.key()).await.attach(request).await?;
+        let attached = self
+            .lock(request.record.key())
+            .await
+            .attach(request)
+            .await?;
         Ok(attached.log().interface.mac.unwrap_or_default())
     }
 

@@ -54,7 +54,10 @@ impl Backlog {
     fn append(&self, name: &str, text: String) -> tokio::task::JoinHandle<()> {
         let path = self.0.join(name);
         tokio::task::spawn_blocking(move || {
-            let file = std::fs::File::options().create(true).append(true).open(&path);
+            let file = std::fs::File::options()
+                .create(true)
+                .append(true)
+                .open(&path);
             if let Err(error) = file.and_then(|mut file| file.write_all(text.as_bytes())) {
                 tracing::warn!(%error, path = %path.display(), "cannot write the backlog");
             }
@@ -132,7 +135,11 @@ impl Restarter {
         } in failed
         {
             let is_known = |id: &String| self.attempts.contains_key(id);
-            if !(was_refused || was_interrupted || is_known(&id) || parent.as_ref().is_some_and(is_known)) {
+            if !(was_refused
+                || was_interrupted
+                || is_known(&id)
+                || parent.as_ref().is_some_and(is_known))
+            {
                 continue;
             }
             let path = format!("/containers/{id}/start");
@@ -162,10 +169,11 @@ impl Restarter {
 async fn list_failed(host: &str) -> Result<Vec<Failed>, DockerError> {
     let mut failed = Vec::new();
     for container in lookup::list_stopped(host).await? {
-        let details: Value = match client::get(host, &format!("/containers/{}/json", container.id)).await {
-            Err(DockerError::NotFound(_) | DockerError::Refused(_)) => continue,
-            details => details?,
-        };
+        let details: Value =
+            match client::get(host, &format!("/containers/{}/json", container.id)).await {
+                Err(DockerError::NotFound(_) | DockerError::Refused(_)) => continue,
+                details => details?,
+            };
         let field = |pointer| {
             details
                 .pointer(pointer)

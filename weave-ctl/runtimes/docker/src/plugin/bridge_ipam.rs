@@ -43,11 +43,17 @@ impl LatestAddresses {
 
 impl<B: Backend> Plugin<B> {
     /// Executes a call of the IPAM driver, and returns its answer; `None` if there is no such call.
-    pub(super) async fn call_bridge_ipam(&self, call: &str, body: &[u8]) -> Result<Option<Value>, Refusal> {
+    pub(super) async fn call_bridge_ipam(
+        &self,
+        call: &str,
+        body: &[u8],
+    ) -> Result<Option<Value>, Refusal> {
         let request = || serde_json::from_slice::<Request>(body);
 
         Ok(Some(match call {
-            "GetCapabilities" => json!({"RequiresMACAddress": true, "RequiresRequestReplay": false}),
+            "GetCapabilities" => {
+                json!({"RequiresMACAddress": true, "RequiresRequestReplay": false})
+            }
             "RequestPool" | "RequestAddress" if B::STANDBY => return Err(Refusal::NotRunning),
             "RequestPool" => self.request_bridge_pool(&request()?).await?,
             "RequestAddress" => {
@@ -89,13 +95,18 @@ impl<B: Backend> Plugin<B> {
             return Err(Refusal::SubnetOf(subnet, known.name.unwrap_or_default()));
         }
 
-        Ok(pool_answer(&pool.to_string(), self.gateway_in(subnet).into()))
+        Ok(pool_answer(
+            &pool.to_string(),
+            self.gateway_in(subnet).into(),
+        ))
     }
 
     /// Returns the gateway of the network with this subnet, or the one that a new network would get.
     pub(super) fn gateway_in(&self, subnet: Cidr) -> Cidr {
         let table = self.backend.networks();
-        let existing = table.disjoint().find(|entry| entry.network.subnet == subnet);
+        let existing = table
+            .disjoint()
+            .find(|entry| entry.network.subnet == subnet);
 
         existing
             .and_then(|entry| entry.network.gateway_address())
@@ -130,7 +141,10 @@ impl<B: Backend> Plugin<B> {
     }
 
     fn implied(&self, address: Cidr) -> Result<IpNetwork, Refusal> {
-        let implied = self.backend.ipv6_range().and_then(|range| range.implied(address));
+        let implied = self
+            .backend
+            .ipv6_range()
+            .and_then(|range| range.implied(address));
 
         implied.map(IpNetwork::V6).ok_or(Refusal::NamedIpv6)
     }
@@ -167,7 +181,9 @@ impl<B: Backend> Plugin<B> {
         let PoolAddress { pool, addr } = latest.ok_or(Refusal::NotRunning)?;
 
         let refusal = match self.implied(Cidr { addr, ..subnet }) {
-            Ok(implied) if wanted.is_none_or(|wanted| wanted == implied.ip()) => return Ok(implied),
+            Ok(implied) if wanted.is_none_or(|wanted| wanted == implied.ip()) => {
+                return Ok(implied);
+            }
             Ok(_) => Refusal::ChosenIpv6,
             Err(refusal) => refusal,
         };
@@ -177,7 +193,12 @@ impl<B: Backend> Plugin<B> {
         Err(refusal)
     }
 
-    async fn request_for_endpoint(&self, pool: Pool, wanted: &str, mac: Mac) -> Result<IpNetwork, Refusal> {
+    async fn request_for_endpoint(
+        &self,
+        pool: Pool,
+        wanted: &str,
+        mac: Mac,
+    ) -> Result<IpNetwork, Refusal> {
         let Containers { host, lifecycle } = self.containers.as_ref().ok_or(Refusal::NotRunning)?;
         let network_id = self.bridge_with(pool).await?;
 
@@ -261,7 +282,10 @@ impl<B: Backend> Plugin<B> {
     }
 
     fn bridge_pool(&self, id: &str) -> Result<Pool, Refusal> {
-        Pool::from_id(id, self.backend.default_subnet().ok_or(Refusal::NoAllocation)?)
+        Pool::from_id(
+            id,
+            self.backend.default_subnet().ok_or(Refusal::NoAllocation)?,
+        )
     }
 }
 
@@ -286,7 +310,8 @@ fn mac_of(request: &Request) -> Result<Option<Mac>, Refusal> {
     let Some(text) = request.option(MAC_OPTION).and_then(Value::as_str) else {
         return Ok(None);
     };
-    let mac = weave_linux::parse_mac(text).ok_or_else(|| Refusal::Address("MAC", text.to_owned()))?;
+    let mac =
+        weave_linux::parse_mac(text).ok_or_else(|| Refusal::Address("MAC", text.to_owned()))?;
 
     Ok(Some(mac))
 }

@@ -86,7 +86,9 @@ impl RedirectedServer {
             } = self;
             warn_unless_ended(redirect.end(DOCKER_DNS));
             drop((claim, server));
-            weave_sockets::release(|key, _| matches!(key, Key::Container(inode, _) if *inode == netns.ino));
+            weave_sockets::release(
+                |key, _| matches!(key, Key::Container(inode, _) if *inode == netns.ino),
+            );
             // Docker need not wait for the last copy to close, which takes the kernel about 25 ms.
             let _ = end.send(());
             drop(redirect);
@@ -130,7 +132,12 @@ impl ContainerDns {
     }
 
     /// Answers in a container's network namespace until its last endpoint leaves. Returns once queries are redirected.
-    pub(crate) async fn serve(&self, endpoint: &str, ns: Netns, asker: Asker) -> Result<(), String> {
+    pub(crate) async fn serve(
+        &self,
+        endpoint: &str,
+        ns: Netns,
+        asker: Asker,
+    ) -> Result<(), String> {
         let Some(dns) = self.dns.clone() else {
             return Ok(());
         };
@@ -210,8 +217,10 @@ impl ContainerDns {
         for container in self.state().containers.values() {
             if let Some((RedirectedServer { redirect, .. }, dns)) =
                 container.server.as_ref().zip(self.dns.as_ref())
-                && let Err(error) =
-                    redirect.leave_guard(DOCKER_DNS, &dns.unsafe_with_docker(*container.asker.borrow()))
+                && let Err(error) = redirect.leave_guard(
+                    DOCKER_DNS,
+                    &dns.unsafe_with_docker(*container.asker.borrow()),
+                )
             {
                 tracing::warn!(
                     %error, "a container may resolve names of other projects while weave does not run"
@@ -235,7 +244,8 @@ impl ContainerDns {
         {
             container.endpoints.remove(endpoint);
         }
-        self.end_servers(|container| container.endpoints.is_empty()).await;
+        self.end_servers(|container| container.endpoints.is_empty())
+            .await;
     }
 
     /// Stops answering, and leaves further queries in the sockets for the next daemon.
@@ -280,7 +290,8 @@ impl ContainerDns {
                     && (!will_serve || unclaimed >= CLEANUP_INTERVAL)
             };
             for (key, entry) in weave_sockets::release(is_abandoned) {
-                let _ = tokio::task::spawn_blocking(move || end_redirect(&key, &entry.socket)).await;
+                let _ =
+                    tokio::task::spawn_blocking(move || end_redirect(&key, &entry.socket)).await;
             }
             tokio::time::sleep(CLEANUP_INTERVAL).await;
         }
@@ -297,7 +308,8 @@ async fn start_server(
     let opened = ns.run(move || {
         let sockets = Sockets::in_container(netns).map_err(io::Error::other)?;
         let begin = || Redirect::begin(DOCKER_DNS, sockets.address(), IN_CONTAINER_ADDRESS);
-        let (redirect, claim) = weave_sockets::open(Key::Container(netns, DnsPart::Redirect), begin)?;
+        let (redirect, claim) =
+            weave_sockets::open(Key::Container(netns, DnsPart::Redirect), begin)?;
         redirect.remove_guard();
         io::Result::Ok((redirect, claim, sockets))
     });
@@ -336,7 +348,9 @@ mod tests {
     /// Sends a DNS query over UDP and returns the response.
     fn resolve(name: &str) -> Vec<u8> {
         let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
-        socket.set_read_timeout(Some(Duration::from_secs(10))).unwrap();
+        socket
+            .set_read_timeout(Some(Duration::from_secs(10)))
+            .unwrap();
         socket.send_to(&query(name), DOCKER_DNS).unwrap();
         let mut answer = [0; 512];
         let length = socket.recv(&mut answer).unwrap();
@@ -345,7 +359,9 @@ mod tests {
 
     fn resolve_over_tcp(name: &str) -> Vec<u8> {
         let mut stream = TcpStream::connect(DOCKER_DNS).unwrap();
-        stream.set_read_timeout(Some(Duration::from_secs(10))).unwrap();
+        stream
+            .set_read_timeout(Some(Duration::from_secs(10)))
+            .unwrap();
         let query = query(name);
         let length = u16::try_from(query.len()).unwrap();
         stream.write_all(&length.to_be_bytes()).unwrap();
@@ -435,7 +451,10 @@ mod tests {
                 .get(&ns.id())
                 .map(|s| s.server.is_some())
         };
-        let request = ns.run(|| (resolve("db"), resolve_over_tcp("db"))).await.unwrap();
+        let request = ns
+            .run(|| (resolve("db"), resolve_over_tcp("db")))
+            .await
+            .unwrap();
         assert_eq!((code(&request.0), code(&request.1)), (3, 3));
         assert_eq!(container_dns.dns.as_ref().unwrap().counts().forwarded, 2);
         container_dns.leave("one").await;
@@ -459,7 +478,10 @@ mod tests {
 
         let zone = zone();
         let (_server, container_dns) = start_dns(zone.clone());
-        let docker = ns.run(|| UdpSocket::bind(DOCKER_DNS).unwrap()).await.unwrap();
+        let docker = ns
+            .run(|| UdpSocket::bind(DOCKER_DNS).unwrap())
+            .await
+            .unwrap();
         container_dns
             .serve("one", ns.clone(), Asker::container("web"))
             .await

@@ -89,7 +89,10 @@ impl DriverScope {
 fn has_cluster_store(root: &Path) -> bool {
     const OPTION: &str = "cluster-store";
     let has = |path: PathBuf| fs::read_to_string(path).is_ok_and(|text| text.contains(OPTION));
-    let processes = fs::read_dir(root.join("proc")).into_iter().flatten().flatten();
+    let processes = fs::read_dir(root.join("proc"))
+        .into_iter()
+        .flatten()
+        .flatten();
     let is_docker = |process: &Path| {
         let name = fs::read_to_string(process.join("comm"));
         // Any user can give a process this name.
@@ -209,7 +212,10 @@ impl<B: Backend> Plugin<B> {
             text => Some(parse_mac(text).ok_or_else(|| Refusal::Address("MAC", text.to_owned()))?),
         };
         let given_addrs = [&interface.address, &interface.address_ipv6];
-        let addrs: Vec<IpNetwork> = given_addrs.into_iter().filter_map(|text| network(text)).collect();
+        let addrs: Vec<IpNetwork> = given_addrs
+            .into_iter()
+            .filter_map(|text| network(text))
+            .collect();
         let cidrs = Vec::from_iter(ipv4(&addrs));
         self.check_endpoint(&request.network_id, &cidrs).await?;
         let range = if interface.address_ipv6.is_empty() {
@@ -218,14 +224,18 @@ impl<B: Backend> Plugin<B> {
             None
         };
         let implied = ipv4(&addrs).find_map(|cidr| range?.implied(cidr));
-        let implied = implied.map(|address| address.to_string()).unwrap_or_default();
+        let implied = implied
+            .map(|address| address.to_string())
+            .unwrap_or_default();
         let port = plugin_pair::port(&request.endpoint_id);
         let mac = self.backend.create_port(port, given, &addrs).await?;
         for address in &addrs {
             self.promised.remove(address.ip());
         }
         let mac = given.map_or_else(|| mac_text(mac), |_| String::new());
-        Ok(json!({"Err": "", "Interface": {"Address": "", "AddressIPv6": implied, "MacAddress": mac}}))
+        Ok(
+            json!({"Err": "", "Interface": {"Address": "", "AddressIPv6": implied, "MacAddress": mac}}),
+        )
     }
 
     /// Handles `DeleteEndpoint`.
@@ -293,7 +303,10 @@ impl<B: Backend> Plugin<B> {
     /// Handles `EndpointOperInfo`. Docker would ignore an error.
     pub(super) async fn finish_endpoint(&self, id: &str) {
         if let Some(containers) = &self.containers {
-            containers.lifecycle.endpoint_info(EndpointId::new(id)).await;
+            containers
+                .lifecycle
+                .endpoint_info(EndpointId::new(id))
+                .await;
         }
     }
 
@@ -349,14 +362,22 @@ mod tests {
         write("proc/8/cmdline", "dockerd\0--cluster-store=etcd://e\0");
         assert!(has_cluster_store(dir.path()));
         write("proc/8/cmdline", "dockerd\0");
-        write("etc/docker/daemon.json", "{\"cluster-store\": \"etcd://e\"}");
+        write(
+            "etc/docker/daemon.json",
+            "{\"cluster-store\": \"etcd://e\"}",
+        );
         assert!(has_cluster_store(dir.path()));
     }
 
     #[test]
     fn mac_addresses_are_parsed() {
         assert_eq!(parse_mac("02:42:0A:00:00:01"), Some([2, 0x42, 10, 0, 0, 1]));
-        for bad in ["", "02:42:0a:00:00", "02:42:0a:00:00:01:02", "02:42:0a:00:00:0g"] {
+        for bad in [
+            "",
+            "02:42:0a:00:00",
+            "02:42:0a:00:00:01:02",
+            "02:42:0a:00:00:0g",
+        ] {
             assert_eq!(parse_mac(bad), None, "{bad}");
         }
     }

@@ -38,7 +38,10 @@ pub(crate) async fn complete(
     occasion: Occasion,
 ) -> Result<(), NetError> {
     let netlink = host.endpoints.netlink();
-    let _only_one = host.endpoints.lock(&format!("finishing:{}", ns.id().ino)).await;
+    let _only_one = host
+        .endpoints
+        .lock(&format!("finishing:{}", ns.id().ino))
+        .await;
     let guest = Netlink::open(ns).await?;
 
     // The default route is Docker's last step.
@@ -68,12 +71,13 @@ pub(crate) async fn confine(host: &DockerHost, id: &str, ns: &Netns) -> Result<(
     };
 
     let path = format!("/networks/{}", gwbridge::NAME);
-    let described: Value = client::get(&host.docker, &path)
-        .await
-        .map_err(|error| NetError::NoDocker {
-            host: host.docker.clone(),
-            reason: error.to_string(),
-        })?;
+    let described: Value =
+        client::get(&host.docker, &path)
+            .await
+            .map_err(|error| NetError::NoDocker {
+                host: host.docker.clone(),
+                reason: error.to_string(),
+            })?;
 
     let endpoint = &described["Containers"][id];
     let Some(mac) = endpoint["MacAddress"].as_str().and_then(parse_mac) else {
@@ -82,7 +86,10 @@ pub(crate) async fn confine(host: &DockerHost, id: &str, ns: &Netns) -> Result<(
     };
 
     let texts = [&endpoint["IPv4Address"], &endpoint["IPv6Address"]];
-    let addresses: Vec<_> = texts.iter().filter_map(|text| network(text.as_str()?)).collect();
+    let addresses: Vec<_> = texts
+        .iter()
+        .filter_map(|text| network(text.as_str()?))
+        .collect();
 
     port.confine(mac, &addresses).await
 }
@@ -145,7 +152,9 @@ fn check_hairpin(port: &gwbridge::Port, container: &DockerContainer) {
 /// Edits the hosts file of the container with this ID, unless the user has mounted another one in its place.
 fn edit_hosts(file: Option<&Path>, id: &str, change: impl FnOnce(&mut Lines)) -> io::Result<()> {
     match file {
-        Some(file) if file.ends_with(format!("{id}/hosts")) => hosts_file::edit(&on_host(file), change),
+        Some(file) if file.ends_with(format!("{id}/hosts")) => {
+            hosts_file::edit(&on_host(file), change)
+        }
         _ => Ok(()),
     }
 }

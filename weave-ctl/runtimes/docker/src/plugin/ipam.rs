@@ -110,7 +110,9 @@ impl Pool {
             // The only pool before Weave Net 1.2.
             ["weavepool"] => Some(Self::V4(default, default)),
             ["weave", subnet, range] => Some(Self::V4(subnet.parse().ok()?, range.parse().ok()?)),
-            ["weave6", range, prefix] => Ipv6Range::new(range.parse().ok()?, prefix).ok().map(Self::V6),
+            ["weave6", range, prefix] => Ipv6Range::new(range.parse().ok()?, prefix)
+                .ok()
+                .map(Self::V6),
             _ => None,
         };
         parse().ok_or_else(|| Refusal::Pool(id.to_owned()))
@@ -157,11 +159,23 @@ impl Pool {
         };
         let addr = match wanted {
             Choice::Exact(ip) => {
-                let last = self.to_docker(subnet.range().end - 1).unwrap_or(self.subnet());
-                let addr = self.to_allocator(ip).ok_or(Refusal::Beyond(ip, last.ip()))?;
-                backend.claim(Cidr { addr, ..subnet }).await.map(|()| addr)?
+                let last = self
+                    .to_docker(subnet.range().end - 1)
+                    .unwrap_or(self.subnet());
+                let addr = self
+                    .to_allocator(ip)
+                    .ok_or(Refusal::Beyond(ip, last.ip()))?;
+                backend
+                    .claim(Cidr { addr, ..subnet })
+                    .await
+                    .map(|()| addr)?
             }
-            Choice::AnyBut(excluded) => backend.allocate(range, excluded.clone(), docker).await?.addr,
+            Choice::AnyBut(excluded) => {
+                backend
+                    .allocate(range, excluded.clone(), docker)
+                    .await?
+                    .addr
+            }
         };
         self.to_docker(addr)
             .ok_or_else(|| Refusal::Pool(self.to_string()))
@@ -177,7 +191,11 @@ impl Pool {
 
 impl<B: Backend> Plugin<B> {
     /// Handles `RequestAddress`.
-    pub(super) async fn request_address(&self, pool: Pool, wanted: &str) -> Result<IpNetwork, Refusal> {
+    pub(super) async fn request_address(
+        &self,
+        pool: Pool,
+        wanted: &str,
+    ) -> Result<IpNetwork, Refusal> {
         if B::STANDBY {
             return Err(Refusal::NotRunning);
         }
@@ -203,7 +221,11 @@ impl<B: Backend> Plugin<B> {
     }
 
     /// Takes any free address of a pool. The allocator takes an `ip_range` for a subnet, and skips its first and last address.
-    async fn take_any(&self, pool: Pool, excluded: &BTreeSet<Address>) -> Result<IpNetwork, Refusal> {
+    async fn take_any(
+        &self,
+        pool: Pool,
+        excluded: &BTreeSet<Address>,
+    ) -> Result<IpNetwork, Refusal> {
         if let Pool::V4(_, range) = pool
             && range.prefix_len >= SMALL_RANGE
         {
@@ -216,13 +238,19 @@ impl<B: Backend> Plugin<B> {
         }
 
         match self.allocate(pool, excluded).await {
-            Err(full @ Refusal::RangeFull(_)) => self.claim_end_of_range(pool, excluded).await.ok_or(full),
+            Err(full @ Refusal::RangeFull(_)) => {
+                self.claim_end_of_range(pool, excluded).await.ok_or(full)
+            }
             allocated => allocated,
         }
     }
 
     /// Claims the first or last address of a named network's `ip_range`.
-    async fn claim_end_of_range(&self, pool: Pool, excluded: &BTreeSet<Address>) -> Option<IpNetwork> {
+    async fn claim_end_of_range(
+        &self,
+        pool: Pool,
+        excluded: &BTreeSet<Address>,
+    ) -> Option<IpNetwork> {
         let Pool::V4(subnet, range) = pool else {
             return None;
         };
@@ -256,7 +284,8 @@ impl<B: Backend> Plugin<B> {
 
     /// Holds the named network of a pool, if it has one.
     async fn hold_pool(&self, pool: Pool) -> Result<(), Refusal> {
-        let is_named = matches!(pool, Pool::V4(subnet, _) if self.backend.networks().admits(subnet));
+        let is_named =
+            matches!(pool, Pool::V4(subnet, _) if self.backend.networks().admits(subnet));
         if is_named && self.networks.with_pool(pool).is_empty() {
             // `CreateEndpoint` asks again, and reports a failure.
             let _ = self.look_up().await;
@@ -291,10 +320,15 @@ impl<B: Backend> Plugin<B> {
         {
             return Err(Refusal::InUse(ip));
         }
-        pool.take(&self.backend, Choice::Exact(ip), &self.docker).await
+        pool.take(&self.backend, Choice::Exact(ip), &self.docker)
+            .await
     }
 
-    async fn allocate(&self, pool: Pool, excluded: &BTreeSet<Address>) -> Result<IpNetwork, Refusal> {
+    async fn allocate(
+        &self,
+        pool: Pool,
+        excluded: &BTreeSet<Address>,
+    ) -> Result<IpNetwork, Refusal> {
         loop {
             let address = pool
                 .take(&self.backend, Choice::AnyBut(excluded), &self.docker)

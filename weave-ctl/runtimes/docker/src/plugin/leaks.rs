@@ -51,7 +51,8 @@ impl Plugin<Endpoints> {
             .filter_map(|(owner, _)| owner.parse().ok())
             .collect();
 
-        let mut used: BTreeSet<IpAddr> = plugin_addresses(&self.backend).await.into_iter().collect();
+        let mut used: BTreeSet<IpAddr> =
+            plugin_addresses(&self.backend).await.into_iter().collect();
         used.extend(containers.iter().flat_map(addresses_of_container));
         candidates.retain(|address| {
             !used.contains(&(*address).into()) && !self.promised.contains((*address).into())
@@ -103,8 +104,15 @@ fn addresses_of_container(container: &Value) -> Vec<IpAddr> {
 
 /// Returns the allocator's addresses for the gateway and auxiliary addresses in one IPAM configuration of a network. In an IPv6
 /// subnet, also those in `stand_ins` that stand for the `used` addresses (see [`super::ipam`]).
-fn held_by_subnet(config: &Value, used: &BTreeSet<IpAddr>, stand_ins: Option<Cidr>) -> Vec<Ipv4Addr> {
-    let auxiliary = config["AuxiliaryAddresses"].as_object().into_iter().flatten();
+fn held_by_subnet(
+    config: &Value,
+    used: &BTreeSet<IpAddr>,
+    stand_ins: Option<Cidr>,
+) -> Vec<Ipv4Addr> {
+    let auxiliary = config["AuxiliaryAddresses"]
+        .as_object()
+        .into_iter()
+        .flatten();
     let reserved = auxiliary
         .map(|(_, value)| value)
         .chain([&config["Gateway"]])
@@ -137,7 +145,10 @@ mod tests {
 
         assert!(unused.update([leaked, starting].into(), start).is_empty());
         assert!(unused.update([leaked].into(), start + GRACE / 2).is_empty());
-        assert_eq!(unused.update([leaked, starting].into(), start + GRACE), [leaked]);
+        assert_eq!(
+            unused.update([leaked, starting].into(), start + GRACE),
+            [leaked]
+        );
     }
 
     #[test]

@@ -47,7 +47,9 @@ pub(super) fn local_bridges(
     is_named: impl Fn(&str) -> bool,
 ) -> Option<Notice> {
     let bridges = listed.iter().filter(|one| {
-        one.driver == BRIDGE && !one.is_of(drivers) && (is_named(&one.name) || one.is_new_in_project())
+        one.driver == BRIDGE
+            && !one.is_of(drivers)
+            && (is_named(&one.name) || one.is_new_in_project())
     });
     let mut names = Vec::from_iter(bridges.map(|one| one.name.as_str()));
     if names.is_empty() {
@@ -96,7 +98,10 @@ impl Listed {
 
     /// Returns whether Compose has created the network for a project that is set up for weave, and has allocated its addresses.
     fn is_new_in_project(&self) -> bool {
-        let project = self.labels.as_ref().and_then(|labels| labels.get(PROJECT_LABEL));
+        let project = self
+            .labels
+            .as_ref()
+            .and_then(|labels| labels.get(PROJECT_LABEL));
 
         self.ipam["Driver"] == "default"
             && project.is_some_and(|project| SavedPlacement::read(project).is_some())
@@ -105,7 +110,9 @@ impl Listed {
     fn is_bridge_of(&self, drivers: &[String]) -> bool {
         let allocator = self.ipam["Driver"].as_str().filter(|name| !name.is_empty());
 
-        self.driver == BRIDGE && allocator.is_some() && allocator == drivers.first().map(String::as_str)
+        self.driver == BRIDGE
+            && allocator.is_some()
+            && allocator == drivers.first().map(String::as_str)
     }
 
     fn configs(&self) -> &[Value] {
@@ -128,7 +135,12 @@ impl Listed {
             known.kind = Kind::Bridge;
         } else if matches!(allocator, "" | "default") {
             let info: Value = client::get(host, "/info").await?;
-            if self.scope == "local" && self.configs().iter().any(|config| is_automatic(config, &info)) {
+            if self.scope == "local"
+                && self
+                    .configs()
+                    .iter()
+                    .any(|config| is_automatic(config, &info))
+            {
                 known.kind = Kind::Duplicating;
             }
         } else if drivers.iter().any(|driver| driver == allocator) {
@@ -138,9 +150,14 @@ impl Listed {
     }
 
     fn properties(&self) -> Known {
-        let given = self.options.iter().flatten().filter(|_| self.driver != BRIDGE);
-        let multicast =
-            options::multicast_of_options(given.map(|(name, value)| (name.as_str(), value.clone())));
+        let given = self
+            .options
+            .iter()
+            .flatten()
+            .filter(|_| self.driver != BRIDGE);
+        let multicast = options::multicast_of_options(
+            given.map(|(name, value)| (name.as_str(), value.clone())),
+        );
         let mut known = Known {
             name: Some(self.name.clone()),
             internal: self.internal,
@@ -149,7 +166,11 @@ impl Listed {
         };
         for config in self.configs() {
             let text = |key: &str| config[key].as_str().unwrap_or_default();
-            known.add_subnet(text("Subnet"), text("Gateway"), &config["AuxiliaryAddresses"]);
+            known.add_subnet(
+                text("Subnet"),
+                text("Gateway"),
+                &config["AuxiliaryAddresses"],
+            );
         }
         known
     }
@@ -197,21 +218,28 @@ mod tests {
         assert!(is_automatic(&other, &configured));
         assert!(!is_automatic(&built_in, &configured));
         assert!(!is_automatic(&other, &json!({})));
-        assert!(!is_automatic(&json!({"Subnet": "172.18.0.0/16"}), &json!({})));
+        assert!(!is_automatic(
+            &json!({"Subnet": "172.18.0.0/16"}),
+            &json!({})
+        ));
     }
 
     #[test]
     fn bridges_with_the_names_of_named_networks_are_reported() {
         let drivers = ["weave".to_owned()];
-        let listed =
-            [("shop", "default"), ("back", "weave"), ("own", "default")].map(|(name, allocator)| Listed {
+        let listed = [("shop", "default"), ("back", "weave"), ("own", "default")].map(
+            |(name, allocator)| Listed {
                 name: name.to_owned(),
                 driver: BRIDGE.to_owned(),
                 ipam: json!({"Driver": allocator}),
                 ..Listed::default()
-            });
+            },
+        );
         let notice = local_bridges(&listed, &drivers, |name| name != "own");
         assert!(matches!(notice, Some(Notice::LocalBridges(text)) if text.ends_with(": shop")));
-        assert_eq!(local_bridges(&listed, &drivers, |name| name == "back"), None);
+        assert_eq!(
+            local_bridges(&listed, &drivers, |name| name == "back"),
+            None
+        );
     }
 }

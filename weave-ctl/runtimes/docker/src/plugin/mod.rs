@@ -168,7 +168,9 @@ impl From<weave_endpoints::Error> for Refusal {
         use weave_endpoints::Error::{Claim, Control, NoAddress};
         match error {
             _ if error.is_stopping() => Self::NotRunning,
-            NoAddress { needs_peer: true, .. } => Self::CutOff(error),
+            NoAddress {
+                needs_peer: true, ..
+            } => Self::CutOff(error),
             Claim(RequestError::BadRequest(_)) | Control(RequestError::BadRequest(_)) => {
                 Self::Allocator(error)
             }

@@ -62,7 +62,9 @@ fn overlapping(table: &Networks, subnet: Cidr) -> Option<&Network> {
 
 /// Checks that none of the subnets has an address of a named network.
 fn check_disjoint(table: &Networks, subnets: &[Cidr]) -> Result<(), Refusal> {
-    let found = subnets.iter().find_map(|subnet| overlapping(table, *subnet));
+    let found = subnets
+        .iter()
+        .find_map(|subnet| overlapping(table, *subnet));
     found.map_or(Ok(()), |network| Err(Refusal::Overlap(network.clone())))
 }
 
@@ -81,7 +83,10 @@ impl<B: Backend> Plugin<B> {
             }
 
             // Docker would reject the default subnet, and ask again without end.
-            if routes::on_link().iter().any(|route| route.overlaps(default)) {
+            if routes::on_link()
+                .iter()
+                .any(|route| route.overlaps(default))
+            {
                 return Err(Refusal::Routed);
             }
         }
@@ -161,7 +166,11 @@ impl<B: Backend> Plugin<B> {
     /// Returns the subnet of the named network that a Docker network stands for, and makes sure that this host holds it.
     /// Returns `None` for a part of the default network.
     pub(super) async fn settle(&self, id: &str) -> Result<Option<Cidr>, Refusal> {
-        if self.networks.get(id).is_some_and(|known| known.needs_lookup()) {
+        if self
+            .networks
+            .get(id)
+            .is_some_and(|known| known.needs_lookup())
+        {
             self.look_up().await?;
         }
         let Some(known) = self.networks.get(id) else {
@@ -184,7 +193,8 @@ impl<B: Backend> Plugin<B> {
 
         let table = self.backend.networks();
         let is_own = |entry: &Entry| {
-            entry.network.subnet == subnet && known.name.as_deref() == Some(entry.network.name.as_str())
+            entry.network.subnet == subnet
+                && known.name.as_deref() == Some(entry.network.name.as_str())
         };
         if !table.all().iter().any(is_own)
             && let Some(other) = overlapping(&table, subnet)
@@ -193,11 +203,18 @@ impl<B: Backend> Plugin<B> {
         }
 
         // Older engines list only a gateway that the user has given.
-        let gateway = known.gateway.unwrap_or_else(|| self.gateway_in(subnet).addr);
+        let gateway = known
+            .gateway
+            .unwrap_or_else(|| self.gateway_in(subnet).addr);
         Ok(GatewayChoice::At(gateway))
     }
 
-    async fn hold(&self, id: &str, known: &Known, gateway: GatewayChoice) -> Result<Option<Cidr>, Refusal> {
+    async fn hold(
+        &self,
+        id: &str,
+        known: &Known,
+        gateway: GatewayChoice,
+    ) -> Result<Option<Cidr>, Refusal> {
         let subnet = known.subnets.first().copied();
         let name = known.name.clone().ok_or(Refusal::Undescribed)?;
         let spec = NetworkSpec {
@@ -208,8 +225,9 @@ impl<B: Backend> Plugin<B> {
         };
         let table = self.backend.networks();
         let holder = Holder::Docker(name.clone());
-        let is_held =
-            |entry: &Entry| Some(entry.network.subnet) == known.held && entry.local.contains(&holder);
+        let is_held = |entry: &Entry| {
+            Some(entry.network.subnet) == known.held && entry.local.contains(&holder)
+        };
         if table.all().iter().any(is_held) {
             return Ok(known.held);
         }
@@ -236,7 +254,9 @@ impl<B: Backend> Plugin<B> {
 
     /// Checks that these addresses put an endpoint on the network that its Docker network stands for, and on no other.
     pub(super) async fn check_endpoint(&self, id: &str, addresses: &[Cidr]) -> Result<(), Refusal> {
-        let may_be_named = addresses.iter().any(|own| self.backend.networks().admits(*own));
+        let may_be_named = addresses
+            .iter()
+            .any(|own| self.backend.networks().admits(*own));
         if may_be_named && self.can_look_up() && self.networks.get(id).is_none() {
             self.look_up().await?;
         }
@@ -278,16 +298,19 @@ impl<B: Backend> Plugin<B> {
         let listed = listing::list(&self.docker).await?;
         let open_gateway = listed.iter().find_map(listing::Listed::open_gateway);
         problems::set_notice(listing::GATEWAY_BRIDGE, pool.and(open_gateway));
-        let bridges = listing::local_bridges(&listed, &self.drivers, |name| table.named(name).is_some());
+        let bridges =
+            listing::local_bridges(&listed, &self.drivers, |name| table.named(name).is_some());
         problems::set_notice("local bridges", bridges);
         for one in &listed {
             let saved = self.networks.get(&one.id);
-            if !one.is_of(&self.drivers) || saved.as_ref().is_some_and(|known| known.name.is_some()) {
+            if !one.is_of(&self.drivers) || saved.as_ref().is_some_and(|known| known.name.is_some())
+            {
                 continue;
             }
             let mut described = one.describe(&self.docker, &self.drivers, &table).await?;
             if saved.is_some() {
-                self.networks.change(&one.id, |known| known.complete(described));
+                self.networks
+                    .change(&one.id, |known| known.complete(described));
                 continue;
             }
             // Once Docker has restarted, a given subnet looks like one that it has chosen.
@@ -332,7 +355,11 @@ impl<B: Backend> Plugin<B> {
             }
             let is_awaited = |known: &Known| known.name.is_none() && is_new(known, asked);
             if !self.networks.all().values().any(is_awaited) {
-                let interval = if has_refusal { REFUSED_INTERVAL } else { INTERVAL };
+                let interval = if has_refusal {
+                    REFUSED_INTERVAL
+                } else {
+                    INTERVAL
+                };
                 let _ = tokio::time::timeout(interval, self.networks.list_changed.notified()).await;
             }
             tokio::time::sleep(SOON).await;
@@ -345,7 +372,9 @@ impl<B: Backend> Plugin<B> {
         for (id, known) in self.networks.all() {
             let Some(name) = &known.name else { continue };
             let checked = match known.kind {
-                Kind::Foreign => check_disjoint(&self.backend.networks(), &known.subnets).map(|()| None),
+                Kind::Foreign => {
+                    check_disjoint(&self.backend.networks(), &known.subnets).map(|()| None)
+                }
                 _ => self.settle(&id).await,
             };
             has_refusal |= checked.is_err();

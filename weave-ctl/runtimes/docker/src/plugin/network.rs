@@ -137,7 +137,13 @@ async fn find(host: &str) -> Result<Option<Network>, DockerError> {
 }
 
 async fn delete(host: &str, network: &Network) -> Result<(), DockerError> {
-    client::send(host, Method::DELETE, &format!("/networks/{}", network.id), None).await
+    client::send(
+        host,
+        Method::DELETE,
+        &format!("/networks/{}", network.id),
+        None,
+    )
+    .await
 }
 
 /// Returns the containers that refer to the network, running or not.
@@ -223,7 +229,9 @@ impl Keeper {
             return Ok(());
         }
         let network = match find(&self.host).await? {
-            Some(found) if found.driver != self.driver => return Err(Problem::Driver(found.driver)),
+            Some(found) if found.driver != self.driver => {
+                return Err(Problem::Driver(found.driver));
+            }
             Some(found) if self.should_replace(&found).await? => {
                 delete(&self.host, &found).await?;
                 self.create().await?
@@ -255,7 +263,10 @@ impl Keeper {
 
     /// Only a starting daemon replaces the network: at other times a container may be just restarting.
     async fn should_replace(&self, network: &Network) -> Result<bool, DockerError> {
-        if self.known.is_some() || self.former_subnet(network).is_none() || !network.running().is_empty() {
+        if self.known.is_some()
+            || self.former_subnet(network).is_none()
+            || !network.running().is_empty()
+        {
             return Ok(false);
         }
         let users = users(&self.host, network).await?;
@@ -307,7 +318,8 @@ impl Keeper {
     /// Replaces the settings of a stopped container in one request, so that an interruption loses none.
     async fn reconnect(&self, id: &str, network: &Network) -> Result<(), DockerError> {
         // The list of containers has no aliases.
-        let container: Container = client::get(&self.host, &format!("/containers/{id}/json")).await?;
+        let container: Container =
+            client::get(&self.host, &format!("/containers/{id}/json")).await?;
         let Some(endpoint) = container.endpoint(network) else {
             return Ok(());
         };
@@ -337,7 +349,11 @@ pub enum KeepFor {
 ///
 /// # Errors
 /// The engine's message.
-pub async fn remove(host: &str, driver: &str, keep_for: KeepFor) -> Result<Vec<Attached>, DockerError> {
+pub async fn remove(
+    host: &str,
+    driver: &str,
+    keep_for: KeepFor,
+) -> Result<Vec<Attached>, DockerError> {
     let network = match find(host).await {
         Ok(Some(found)) if found.driver == driver => found,
         Ok(_) | Err(DockerError::Unreachable(_)) => return Ok(Vec::new()),

@@ -189,7 +189,9 @@ impl Networks {
     pub(super) fn with_pool(&self, pool: Pool) -> BTreeMap<String, Known> {
         let all = self.networks.borrow();
         let found = all.iter().filter(|(_, known)| known.has_pool(pool));
-        found.map(|(id, known)| (id.clone(), known.clone())).collect()
+        found
+            .map(|(id, known)| (id.clone(), known.clone()))
+            .collect()
     }
 
     /// Returns whether a network stands for the named network `name`.
@@ -265,7 +267,9 @@ pub(crate) fn multicast_of_request(
     let generic = options.and_then(|options| options.get(GENERIC)?.as_object());
     let generic = generic.into_iter().flatten();
     multicast_of_options(generic.map(|(name, value)| {
-        let text = value.as_str().map_or_else(|| value.to_string(), str::to_owned);
+        let text = value
+            .as_str()
+            .map_or_else(|| value.to_string(), str::to_owned);
         (name.as_str(), text)
     }))
 }
@@ -282,7 +286,10 @@ pub(crate) fn multicast_of_options<'a>(
         match name {
             MULTICAST => multicast = Some(boolean(&value).ok_or(InvalidOption { value })?),
             STATIC_ADDRESSES => {}
-            _ => tracing::warn!(option = name, "ignoring an unknown option of a Docker network"),
+            _ => tracing::warn!(
+                option = name,
+                "ignoring an unknown option of a Docker network"
+            ),
         }
     }
     Ok(multicast)

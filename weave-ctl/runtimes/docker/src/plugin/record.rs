@@ -44,7 +44,9 @@ impl PluginRecord {
 /// socket-activated service.
 #[must_use]
 pub fn is_in_use(path: &Path) -> bool {
-    let Some(path) = path.to_str() else { return false };
+    let Some(path) = path.to_str() else {
+        return false;
+    };
     let sockets = fs::read_to_string("/proc/net/unix").unwrap_or_default();
     // The path is the eighth field; unnamed sockets have none.
     let mut lines = sockets.lines();

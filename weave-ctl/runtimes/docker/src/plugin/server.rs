@@ -123,7 +123,12 @@ pub fn router<B: Backend>(
 }
 
 fn respond(status: StatusCode, answer: &Value) -> Response {
-    (status, [(header::CONTENT_TYPE, CONTENT_TYPE)], answer.to_string()).into_response()
+    (
+        status,
+        [(header::CONTENT_TYPE, CONTENT_TYPE)],
+        answer.to_string(),
+    )
+        .into_response()
 }
 
 /// Completes once the daemon's loop has stopped. Intervals are counted, so that time in which the whole process stood still
@@ -177,7 +182,11 @@ async fn call_in_time<B: Backend>(
         name,
         "Leave" | "DeleteEndpoint" | "DeleteNetwork" | "ReleaseAddress" | "ReleasePool"
     );
-    let limit = if is_removal { REMOVAL_TIMEOUT } else { CALL_TIMEOUT };
+    let limit = if is_removal {
+        REMOVAL_TIMEOUT
+    } else {
+        CALL_TIMEOUT
+    };
     tokio::select! {
         biased;
         Ok(result) = answered => result,
@@ -208,14 +217,28 @@ async fn call<B: Backend>(
         }
         ("/Plugin", "Activate") => json!({"Implements": ["NetworkDriver"]}),
         ("/NetworkDriver", call) => match call {
-            "GetCapabilities" => json!({"Err": "", "Scope": driver.scope.as_str(), "ConnectivityScope": ""}),
-            "CreateNetwork" | "CreateEndpoint" | "Join" if B::STANDBY => return Err(Refusal::NotRunning),
+            "GetCapabilities" => {
+                json!({"Err": "", "Scope": driver.scope.as_str(), "ConnectivityScope": ""})
+            }
+            "CreateNetwork" | "CreateEndpoint" | "Join" if B::STANDBY => {
+                return Err(Refusal::NotRunning);
+            }
             "CreateNetwork" => plugin.create_network(&request()?).map(done)?,
-            "DeleteNetwork" => plugin.delete_network(&request()?.network_id).map(done).await,
+            "DeleteNetwork" => {
+                plugin
+                    .delete_network(&request()?.network_id)
+                    .map(done)
+                    .await
+            }
             "AllocateNetwork" => json!({"Err": "", "Options": request()?.options}),
             "FreeNetwork" => Value::Null,
             "CreateEndpoint" => plugin.create_endpoint(&request()?).await?,
-            "DeleteEndpoint" => plugin.delete_endpoint(&request()?.endpoint_id).map(done).await,
+            "DeleteEndpoint" => {
+                plugin
+                    .delete_endpoint(&request()?.endpoint_id)
+                    .map(done)
+                    .await
+            }
             "EndpointOperInfo" => {
                 if let Ok(request) = request() {
                     plugin.finish_endpoint(&request.endpoint_id).await;
@@ -234,7 +257,9 @@ async fn call<B: Backend>(
         }
         ("/IpamDriver", call) if driver.ipam == Some(IpamDriver::Mesh) => match call {
             // Allocated addresses survive a restart of Docker, so it need not repeat its requests.
-            "GetCapabilities" => json!({"RequiresMACAddress": false, "RequiresRequestReplay": false}),
+            "GetCapabilities" => {
+                json!({"RequiresMACAddress": false, "RequiresRequestReplay": false})
+            }
             "RequestPool" => {
                 let pool = plugin.request_pool(&request()?)?;
                 let id = pool.to_string();
@@ -247,7 +272,9 @@ async fn call<B: Backend>(
                 json!({})
             }
             "RequestAddress" => {
-                let Request { pool_id, address, .. } = request()?;
+                let Request {
+                    pool_id, address, ..
+                } = request()?;
                 let pool = Pool::from_id(&pool_id, default()?)?;
                 let taken = plugin.request_address(pool, &address).await?;
                 json!({"Error": "", "Address": taken.to_string(), "Data": null})
@@ -255,7 +282,9 @@ async fn call<B: Backend>(
             // Docker returns, without a pool, the IPv6 address that `CreateEndpoint` has offered. That was never allocated.
             "ReleaseAddress" if request()?.pool_id.is_empty() => json!({}),
             "ReleaseAddress" => {
-                let Request { pool_id, address, .. } = request()?;
+                let Request {
+                    pool_id, address, ..
+                } = request()?;
                 let pool = Pool::from_id(&pool_id, default()?)?;
                 plugin.release_address(pool, &address).await.map(done)?
             }

@@ -22,7 +22,11 @@ pub async fn list(host: &str, data_dir: &Path) -> Result<Vec<Container>, DockerE
     }
     let mut networks = listing::list(host).await?;
     networks.retain(|network| ours.contains(&network.id));
-    let is_on_ours = |joined: &Value| networks.iter().any(|network| joined.get(&network.name).is_some());
+    let is_on_ours = |joined: &Value| {
+        networks
+            .iter()
+            .any(|network| joined.get(&network.name).is_some())
+    };
     let stopped = lookup::list_stopped_on(host, is_on_ours).await?;
 
     // The image tells which labels may choose a container's namespace.
@@ -30,7 +34,8 @@ pub async fn list(host: &str, data_dir: &Path) -> Result<Vec<Container>, DockerE
     let mut images = BTreeMap::new();
     for id in image_ids {
         let image =
-            client::get::<ImageResponse<BoundedImageConfig>>(host, &format!("/images/{id}/json")).await;
+            client::get::<ImageResponse<BoundedImageConfig>>(host, &format!("/images/{id}/json"))
+                .await;
         if let Ok(image) = image {
             images.insert(id, image.config.unwrap_or_default().into());
         }

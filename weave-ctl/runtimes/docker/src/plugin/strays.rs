@@ -45,10 +45,18 @@ fn members(containers: &[Value]) -> BTreeMap<String, Member> {
     for container in containers {
         let networks = container["NetworkSettings"]["Networks"].as_object();
         for (name, endpoint) in networks.into_iter().flatten() {
-            let address = format!("{}/{}", text(&endpoint["IPAddress"]), endpoint["IPPrefixLen"]);
-            let Ok(address) = address.parse() else { continue };
+            let address = format!(
+                "{}/{}",
+                text(&endpoint["IPAddress"]),
+                endpoint["IPPrefixLen"]
+            );
+            let Ok(address) = address.parse() else {
+                continue;
+            };
             let member = Member {
-                container: text(&container["Names"][0]).trim_start_matches('/').to_owned(),
+                container: text(&container["Names"][0])
+                    .trim_start_matches('/')
+                    .to_owned(),
                 network_name: name.clone(),
                 network_id: text(&endpoint["NetworkID"]),
                 address,
@@ -96,9 +104,14 @@ impl Plugin<Endpoints> {
             problems::set_notice(&gone, None);
         }
         let owners = self.backend.control().owners().await.map_err(Error::from)?;
-        let owned = BTreeSet::from_iter(owners.iter().flat_map(|(_, all)| all).map(|cidr| cidr.addr));
+        let owned =
+            BTreeSet::from_iter(owners.iter().flat_map(|(_, all)| all).map(|cidr| cidr.addr));
         members.retain(|_, member| self.networks.contains(&member.network_id));
-        let checks = Vec::from_iter(members.iter().map(|(id, member)| self.fault(id, member, &owned)));
+        let checks = Vec::from_iter(
+            members
+                .iter()
+                .map(|(id, member)| self.fault(id, member, &owned)),
+        );
         let faults = join_all(checks).await;
         for ((id, member), fault) in members.iter().zip(faults) {
             let Some(why) = fault else { continue };

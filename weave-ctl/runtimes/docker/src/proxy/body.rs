@@ -7,7 +7,9 @@ use std::task::{Context, Poll};
 use futures_util::future::BoxFuture;
 use http_body_util::{BodyExt as _, Full, combinators::UnsyncBoxBody};
 use hyper::body::{Body, Bytes, Frame, SizeHint};
-use hyper::header::{CONTENT_LENGTH, CONTENT_TYPE, HeaderValue, TRANSFER_ENCODING, X_CONTENT_TYPE_OPTIONS};
+use hyper::header::{
+    CONTENT_LENGTH, CONTENT_TYPE, HeaderValue, TRANSFER_ENCODING, X_CONTENT_TYPE_OPTIONS,
+};
 use hyper::{HeaderMap, Response};
 use tokio::sync::Notify;
 

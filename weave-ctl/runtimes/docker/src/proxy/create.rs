@@ -56,7 +56,9 @@ pub(crate) struct Image {
 /// attached, and an image has many ways to run before the wait helper: a health check, a volume, a symbolic link.
 pub(crate) fn is_sandbox_on_bridge(request: &Object) -> Result<bool, Failure> {
     let mode = network_mode(request)?;
-    Ok(is_attachable(&mode) && mode != "none" && request.labels("Labels")?.contains_key(sandbox::LABEL))
+    Ok(is_attachable(&mode)
+        && mode != "none"
+        && request.labels("Labels")?.contains_key(sandbox::LABEL))
 }
 
 /// Returns the network of a sandbox that is neither on Docker's default bridge nor without a network. The caller must refuse it
@@ -91,8 +93,16 @@ pub(crate) fn move_to_weave(mut request: Object) -> Result<Object, Failure> {
 }
 
 /// Returns why the request is forwarded unchanged, as far as the request alone decides that.
-pub(crate) fn skip_reason(request: &Object, default_ipalloc: bool) -> Result<Option<NotAttached>, Failure> {
-    let refused = requested_addresses(&network_mode(request)?, &request.texts("Env")?, default_ipalloc).err();
+pub(crate) fn skip_reason(
+    request: &Object,
+    default_ipalloc: bool,
+) -> Result<Option<NotAttached>, Failure> {
+    let refused = requested_addresses(
+        &network_mode(request)?,
+        &request.texts("Env")?,
+        default_ipalloc,
+    )
+    .err();
     // The image's environment may still request an address.
     Ok(refused.filter(|why| *why != NotAttached::NotRequested))
 }
@@ -197,7 +207,10 @@ mod tests {
 
     fn forwarded(name: &str, sent: &str, image: &Image, settings: &Settings) -> Option<String> {
         let request = Object::parse(sent.as_bytes()).unwrap().unwrap();
-        if skip_reason(&request, settings.default_ipalloc).unwrap().is_some() {
+        if skip_reason(&request, settings.default_ipalloc)
+            .unwrap()
+            .is_some()
+        {
             return None;
         }
         let request = rewrite(request, name, image, settings).unwrap();
@@ -253,7 +266,11 @@ mod tests {
                 only(Some("E"), Some("C")),
                 Ok((r#"["/w/w","E"]"#, r#"["C"]"#)),
             ),
-            (r"{}", only(None, Some("C")), Ok((r#"["/w/w"]"#, r#"["C"]"#))),
+            (
+                r"{}",
+                only(None, Some("C")),
+                Ok((r#"["/w/w"]"#, r#"["C"]"#)),
+            ),
             (r"{}", only(Some("E"), None), Ok((r#"["/w/w","E"]"#, "[]"))),
             (r"{}", only(None, None), Err(())),
             // Image committed from an attached container.
@@ -314,7 +331,15 @@ mod tests {
         let sent = r#"{"Cmd":["x"],"Env":["WEAVE_CIDR="]}"#;
         assert!(forwarded("", sent, &image(), &on_request_only).is_some());
         // Docker merges both environments; the request's variables come first.
-        assert!(forwarded("", r"{}", &with_env("WEAVE_CIDR=10.2.0.1/24"), &on_request_only).is_some());
+        assert!(
+            forwarded(
+                "",
+                r"{}",
+                &with_env("WEAVE_CIDR=10.2.0.1/24"),
+                &on_request_only
+            )
+            .is_some()
+        );
         assert_eq!(
             forwarded("", r"{}", &with_env("WEAVE_CIDR=none"), &settings()),
             None
@@ -338,7 +363,9 @@ mod tests {
             let sent = request(&format!(r#""HostConfig":{{"NetworkMode":"{mode}"}}"#));
             assert_eq!(is_sandbox_on_bridge(&sent).unwrap(), is_moved, "{mode}");
         }
-        let sent = request(r#""HostConfig":{},"NetworkingConfig":{"EndpointsConfig":{"default":{"A":1}}}"#);
+        let sent = request(
+            r#""HostConfig":{},"NetworkingConfig":{"EndpointsConfig":{"default":{"A":1}}}"#,
+        );
         let moved = serde_json::to_value(move_to_weave(sent).unwrap()).unwrap();
         assert_eq!(moved["HostConfig"]["NetworkMode"], "weave");
         assert_eq!(
@@ -347,7 +374,10 @@ mod tests {
         );
         for addresses in ["none", "10.2.0.1/24"] {
             let refused = move_to_weave(request(&format!(r#""Env":["WEAVE_CIDR={addresses}"]"#)));
-            assert!(matches!(refused, Err(Failure::Unconfined(_))), "{addresses}");
+            assert!(
+                matches!(refused, Err(Failure::Unconfined(_))),
+                "{addresses}"
+            );
         }
     }
 
@@ -375,7 +405,12 @@ mod tests {
             assert_eq!(got.as_deref(), Some(expected));
         }
         assert_eq!(
-            forwarded("", r#"{"Cmd":["x"],"NetworkMode":"host"}"#, &image(), &plain),
+            forwarded(
+                "",
+                r#"{"Cmd":["x"],"NetworkMode":"host"}"#,
+                &image(),
+                &plain
+            ),
             None
         );
     }

@@ -32,10 +32,12 @@ impl Proxy {
         client: Client,
         request: Request<Incoming>,
     ) -> Response<AnyBody> {
-        self.exchange(client, request).await.unwrap_or_else(|failure| {
-            tracing::debug!(error = %failure, "answered by the proxy");
-            error_response(&failure)
-        })
+        self.exchange(client, request)
+            .await
+            .unwrap_or_else(|failure| {
+                tracing::debug!(error = %failure, "answered by the proxy");
+                error_response(&failure)
+            })
     }
 
     async fn exchange(

@@ -55,8 +55,13 @@ impl Hijack {
     pub(super) async fn run(mut self, mut client: SharedStream) -> io::Result<()> {
         client.write_all(&self.head).await?;
         client.flush().await?;
-        let copied =
-            tokio::io::copy_bidirectional_with_sizes(&mut client, &mut self.upstream, BUFFER, BUFFER).await;
+        let copied = tokio::io::copy_bidirectional_with_sizes(
+            &mut client,
+            &mut self.upstream,
+            BUFFER,
+            BUFFER,
+        )
+        .await;
         // Tells the client that Docker has closed the connection.
         let _ = client.shutdown().await;
         copied.map(drop)
@@ -77,7 +82,11 @@ fn head(response: &Response<Incoming>) -> Vec<u8> {
     for (name, value) in response.headers() {
         let mut first = true;
         for byte in name.as_str().bytes() {
-            head.push(if first { byte.to_ascii_uppercase() } else { byte });
+            head.push(if first {
+                byte.to_ascii_uppercase()
+            } else {
+                byte
+            });
             first = byte == b'-';
         }
         head.extend_from_slice(b": ");

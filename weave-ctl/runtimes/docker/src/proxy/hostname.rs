@@ -35,7 +35,9 @@ impl HostnameRules {
     fn derive(&self, name: &str, labels: &BTreeMap<String, String>) -> String {
         let label = labels.get(&self.label).filter(|value| !value.is_empty());
         let name = label.map_or(name, String::as_str);
-        self.pattern.replace_all(name, &self.replacement).into_owned()
+        self.pattern
+            .replace_all(name, &self.replacement)
+            .into_owned()
     }
 }
 
@@ -89,7 +91,9 @@ pub(super) fn add_nameserver(
     dns: &DnsSettings,
     search: &str,
 ) -> Result<(), Failure> {
-    let Some(address) = dns.address else { return Ok(()) };
+    let Some(address) = dns.address else {
+        return Ok(());
+    };
     let mut servers = host_config.texts("Dns")?;
     servers.push(address.to_string());
     host_config.set("Dns", &servers)?;
@@ -137,7 +141,11 @@ mod tests {
             ("other", "(.*)", "$1", "foo", "foo"),
         ] {
             let rules = rules(label, pattern, replacement);
-            assert_eq!(rules.derive(name, &labels), expected, "{label} {pattern} {name}");
+            assert_eq!(
+                rules.derive(name, &labels),
+                expected,
+                "{label} {pattern} {name}"
+            );
         }
     }
 
@@ -151,7 +159,11 @@ mod tests {
         for (length, fits) in [(52, true), (53, false)] {
             let mut container = Object::default();
             let search = set_hostname(&mut container, &"n".repeat(length), &rules, &dns).unwrap();
-            assert_eq!((search == ".", container.is_empty()), (fits, !fits), "{length}");
+            assert_eq!(
+                (search == ".", container.is_empty()),
+                (fits, !fits),
+                "{length}"
+            );
         }
     }
 
@@ -174,7 +186,8 @@ mod tests {
             let mut container = Object::default();
             container.set("Hostname", &hostname).unwrap();
             container.set("Domainname", &domain).unwrap();
-            let search = set_hostname(&mut container, name, &rules("", "(.*)", "$1"), &dns).unwrap();
+            let search =
+                set_hostname(&mut container, name, &rules("", "(.*)", "$1"), &dns).unwrap();
             assert_eq!(search, expected, "--name {name} -h {hostname} {domain}");
         }
     }

@@ -47,7 +47,9 @@ impl Proxy {
         match Route::from_path(&path) {
             Route::Create => self.create(request).await,
             Route::Start(id) => self.start(request, id).await,
-            Route::ExecCreate(id) => Ok((self.exec_create(request, id).await?, AfterResponse::Nothing)),
+            Route::ExecCreate(id) => {
+                Ok((self.exec_create(request, id).await?, AfterResponse::Nothing))
+            }
             Route::Inspect(inspected) if self.settings.rewrite_inspect => {
                 Ok((unchanged(request), AfterResponse::FillInAddress(inspected)))
             }
@@ -63,7 +65,10 @@ impl Proxy {
         settings
     }
 
-    async fn create(&self, request: Request<Incoming>) -> Result<(UpstreamRequest, AfterResponse), Failure> {
+    async fn create(
+        &self,
+        request: Request<Incoming>,
+    ) -> Result<(UpstreamRequest, AfterResponse), Failure> {
         let name = parameter(request.uri().query().unwrap_or_default(), "name").unwrap_or_default();
         let mut passed_over = None;
         let ready = rewrite_body(request, async |body| {
@@ -114,7 +119,11 @@ impl Proxy {
         }
     }
 
-    async fn exec_create(&self, request: Request<Incoming>, id: &str) -> Result<UpstreamRequest, Failure> {
+    async fn exec_create(
+        &self,
+        request: Request<Incoming>,
+        id: &str,
+    ) -> Result<UpstreamRequest, Failure> {
         let container = self.docker.container(id).await?;
         let requested = container.requested_addresses(self.settings.default_ipalloc);
         if !container.has_wait_mount || requested.is_err() {
@@ -132,15 +141,18 @@ impl Proxy {
         if !container.uses_wait_program() {
             return Ok((unchanged(request), AfterResponse::Nothing));
         }
-        let has_json_body =
-            has_content_type(request.headers(), "application/json") && !request.body().is_end_stream();
+        let has_json_body = has_content_type(request.headers(), "application/json")
+            && !request.body().is_end_stream();
         let ready = if has_json_body {
             let mut settings = self.settings().await;
             if !container.wants_dns() {
                 settings.dns = None;
             }
             let hostname = container.hostname.as_deref().unwrap_or_default();
-            rewrite_body(request, async |body| start::rewrite(body, hostname, &settings)).await?
+            rewrite_body(request, async |body| {
+                start::rewrite(body, hostname, &settings)
+            })
+            .await?
         } else {
             unchanged(request)
         };
@@ -201,7 +213,10 @@ pub(super) async fn with_warning(
     let (mut head, body) = response.into_parts();
     let mut body = read_body(body, MAX_RESPONSE).await?;
     if let Some(mut created) = Object::parse(&body)? {
-        created.set("Warnings", &[created.texts("Warnings")?, vec![text]].concat())?;
+        created.set(
+            "Warnings",
+            &[created.texts("Warnings")?, vec![text]].concat(),
+        )?;
         body = serde_json::to_vec(&created)?.into();
     }
     set_length(&mut head.headers, body.len());

@@ -134,7 +134,9 @@ impl ProxyListeners {
             let failed = ListenError::at(text);
             match address {
                 ListenAddress::Tcp(address) => listening.tcp(address).await.map_err(failed)?,
-                ListenAddress::Inherited(name) => listening.inherit(name, &mut inherited).map_err(failed)?,
+                ListenAddress::Inherited(name) => {
+                    listening.inherit(name, &mut inherited).map_err(failed)?
+                }
                 ListenAddress::Unix(path) => unix.push((text, path)),
             }
         }
@@ -149,13 +151,17 @@ impl ProxyListeners {
             if !same_file(path, &socket) {
                 let link = link(path, &socket, access, docker);
                 listening.links.push(link.map_err(ListenError::at(text))?);
-                listening.addresses.push(format!("unix://{}", path.display()));
+                listening
+                    .addresses
+                    .push(format!("unix://{}", path.display()));
             }
         }
         let default_path = Path::new(DEFAULT_RUN_DIR).join(SOCKET);
         let is_default = same_file(&default_path, &socket);
         let shown = if is_default { default_path } else { socket };
-        listening.addresses.push(format!("unix://{}", shown.display()));
+        listening
+            .addresses
+            .push(format!("unix://{}", shown.display()));
         Ok(listening)
     }
 
@@ -163,15 +169,21 @@ impl ProxyListeners {
         let resolved = tokio::net::lookup_host(address)
             .await?
             .min_by_key(SocketAddr::is_ipv6);
-        let (listener, claim) = weave_sockets::listen_tcp(resolved.ok_or(io::ErrorKind::AddrNotAvailable)?)?;
+        let (listener, claim) =
+            weave_sockets::listen_tcp(resolved.ok_or(io::ErrorKind::AddrNotAvailable)?)?;
         let listener = TcpListener::from_std(listener)?;
         self.claims.push(claim);
-        self.addresses.push(format!("tcp://{}", listener.local_addr()?));
+        self.addresses
+            .push(format!("tcp://{}", listener.local_addr()?));
         self.listeners.push(Listener::Tcp(listener));
         Ok(())
     }
 
-    fn inherit(&mut self, wanted: &Option<String>, sockets: &mut Vec<InheritedSocket>) -> io::Result<()> {
+    fn inherit(
+        &mut self,
+        wanted: &Option<String>,
+        sockets: &mut Vec<InheritedSocket>,
+    ) -> io::Result<()> {
         let is_wanted = |socket: &mut InheritedSocket| {
             wanted
                 .as_ref()
@@ -186,14 +198,15 @@ impl ProxyListeners {
             let socket = Socket::from(fd);
             socket.set_nonblocking(true)?;
             let address = socket.local_addr()?;
-            self.listeners.push(if let Some(address) = address.as_socket() {
-                self.addresses.push(format!("tcp://{address}"));
-                Listener::Tcp(TcpListener::from_std(socket.into())?)
-            } else {
-                let path = address.as_pathname().unwrap_or(Path::new(""));
-                self.addresses.push(format!("unix://{}", path.display()));
-                Listener::Unix(UnixListener::from_std(socket.into())?)
-            });
+            self.listeners
+                .push(if let Some(address) = address.as_socket() {
+                    self.addresses.push(format!("tcp://{address}"));
+                    Listener::Tcp(TcpListener::from_std(socket.into())?)
+                } else {
+                    let path = address.as_pathname().unwrap_or(Path::new(""));
+                    self.addresses.push(format!("unix://{}", path.display()));
+                    Listener::Unix(UnixListener::from_std(socket.into())?)
+                });
         }
         Ok(())
     }
@@ -228,7 +241,12 @@ fn access_like(docker: &Engine) -> Access {
 
 /// True if both paths refer to the same file, which need not exist.
 fn same_file(a: &Path, b: &Path) -> bool {
-    let real = |path: &Path| Some((path.parent()?.canonicalize().ok()?, path.file_name()?.to_owned()));
+    let real = |path: &Path| {
+        Some((
+            path.parent()?.canonicalize().ok()?,
+            path.file_name()?.to_owned(),
+        ))
+    };
     a == b || real(a).is_some_and(|a| real(b) == Some(a))
 }
 
@@ -311,7 +329,10 @@ mod tests {
             [link.as_path(), &socket].map(|path| format!("unix://{}", path.display()))
         );
         assert_eq!(fs::read_link(&link).unwrap(), socket);
-        assert_eq!(fs::metadata(&socket).unwrap().permissions().mode() & 0o777, 0o640);
+        assert_eq!(
+            fs::metadata(&socket).unwrap().permissions().mode() & 0o777,
+            0o640
+        );
         drop(listening);
         assert!(fs::symlink_metadata(&link).is_err() && !socket.exists());
         assert!(docker.exists());
@@ -364,16 +385,20 @@ mod tests {
                 socket("web", 4, OwnedFd::from(tcp.try_clone().unwrap())),
             ]
         };
-        let (a, b) = (format!("unix://{}", path.display()), format!("tcp://{address}"));
+        let (a, b) = (
+            format!("unix://{}", path.display()),
+            format!("tcp://{address}"),
+        );
         let engine = Engine::Tcp(String::new());
         for (address, addresses) in [
             ("fd://", vec![a.clone(), b.clone()]),
             ("fd://docker", vec![a]),
             ("fd://4", vec![b]),
         ] {
-            let listening = ProxyListeners::bind(&parse_all(&[address]), passed(), dir.path(), &engine)
-                .await
-                .unwrap();
+            let listening =
+                ProxyListeners::bind(&parse_all(&[address]), passed(), dir.path(), &engine)
+                    .await
+                    .unwrap();
             assert_eq!(listening.addresses, addresses, "{address}");
         }
         assert!(path.exists(), "the service manager's socket was removed");

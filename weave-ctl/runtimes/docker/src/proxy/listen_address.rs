@@ -73,11 +73,17 @@ mod tests {
             ("fd://", Ok(ListenAddress::Inherited(None))),
             ("fd://3", fd("3")),
             ("fd://docker", fd("docker")),
-            ("ssh://x", Err(InvalidListenAddress::Scheme("ssh://x".to_owned()))),
+            (
+                "ssh://x",
+                Err(InvalidListenAddress::Scheme("ssh://x".to_owned())),
+            ),
         ] {
             assert_eq!(text.parse(), place, "{text}");
         }
-        let error = "foo://bar".parse::<ListenAddress>().unwrap_err().to_string();
+        let error = "foo://bar"
+            .parse::<ListenAddress>()
+            .unwrap_err()
+            .to_string();
         assert_eq!(error, "Invalid protocol format: \"foo://bar\"");
     }
 }

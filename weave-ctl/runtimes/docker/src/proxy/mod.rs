@@ -90,7 +90,8 @@ impl Settings {
 }
 
 /// Finds the first address on the weave network of a container, given the process ID of its main process.
-pub(crate) type FindAddress = Box<dyn Fn(u32) -> BoxFuture<'static, Option<ContainerAddress>> + Send + Sync>;
+pub(crate) type FindAddress =
+    Box<dyn Fn(u32) -> BoxFuture<'static, Option<ContainerAddress>> + Send + Sync>;
 
 /// Returns the address at which containers reach WeaveDNS at present.
 pub(crate) type Nameserver = Box<dyn Fn() -> BoxFuture<'static, Option<IpAddr>> + Send + Sync>;

@@ -45,7 +45,11 @@ impl Object {
     /// Returns a value unparsed, or `None` if it is missing or `null`.
     #[must_use]
     pub(crate) fn raw(&self, key: &str) -> Option<&RawValue> {
-        let found = self.0.iter().rev().find(|(k, _)| k.eq_ignore_ascii_case(key));
+        let found = self
+            .0
+            .iter()
+            .rev()
+            .find(|(k, _)| k.eq_ignore_ascii_case(key));
         found
             .map(|(_, value)| value.as_ref())
             .filter(|value| value.get() != "null")
@@ -58,9 +62,17 @@ impl Object {
     }
 
     /// Sets a value. A new key is appended.
-    pub(crate) fn set(&mut self, key: &str, value: &impl Serialize) -> Result<(), serde_json::Error> {
+    pub(crate) fn set(
+        &mut self,
+        key: &str,
+        value: &impl Serialize,
+    ) -> Result<(), serde_json::Error> {
         let value = serde_json::value::to_raw_value(value)?;
-        let found = self.0.iter_mut().rev().find(|(k, _)| k.eq_ignore_ascii_case(key));
+        let found = self
+            .0
+            .iter_mut()
+            .rev()
+            .find(|(k, _)| k.eq_ignore_ascii_case(key));
         match found {
             Some((_, old)) => *old = value,
             None => self.0.push((key.to_owned(), value)),
@@ -75,7 +87,11 @@ impl Object {
         Self(self.0.iter().filter(kept).cloned().collect())
     }
 
-    fn read<T: DeserializeOwned>(&self, key: &str, expected: &'static str) -> Result<Option<T>, WrongType> {
+    fn read<T: DeserializeOwned>(
+        &self,
+        key: &str,
+        expected: &'static str,
+    ) -> Result<Option<T>, WrongType> {
         let Some(value) = self.raw(key) else {
             return Ok(None);
         };
@@ -101,7 +117,10 @@ impl Object {
         let found: Option<StringOrList> = self.read(key, "string or array of strings")?;
         Ok(match found {
             None => Vec::new(),
-            Some(StringOrList::One(text)) => Some(text).filter(|text| !text.is_empty()).into_iter().collect(),
+            Some(StringOrList::One(text)) => Some(text)
+                .filter(|text| !text.is_empty())
+                .into_iter()
+                .collect(),
             Some(StringOrList::Several(texts)) => texts,
         })
     }
@@ -178,14 +197,22 @@ mod tests {
 
     #[test]
     fn values_are_read_by_type() {
-        let text = r#"{"n":1,"t":"x","l":["a","b"],"o":{"k":"v"},"e":"","z":null,"T":"y","b":true}"#;
+        let text =
+            r#"{"n":1,"t":"x","l":["a","b"],"o":{"k":"v"},"e":"","z":null,"T":"y","b":true}"#;
         let object = Object::parse(text.as_bytes()).unwrap().unwrap();
-        assert_eq!(object.text("t").unwrap(), "y", "the last, in any letter case");
+        assert_eq!(
+            object.text("t").unwrap(),
+            "y",
+            "the last, in any letter case"
+        );
         assert_eq!(object.text("none").unwrap(), "");
         assert_eq!(object.texts("l").unwrap(), ["a", "b"]);
         assert_eq!(object.one_or_more("l").unwrap(), ["a", "b"]);
         assert_eq!(object.one_or_more("t").unwrap(), ["y"]);
-        assert!(object.one_or_more("e").unwrap().is_empty() && object.one_or_more("z").unwrap().is_empty());
+        assert!(
+            object.one_or_more("e").unwrap().is_empty()
+                && object.one_or_more("z").unwrap().is_empty()
+        );
         assert_eq!(object.labels("o").unwrap().get("k").unwrap(), "v");
         assert!(object.object("z").unwrap().is_none() && object.has("z"));
         for (error, text) in [
@@ -217,7 +244,10 @@ mod tests {
     #[test]
     fn only_objects_are_parsed() {
         for text in ["", " ", "null", "[]", "7", "\"x\""] {
-            assert!(Object::parse(text.as_bytes()).unwrap().is_none(), "{text:?}");
+            assert!(
+                Object::parse(text.as_bytes()).unwrap().is_none(),
+                "{text:?}"
+            );
         }
         assert!(Object::parse(b"{").is_err() && Object::parse(b"hello").is_err());
         assert!(Object::parse(b"{} and more").unwrap().unwrap().is_empty());

@@ -17,13 +17,24 @@ pub(super) enum Route<'a> {
 impl<'a> Route<'a> {
     /// Classifies a request by its path, with or without an API version.
     pub(super) fn from_path(path: &'a str) -> Self {
-        let mut parts = path.strip_prefix('/').unwrap_or_default().split('/').peekable();
+        let mut parts = path
+            .strip_prefix('/')
+            .unwrap_or_default()
+            .split('/')
+            .peekable();
         parts.next_if(|part| is_version(part));
         let parts: [Option<&str>; 4] = std::array::from_fn(|_| parts.next());
         match parts {
             [Some("containers"), Some("create"), None, _] => Self::Create,
-            [Some("containers"), Some(id), Some("start" | "restart"), None] => Self::Start(id),
-            [Some("containers"), Some(_), Some("json"), None] => Self::Inspect(Inspected::Container),
+            [
+                Some("containers"),
+                Some(id),
+                Some("start" | "restart"),
+                None,
+            ] => Self::Start(id),
+            [Some("containers"), Some(_), Some("json"), None] => {
+                Self::Inspect(Inspected::Container)
+            }
             [Some("containers"), Some(id), Some("exec"), None] => Self::ExecCreate(id),
             [Some("exec"), Some(_), Some("json"), None] => Self::Inspect(Inspected::Exec),
             _ => Self::Other,
@@ -33,8 +44,9 @@ impl<'a> Route<'a> {
 
 /// True for an API version like `v1.41`.
 fn is_version(part: &str) -> bool {
-    part.strip_prefix('v')
-        .is_some_and(|number| !number.is_empty() && number.bytes().all(|b| b.is_ascii_digit() || b == b'.'))
+    part.strip_prefix('v').is_some_and(|number| {
+        !number.is_empty() && number.bytes().all(|b| b.is_ascii_digit() || b == b'.')
+    })
 }
 
 /// Returns the decoded value of a query parameter.
@@ -55,7 +67,10 @@ mod tests {
             ("/v1.41/containers/create", Route::Create),
             ("/containers/abc/start", Route::Start("abc")),
             ("/v1.12/containers/a.b/restart", Route::Start("a.b")),
-            ("/v1.41/containers/abc/json", Route::Inspect(Inspected::Container)),
+            (
+                "/v1.41/containers/abc/json",
+                Route::Inspect(Inspected::Container),
+            ),
             ("/containers/abc/exec", Route::ExecCreate("abc")),
             ("/v1.41/exec/abc/json", Route::Inspect(Inspected::Exec)),
             ("/exec/abc/start", Route::Other),

@@ -90,7 +90,9 @@ pub fn requested_addresses(
 /// True unless the environment has `WEAVE_DNS=none`, which `weave run --without-dns` sets.
 #[must_use]
 pub fn wants_dns(env: &[String]) -> bool {
-    let first = env.iter().find_map(|entry| entry.strip_prefix("WEAVE_DNS="));
+    let first = env
+        .iter()
+        .find_map(|entry| entry.strip_prefix("WEAVE_DNS="));
     first != Some(NONE)
 }
 
@@ -118,8 +120,12 @@ mod tests {
             assert!(requested_addresses(mode, &[], true).is_ok(), "{mode}");
         }
         for mode in ["host", "container:abc", "mynet"] {
-            let error = requested_addresses(mode, &env(&["WEAVE_CIDR=net:default"]), true).unwrap_err();
-            assert_eq!(error.to_string(), format!("the container has '--net={mode}'"));
+            let error =
+                requested_addresses(mode, &env(&["WEAVE_CIDR=net:default"]), true).unwrap_err();
+            assert_eq!(
+                error.to_string(),
+                format!("the container has '--net={mode}'")
+            );
         }
     }
 
@@ -163,10 +169,12 @@ mod tests {
     #[test]
     fn words_are_parsed() {
         let cidr = |text: &str| text.parse::<Cidr>().unwrap();
-        let words =
-            |text: &str| requested_addresses("", &env(&[&format!("WEAVE_CIDR={text}")]), true).unwrap();
-        let several =
-            words("net:default  net:10.2.2.0/24\tip:10.3.9.1/24 10.4.0.1/8 fd00:1::3/64 net:10.2.3.7/24");
+        let words = |text: &str| {
+            requested_addresses("", &env(&[&format!("WEAVE_CIDR={text}")]), true).unwrap()
+        };
+        let several = words(
+            "net:default  net:10.2.2.0/24\tip:10.3.9.1/24 10.4.0.1/8 fd00:1::3/64 net:10.2.3.7/24",
+        );
         assert_eq!(
             several.requests().unwrap(),
             [
@@ -174,13 +182,22 @@ mod tests {
                 ("net:10.2.2.0/24", Wanted::Any(Some(cidr("10.2.2.0/24")))),
                 ("ip:10.3.9.1/24", Wanted::Exact(cidr("10.3.9.1/24").into())),
                 ("10.4.0.1/8", Wanted::Exact(cidr("10.4.0.1/8").into())),
-                ("fd00:1::3/64", Wanted::Exact("fd00:1::3/64".parse().unwrap())),
+                (
+                    "fd00:1::3/64",
+                    Wanted::Exact("fd00:1::3/64".parse().unwrap())
+                ),
                 ("net:10.2.3.7/24", Wanted::Any(Some(cidr("10.2.3.0/24")))),
             ]
         );
         for (text, error) in [
-            ("10.0.0.1", "for \"10.0.0.1\": invalid CIDR address: 10.0.0.1"),
-            ("10.0.0.1/8 none", "for \"none\": invalid CIDR address: none"),
+            (
+                "10.0.0.1",
+                "for \"10.0.0.1\": invalid CIDR address: 10.0.0.1",
+            ),
+            (
+                "10.0.0.1/8 none",
+                "for \"none\": invalid CIDR address: none",
+            ),
             ("net:x", "for \"net:x\": invalid CIDR address: x"),
             (
                 "net:::1/64",

@@ -39,7 +39,12 @@ impl Proxy {
         let (stopping, stopped) = watch::channel(());
         let mut accepting = JoinSet::new();
         for listener in std::mem::take(&mut listening.listeners) {
-            accepting.spawn(accept_loop(self.clone(), listener, tls.clone(), stopped.clone()));
+            accepting.spawn(accept_loop(
+                self.clone(),
+                listener,
+                tls.clone(),
+                stopped.clone(),
+            ));
         }
         stop.await;
         // Removes the socket files; the accept loops close the sockets themselves.
@@ -91,7 +96,9 @@ async fn connection(
         None => stream,
         Some(tls) => match tokio::time::timeout(HANDSHAKE_TIME, tls.accept(stream)).await {
             Ok(Ok(stream)) => Box::new(stream),
-            Ok(Err(error)) => return tracing::info!(%error, "TLS handshake with a client of the proxy"),
+            Ok(Err(error)) => {
+                return tracing::info!(%error, "TLS handshake with a client of the proxy");
+            }
             Err(_) => return,
         },
     };

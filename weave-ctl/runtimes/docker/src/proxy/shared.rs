@@ -62,7 +62,8 @@ impl SharedStream {
 
     /// Closes the sending direction.
     pub(super) async fn close_write(&self) {
-        let done = std::future::poll_fn(|cx| Pin::new(&mut self.lock().stream).poll_shutdown(cx)).await;
+        let done =
+            std::future::poll_fn(|cx| Pin::new(&mut self.lock().stream).poll_shutdown(cx)).await;
         if let Err(error) = done {
             tracing::debug!(%error, "half-closing a connection");
         }
@@ -89,7 +90,11 @@ impl Inner {
 }
 
 impl AsyncRead for SharedStream {
-    fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+    fn poll_read(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
         let mut inner = self.lock();
         if !inner.ahead.is_empty() {
             let count = inner.ahead.len().min(buf.remaining());
@@ -105,7 +110,11 @@ impl AsyncRead for SharedStream {
 }
 
 impl AsyncWrite for SharedStream {
-    fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
+    fn poll_write(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: &[u8],
+    ) -> Poll<io::Result<usize>> {
         Pin::new(&mut self.lock().stream).poll_write(cx, buf)
     }
 

@@ -77,7 +77,9 @@ impl Fixture {
             },
             nameserver: Box::new(|| Box::pin(std::future::ready(settings().dns.unwrap().address))),
             lifecycle,
-            find_address: Box::new(move |pid| Box::pin(std::future::ready((pid == 4711).then(seen)))),
+            find_address: Box::new(move |pid| {
+                Box::pin(std::future::ready((pid == 4711).then(seen)))
+            }),
         });
         let (stop, stopped) = oneshot::channel();
         let serving = tokio::spawn(proxy.serve(listening, None, async { drop(stopped.await) }));
@@ -131,7 +133,9 @@ async fn read_head(stream: &mut UnixStream) -> String {
     let mut head = Vec::new();
     while !head.ends_with(b"\r\n\r\n") {
         let byte = stream.read_u8().await;
-        head.push(byte.unwrap_or_else(|e| panic!("{e} after {:?}", String::from_utf8_lossy(&head))));
+        head.push(
+            byte.unwrap_or_else(|e| panic!("{e} after {:?}", String::from_utf8_lossy(&head))),
+        );
     }
     String::from_utf8(head).unwrap()
 }
@@ -149,7 +153,9 @@ async fn read_message(stream: &mut UnixStream) -> String {
 
 fn json(status: &str, body: &str) -> String {
     let length = body.len();
-    format!("HTTP/1.1 {status}\r\nContent-Type: application/json\r\nContent-Length: {length}\r\n\r\n{body}")
+    format!(
+        "HTTP/1.1 {status}\r\nContent-Type: application/json\r\nContent-Length: {length}\r\n\r\n{body}"
+    )
 }
 
 #[tokio::test]
@@ -196,16 +202,30 @@ async fn requests_of_old_clients_are_adapted() {
         .await
         .unwrap();
     let got = fixture.serve(&json("200 OK", "{}")).await;
-    assert_eq!(got, "GET /info HTTP/1.1\r\nHost:\r\nConnection: close\r\n\r\n");
+    assert_eq!(
+        got,
+        "GET /info HTTP/1.1\r\nHost:\r\nConnection: close\r\n\r\n"
+    );
     expect(&mut client, "HTTP/1.1 200 OK\r\n").await;
 
     // Without keep-alive and chunks; the client has closed its sending side.
     let mut client = fixture.client().await;
-    client.write_all(b"GET /info HTTP/1.0\r\n\r\n").await.unwrap();
+    client
+        .write_all(b"GET /info HTTP/1.0\r\n\r\n")
+        .await
+        .unwrap();
     client.shutdown().await.unwrap();
     let mut engine = fixture.accept().await;
-    assert!(read_head(&mut engine).await.starts_with("GET /info HTTP/1.0\r\n"));
-    assert_eq!(engine.read(&mut [0]).await.unwrap(), 0, "EOF reaches the engine");
+    assert!(
+        read_head(&mut engine)
+            .await
+            .starts_with("GET /info HTTP/1.0\r\n")
+    );
+    assert_eq!(
+        engine.read(&mut [0]).await.unwrap(),
+        0,
+        "EOF reaches the engine"
+    );
     engine
         .write_all(b"HTTP/1.0 200 OK\r\nContent-Type: application/json\r\n\r\n{\"a\":1}")
         .await
@@ -372,7 +392,8 @@ async fn requests_to_create_a_container_are_rewritten() {
         "200 OK",
         r#"{"Id":"sha256:0","Config":{"Entrypoint":["e"],"Cmd":["c"],"Env":null}}"#,
     );
-    let mut client = create(r#"{"Image":"reg:5000/a b","Cmd":["x"],"Memory":9007199254740993}"#).await;
+    let mut client =
+        create(r#"{"Image":"reg:5000/a b","Cmd":["x"],"Memory":9007199254740993}"#).await;
     assert!(
         fixture
             .serve(&image)
@@ -429,7 +450,10 @@ async fn requests_to_create_a_container_are_rewritten() {
         let mut client = create(r#"{"Image":"i"}"#).await;
         fixture.serve(&image).await;
         let head = read_head(&mut client).await;
-        assert!(head.starts_with(&format!("HTTP/1.1 {status}\r\n")), "{head}");
+        assert!(
+            head.starts_with(&format!("HTTP/1.1 {status}\r\n")),
+            "{head}"
+        );
         expect(&mut client, text).await;
     }
     let mut client = create(r#"{"Image":7}"#).await;
@@ -477,7 +501,10 @@ async fn response_to_a_start_waits_for_the_attachment() {
         reply.send(Answer::Attachment(result.clone())).unwrap();
         fixture.expect_withdrawal().await;
         let head = read_head(&mut client).await;
-        assert!(head.starts_with(&format!("HTTP/1.1 {status}\r\n")), "{head}");
+        assert!(
+            head.starts_with(&format!("HTTP/1.1 {status}\r\n")),
+            "{head}"
+        );
         if let Err(text) = result {
             expect(&mut client, &format!("{text}\n")).await;
         }
@@ -510,7 +537,13 @@ async fn bodies_of_starts_and_execs_are_rewritten() {
     let fixture = Fixture::new().await;
     let own = r#"{"Id":"abc","Config":{"Entrypoint":["e"]}}"#;
     for (path, kind, container, body, expected) in [
-        ("start", "application/json", own, r#"{"HostConfig":{}}"#, None),
+        (
+            "start",
+            "application/json",
+            own,
+            r#"{"HostConfig":{}}"#,
+            None,
+        ),
         ("start", "text/plain", WAITING, r#"{"HostConfig":{}}"#, None),
         ("start", "application/json", WAITING, "null", None),
         ("start", "application/json", WAITING, "{}", None),
@@ -519,7 +552,9 @@ async fn bodies_of_starts_and_execs_are_rewritten() {
             "application/json",
             WAITING,
             r#"{"HostConfig":{}}"#,
-            Some(r#"{"HostConfig":{"Binds":["/vols/w:/w:ro"],"Dns":["172.17.0.1"],"DnsSearch":["."]}}"#),
+            Some(
+                r#"{"HostConfig":{"Binds":["/vols/w:/w:ro"],"Dns":["172.17.0.1"],"DnsSearch":["."]}}"#,
+            ),
         ),
         ("exec", "application/json", own, r#"{"Cmd":["ls"]}"#, None),
         (

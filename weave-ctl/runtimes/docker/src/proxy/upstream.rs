@@ -27,14 +27,20 @@ impl Engine {
     /// Opens a connection for one request, which keeps the letter case of header names.
     pub(super) async fn open<B>(&self) -> Result<Upstream<B>, Failure>
     where
-        B: Body<Data = Bytes, Error: Into<Box<dyn std::error::Error + Send + Sync>>> + Send + 'static,
+        B: Body<Data = Bytes, Error: Into<Box<dyn std::error::Error + Send + Sync>>>
+            + Send
+            + 'static,
     {
         let connected = self.connect().await;
         let stream = SharedStream::new(connected.map_err(|e| Failure::Connect(e.to_string()))?);
         let mut http = Builder::new();
         http.preserve_header_case(true).title_case_headers(true);
         let (sender, task) = handshake(&http, stream.clone()).await?;
-        Ok(Upstream { sender, stream, task })
+        Ok(Upstream {
+            sender,
+            stream,
+            task,
+        })
     }
 
     /// Sends a GET request in the engine's newest API version. `missing` is the failure for status 404.
@@ -61,18 +67,24 @@ impl Engine {
     /// Returns whether a network has one of weave's drivers; `None` if Docker does not describe it.
     pub(super) async fn has_weave_driver(&self, name: &str) -> Option<bool> {
         let path = format!("/networks/{}", escape(name));
-        let found: Result<serde_json::Value, _> = self.get(&path, Failure::Other(String::new())).await;
+        let found: Result<serde_json::Value, _> =
+            self.get(&path, Failure::Other(String::new())).await;
         let network = found.ok()?;
 
         // A named network is a bridge with weave's IPAM driver.
         let drivers = [network.get("Driver")?, &network["IPAM"]["Driver"]];
-        Some(drivers.iter().any(|driver| driver.to_string().contains("weave")))
+        Some(
+            drivers
+                .iter()
+                .any(|driver| driver.to_string().contains("weave")),
+        )
     }
 
     /// Inspects an image.
     pub(super) async fn image(&self, name: &str) -> Result<Image, Failure> {
         let path = format!("/images/{}/json", escape(name));
-        let found: ImageResponse<Image> = self.get(&path, Failure::NoImage(name.to_owned())).await?;
+        let found: ImageResponse<Image> =
+            self.get(&path, Failure::NoImage(name.to_owned())).await?;
         Ok(found.config.unwrap_or_default())
     }
 }

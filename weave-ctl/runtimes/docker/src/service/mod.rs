@@ -104,7 +104,8 @@ impl Prepared {
     /// # Errors
     /// If a service that the user has asked for cannot run.
     pub async fn new(settings: Settings) -> anyhow::Result<Self> {
-        let passed = inherited::passed().context("cannot read the sockets passed by the service manager")?;
+        let passed =
+            inherited::passed().context("cannot read the sockets passed by the service manager")?;
         plugin::check(&settings).await?;
         Ok(Self {
             proxy: proxy::prepare(&settings, passed).await?,
@@ -120,14 +121,20 @@ impl Prepared {
     /// # Errors
     /// If a socket that the user has asked for cannot be opened.
     pub fn listen(&mut self) -> anyhow::Result<()> {
-        let Some(options) = self.settings.plugin.as_ref().filter(|_| self.sockets.is_empty()) else {
+        let Some(options) = self
+            .settings
+            .plugin
+            .as_ref()
+            .filter(|_| self.sockets.is_empty())
+        else {
             return Ok(());
         };
 
         match plugin::bind(options) {
             Err(error) if !options.asked => {
-                let text =
-                    format!("the Docker plugin is disabled: {error:#}. Fix that, and run 'weave restart'");
+                let text = format!(
+                    "the Docker plugin is disabled: {error:#}. Fix that, and run 'weave restart'"
+                );
                 tracing::warn!(
                     error = %format_args!("{error:#}"),
                     "the Docker plugin is disabled until 'weave restart'"
@@ -187,8 +194,13 @@ impl Prepared {
         if let Some(prepared) = self.proxy.filter(|_| follows_docker) {
             let addresses = self.status.proxy.clone();
             let stop = stopped(&running.stop);
-            running.proxy =
-                Some(prepared.start(settings, endpoints.clone(), lifecycle.clone(), addresses, stop)?);
+            running.proxy = Some(prepared.start(
+                settings,
+                endpoints.clone(),
+                lifecycle.clone(),
+                addresses,
+                stop,
+            )?);
         }
 
         let (network_checked, first_check) = oneshot::channel();
@@ -223,7 +235,11 @@ impl Prepared {
 }
 
 /// Returns the keeper of the Docker network `weave`; `None` if that network is not to be created.
-fn network_keeper(settings: &Settings, options: &PluginOptions, endpoints: &Endpoints) -> Option<Keeper> {
+fn network_keeper(
+    settings: &Settings,
+    options: &PluginOptions,
+    endpoints: &Endpoints,
+) -> Option<Keeper> {
     let subnet = endpoints.settings().default_subnet?;
     let driver = driver_name(Some(options.mesh_socket.as_deref()?));
 

@@ -97,7 +97,8 @@ pub(super) fn bind(options: &PluginOptions) -> anyhow::Result<Vec<Socket>> {
             has_ipam,
         };
         let opened = weave_sockets::open(key, || create_socket(&path));
-        let (listener, claim) = opened.with_context(|| format!("cannot listen on {}", path.display()))?;
+        let (listener, claim) =
+            opened.with_context(|| format!("cannot listen on {}", path.display()))?;
         sockets.push(Socket {
             listener,
             driver,
@@ -180,19 +181,20 @@ pub(super) async fn start(
     }
     if plugin.can_look_up() {
         let checker = plugin.clone();
-        tasks.spawn(until(
-            stopped(stop),
-            async move { checker.cut_off_strays().await },
-        ));
+        tasks.spawn(until(stopped(stop), async move {
+            checker.cut_off_strays().await
+        }));
         let plugin = plugin.clone();
-        tasks.spawn(until(
-            stopped(stop),
-            async move { plugin.follow_networks().await },
-        ));
+        tasks.spawn(until(stopped(stop), async move {
+            plugin.follow_networks().await
+        }));
     }
     // A full or broken disk may have kept the standby process from recording a refusal.
     let may_have_refused = super::standby::has_networks(&paths.data_dir);
-    tasks.spawn(until(stopped(stop), follow_backlog(plugin, may_have_refused)));
+    tasks.spawn(until(
+        stopped(stop),
+        follow_backlog(plugin, may_have_refused),
+    ));
     Ok(Running { tasks, lifecycle })
 }
 
@@ -238,7 +240,8 @@ pub(super) fn report(
     options: &PluginOptions,
     settings: &weave_endpoints::Settings,
 ) -> weave_api_types::Plugin {
-    let text = |path: &Option<PathBuf>| path.iter().map(|path| path.display().to_string()).collect();
+    let text =
+        |path: &Option<PathBuf>| path.iter().map(|path| path.display().to_string()).collect();
     let is_v2 = options.v2_multicast.is_some();
     weave_api_types::Plugin {
         config: weave_api_types::PluginConfig {
@@ -248,7 +251,11 @@ pub(super) fn report(
             enable_v2: is_v2,
             enable_v2_multicast: options.v2_multicast.unwrap_or(false),
             dns: !is_v2 && settings.domain.is_some(),
-            default_subnet: settings.default_subnet.iter().map(ToString::to_string).collect(),
+            default_subnet: settings
+                .default_subnet
+                .iter()
+                .map(ToString::to_string)
+                .collect(),
             proc_path: "/proc".to_owned(),
         },
         driver_name: driver_name(options.socket.as_deref()),

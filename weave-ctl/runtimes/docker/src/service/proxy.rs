@@ -48,7 +48,8 @@ pub(super) async fn prepare(
         return Ok(None);
     }
     // Prepared even without a proxy, for containers of an earlier run.
-    let directories = WaitDirectories::prepare(&settings.paths.data_dir, settings.proxy.multicast_route);
+    let directories =
+        WaitDirectories::prepare(&settings.paths.data_dir, settings.proxy.multicast_route);
     if settings.proxy.run == Run::Off {
         if let Err(error) = directories {
             tracing::warn!(%error, "cannot prepare the wait program for containers");
@@ -58,16 +59,19 @@ pub(super) async fn prepare(
     // At a restart or a boot, the network must come back even if the proxy cannot.
     let is_required = is_requested && !settings.managed;
     let tls = settings.proxy.tls.as_ref().map(acceptor).transpose();
-    let engine = Engine::parse(api).with_context(|| format!("{api} is not a unix:// or tcp:// address"));
-    let directories = directories.map_err(|error| anyhow!("Could not find the weavewait volume: {error}"));
-    let (engine, directories, tls) = match engine.and_then(|engine| Ok((engine, directories?, tls?))) {
-        Ok(all) => all,
-        Err(why) if is_required => bail!("Could not start proxy: {why}"),
-        Err(why) => {
-            tracing::warn!(error = %why, "the Docker API proxy is disabled");
-            return Ok(None);
-        }
-    };
+    let engine =
+        Engine::parse(api).with_context(|| format!("{api} is not a unix:// or tcp:// address"));
+    let directories =
+        directories.map_err(|error| anyhow!("Could not find the weavewait volume: {error}"));
+    let (engine, directories, tls) =
+        match engine.and_then(|engine| Ok((engine, directories?, tls?))) {
+            Ok(all) => all,
+            Err(why) if is_required => bail!("Could not start proxy: {why}"),
+            Err(why) => {
+                tracing::warn!(error = %why, "the Docker API proxy is disabled");
+                return Ok(None);
+            }
+        };
     let limit = if is_awaited() && !is_requested {
         SHORT_DOCKER_TIMEOUT
     } else {
@@ -113,8 +117,13 @@ async fn listen(
 ) -> anyhow::Result<ProxyListeners> {
     let inherited = inherited.iter().map(InheritedSocket::try_clone);
     let inherited = inherited.collect::<io::Result<_>>()?;
-    let listening =
-        ProxyListeners::bind(&settings.proxy.places, inherited, &settings.paths.run_dir, engine).await?;
+    let listening = ProxyListeners::bind(
+        &settings.proxy.places,
+        inherited,
+        &settings.paths.run_dir,
+        engine,
+    )
+    .await?;
     for address in &listening.addresses {
         tracing::info!("proxy listening on {address}");
     }
@@ -154,7 +163,9 @@ impl Prepared {
                 rewrite_inspect: options.rewrite_inspect,
             },
             lifecycle,
-            nameserver: Box::new(move || Box::pin(nameserver(for_names.clone(), docker_bridge.clone()))),
+            nameserver: Box::new(move || {
+                Box::pin(nameserver(for_names.clone(), docker_bridge.clone()))
+            }),
             find_address: Box::new(move |pid| Box::pin(find_address(endpoints.clone(), pid))),
         });
         addresses.send_replace(self.listening.as_ref().map(|all| all.addresses.clone()));

@@ -53,7 +53,10 @@ pub async fn uses_nameserver(host: &str, is_wanted: impl Fn(Ipv4Addr) -> bool) -
     if !is_engine_running() {
         return false;
     }
-    for id in lookup::list(host, Selection::Running).await.unwrap_or_default() {
+    for id in lookup::list(host, Selection::Running)
+        .await
+        .unwrap_or_default()
+    {
         if let Ok(container) = lookup::inspect_alone(host, &id).await
             && has_nameserver(&container, &is_wanted)
         {
@@ -90,10 +93,15 @@ pub fn sandbox_loss(name: &str) -> String {
 
 fn project_loss(container: &DockerContainer) -> Option<String> {
     let directory = SavedPlacement::of(container)?.directory;
-    Some(format!("the networks of the Compose project in {directory:?}"))
+    Some(format!(
+        "the networks of the Compose project in {directory:?}"
+    ))
 }
 
-fn describe_loss(container: &DockerContainer, is_ours: impl Fn(Ipv4Addr) -> bool) -> Option<String> {
+fn describe_loss(
+    container: &DockerContainer,
+    is_ours: impl Fn(Ipv4Addr) -> bool,
+) -> Option<String> {
     let name = &container.name;
     if container.waits_for_weave() {
         Some(format!(

@@ -9,7 +9,11 @@ use crate::inspect::{latency, names};
 
 impl<'a> Trace<'a> {
     /// Checks the path between two hosts in both directions. Their daemons keep validating it, so this sends nothing.
-    pub(super) fn between_hosts(&mut self, first: &'a Host, other: &Container) -> Result<String, Fault> {
+    pub(super) fn between_hosts(
+        &mut self,
+        first: &'a Host,
+        other: &Container,
+    ) -> Result<String, Fault> {
         let view = self.view;
         let last = self.host_of(other)?;
         let peer = view.names().find(|(_, name)| *name == other.host);
@@ -40,7 +44,8 @@ impl<'a> Trace<'a> {
         targets: &[IpAddr],
         server: Option<&Container>,
     ) -> Result<(IpAddr, IpAddr), Fault> {
-        let with_sources = |&target: &IpAddr| client.addresses.iter().map(move |own| (*own, target));
+        let with_sources =
+            |&target: &IpAddr| client.addresses.iter().map(move |own| (*own, target));
         let pairs = targets.iter().flat_map(with_sources);
         let mut routed = None;
         let mut other_exit = None;
@@ -58,7 +63,8 @@ impl<'a> Trace<'a> {
         for (own, target) in pairs.filter(fits) {
             match self.probe(host, own, Test::Route(target)).await? {
                 // One interface can have several addresses, and rules see the one that the kernel chooses.
-                Probed::Route { source, .. } if source != own && client.addresses.contains(&source) => {}
+                Probed::Route { source, .. }
+                    if source != own && client.addresses.contains(&source) => {}
                 Probed::Route {
                     is_weave, gateway, ..
                 } if is_weave => match gateway {
@@ -77,7 +83,12 @@ impl<'a> Trace<'a> {
                 to: target,
                 port: ECHO,
             };
-            if server.is_none() || matches!(self.probe(host, own, echo).await, Ok(Probed::Answered { .. })) {
+            if server.is_none()
+                || matches!(
+                    self.probe(host, own, echo).await,
+                    Ok(Probed::Answered { .. })
+                )
+            {
                 self.step("route", format!("through the gateway {gateway}"));
                 return Ok((own, target));
             }
@@ -92,7 +103,10 @@ impl<'a> Trace<'a> {
         Err(match server {
             Some(server) => Fault::new(
                 Cause::OtherSubnet,
-                format!("{client} is in a different subnet from {}{elsewhere}", server.end),
+                format!(
+                    "{client} is in a different subnet from {}{elsewhere}",
+                    server.end
+                ),
                 ["attach both to one subnet: weave attach net:SUBNET CONTAINER"],
             ),
             None => {
@@ -123,7 +137,10 @@ impl<'a> Trace<'a> {
             };
             self.step(
                 "path",
-                format!("relayed{secrecy}: {}", link.reason.as_deref().unwrap_or_default()),
+                format!(
+                    "relayed{secrecy}: {}",
+                    link.reason.as_deref().unwrap_or_default()
+                ),
             );
         }
         for (host, next, link) in view.route(first, last) {
@@ -153,7 +170,10 @@ impl<'a> Trace<'a> {
                         .map(|why| format!(" (MTU-limited: {why})")),
                 );
             }
-            text.extend(link.round_trip_micros.map(|time| format!(", {}", latency(time))));
+            text.extend(
+                link.round_trip_micros
+                    .map(|time| format!(", {}", latency(time))),
+            );
             self.step("hop", text);
         }
         Ok(())

@@ -12,7 +12,10 @@ use crate::Failure;
 use crate::inspect::TIMEOUT;
 
 impl Trace<'_> {
-    pub(super) async fn check(&self, request: CheckConnection) -> Result<ConnectionVerdict, Failure> {
+    pub(super) async fn check(
+        &self,
+        request: CheckConnection,
+    ) -> Result<ConnectionVerdict, Failure> {
         let verdict = within(TIMEOUT, self.client.send(&request)).await?;
         crate::policy::warn(&verdict.warnings);
         Ok(verdict)
@@ -49,10 +52,17 @@ impl Trace<'_> {
             ));
         }
         if let Some(why) = verdict.separation {
-            return Err(Fault::new(Cause::OtherNetwork, why, ["see 'weave network ls'"]));
+            return Err(Fault::new(
+                Cause::OtherNetwork,
+                why,
+                ["see 'weave network ls'"],
+            ));
         }
         for side in verdict.sides {
-            let near_miss = side.near_miss.as_ref().map(|miss| format!("near miss: {miss}"));
+            let near_miss = side
+                .near_miss
+                .as_ref()
+                .map(|miss| format!("near miss: {miss}"));
             if side.denied {
                 return Err(Fault::of_denial(&side));
             }

@@ -35,7 +35,12 @@ impl Trace<'_> {
                 };
                 pairs.push(Pair {
                     call: Some((Arc::clone(call), port)),
-                    ..Pair::new(client, self.view.holder(backend.ip()), vec![backend.ip()], target)
+                    ..Pair::new(
+                        client,
+                        self.view.holder(backend.ip()),
+                        vec![backend.ip()],
+                        target,
+                    )
                 });
             }
         }
@@ -83,8 +88,9 @@ impl Trace<'_> {
             Probed::Answered { .. } => self.step("service", format!("its ClusterIP {to} answers")),
             Probed::Silence { .. } if port.protocol == UDP => {}
             _ => {
-                let what =
-                    format!("{summary}, but the ClusterIP {to} of {service} does not answer on {port}");
+                let what = format!(
+                    "{summary}, but the ClusterIP {to} of {service} does not answer on {port}"
+                );
                 let run = format!(
                     "check the other endpoints of the Service, and kube-proxy on {}",
                     host.name
@@ -107,7 +113,10 @@ impl Trace<'_> {
             .addresses
             .iter()
             .find(|one| one.is_ipv4() == source.is_ipv4())?;
-        let verdict = self.check(super::question(source, *server, DNS)).await.ok()?;
+        let verdict = self
+            .check(super::question(source, *server, DNS))
+            .await
+            .ok()?;
         let side = verdict.sides.iter().find(|side| side.denied)?;
         Some((Cause::of_denial(side), side.summary()))
     }

@@ -43,14 +43,20 @@ impl fmt::Display for IdleLoad {
 /// Launches all hosts at once, each with all others as peers. Returns the seconds until all connections are
 /// established and all hosts have the same IPAM ring.
 pub fn converge(lab: &Lab) -> Result<f64> {
-    let addresses: Vec<String> = lab.hosts().iter().map(|h| h.address().to_string()).collect();
+    let addresses: Vec<String> = lab
+        .hosts()
+        .iter()
+        .map(|h| h.address().to_string())
+        .collect();
     let start = Instant::now();
     std::thread::scope(|scope| {
         let launches: Vec<_> = lab
             .hosts()
             .iter()
             .map(|host| {
-                let others = addresses.iter().filter(|a| **a != host.address().to_string());
+                let others = addresses
+                    .iter()
+                    .filter(|a| **a != host.address().to_string());
                 let args: Vec<&str> = others.map(String::as_str).collect();
                 scope.spawn(move || {
                     host.launch(&args)?;
@@ -154,7 +160,9 @@ fn bytes_sent(lab: &Lab) -> Result<f64> {
             .split(" bytes ")
             .skip(1)
             .filter_map(|rest| rest.split_whitespace().next());
-        sum += bytes.filter_map(|word| word.parse::<f64>().ok()).sum::<f64>();
+        sum += bytes
+            .filter_map(|word| word.parse::<f64>().ok())
+            .sum::<f64>();
     }
     Ok(sum)
 }
@@ -169,7 +177,9 @@ pub fn cpu_seconds(pids: &[i32]) -> Result<f64> {
         // The process name, in parentheses, may contain any characters.
         let after_name = stat.rsplit(") ").next().unwrap_or_default();
         let times = after_name.split(' ').skip(11).take(4);
-        ticks += times.filter_map(|word| word.parse::<f64>().ok()).sum::<f64>();
+        ticks += times
+            .filter_map(|word| word.parse::<f64>().ok())
+            .sum::<f64>();
     }
     Ok(ticks / per_second)
 }

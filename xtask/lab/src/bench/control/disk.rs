@@ -48,5 +48,9 @@ pub fn measure(directory: &Path) -> Result<Disk> {
 /// Returns a percentile of sorted values.
 pub fn percentile(sorted: &[f64], percent: usize) -> f64 {
     let index = sorted.len() * percent / 100;
-    sorted.get(index).or(sorted.last()).copied().unwrap_or(f64::NAN)
+    sorted
+        .get(index)
+        .or(sorted.last())
+        .copied()
+        .unwrap_or(f64::NAN)
 }

@@ -122,7 +122,11 @@ fn rates() -> Result<Vec<Row>> {
                 found.allocate.p99,
                 baseline(weave_net::P99),
             ),
-            Row::higher_is_better(&what("frees a second"), found.free.rate, Some(weave_net::FREES)),
+            Row::higher_is_better(
+                &what("frees a second"),
+                found.free.rate,
+                Some(weave_net::FREES),
+            ),
             Row::lower_is_better(&what("free p50, us"), found.free.p50, None),
             Row::lower_is_better(&what("free p99, us"), found.free.p99, None),
             Row::without_baseline("disk meanwhile: fdatasync of 4 KB p50, us", found.disk.p50),
@@ -142,7 +146,8 @@ fn three_peers() -> Result<Vec<Row>> {
     heading("Three peers");
     let mut seconds = Vec::new();
     for attempt in 0..3 {
-        let lab = super::paths::for_benchmark(Plan::mesh(3)).build(&format!("bench-three{attempt}"))?;
+        let lab =
+            super::paths::for_benchmark(Plan::mesh(3)).build(&format!("bench-three{attempt}"))?;
         let took = cluster::converge(&lab)?;
         println!("{took:.2} s to converge");
         seconds.push(took);
@@ -178,7 +183,10 @@ fn many_peers(peers: u8, rest: u64) -> Result<Vec<Row>> {
             idle.cpu / peers,
             Some(weave_net::IDLE_CPU),
         ),
-        Row::without_baseline(&what("CPU of all at rest, % of a core"), idle.cpu / 60.0 * 100.0),
+        Row::without_baseline(
+            &what("CPU of all at rest, % of a core"),
+            idle.cpu / 60.0 * 100.0,
+        ),
         Row::lower_is_better(
             &what("memory of a daemon, MB, the largest"),
             idle.memory_max,

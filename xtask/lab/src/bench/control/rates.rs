@@ -92,7 +92,12 @@ pub fn measure(host: &Host, addresses: usize, connections: usize) -> Result<Rate
 }
 
 /// Runs [`load()`] in a new process in the host's network namespace, pinned to the last core.
-fn run_load_client(host: &Host, task: &str, addresses: usize, connections: usize) -> Result<Series> {
+fn run_load_client(
+    host: &Host,
+    task: &str,
+    addresses: usize,
+    connections: usize,
+) -> Result<Series> {
     let current_exe = std::env::current_exe()?;
     let core = std::thread::available_parallelism().map_or(0, |cores| cores.get() - 1);
     let mut command = Command::new("taskset");

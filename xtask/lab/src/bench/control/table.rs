@@ -81,8 +81,14 @@ mod tests {
             Row::without_baseline("disk, us", 91.26),
         ];
         let text = render(&rows);
-        assert!(text.contains("| rate, /s | 14700 | 1470 | **10.0** |"), "{text}");
-        assert!(text.contains("| time, s | 0.0700 | 0.28 | **4.0** |"), "{text}");
+        assert!(
+            text.contains("| rate, /s | 14700 | 1470 | **10.0** |"),
+            "{text}"
+        );
+        assert!(
+            text.contains("| time, s | 0.0700 | 0.28 | **4.0** |"),
+            "{text}"
+        );
         assert!(text.ends_with("| disk, us | 91.3 |  |  |"), "{text}");
     }
 }

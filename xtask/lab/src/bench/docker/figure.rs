@@ -110,7 +110,10 @@ impl Figure {
 }
 
 /// Does a job for each item, and returns the median time in seconds.
-fn median_time<T>(items: impl IntoIterator<Item = T>, job: impl Fn(T) -> Result<()>) -> Result<f64> {
+fn median_time<T>(
+    items: impl IntoIterator<Item = T>,
+    job: impl Fn(T) -> Result<()>,
+) -> Result<f64> {
     let mut times = Vec::new();
     for item in items {
         let start = Instant::now();
@@ -151,7 +154,9 @@ fn lookup_rate(network: &mut Network<'_>, name: Name) -> Result<f64> {
         .to_string();
     fs::write(&file, name.list(network, MAX_QUERIES).join(" A\n") + " A\n")?;
     let resolver = network.resolver.to_string();
-    let report = network.run_client(&["dnsperf", "-s", &resolver, "-d", &file, "-l0.7", "-q16", "-t1"])?;
+    let report = network.run_client(&[
+        "dnsperf", "-s", &resolver, "-d", &file, "-l0.7", "-q16", "-t1",
+    ])?;
     Ok(number(&report, "NOERROR")? / number(&report, "Run time (s):")?)
 }
 
@@ -163,7 +168,8 @@ fn request_rate(network: &Network<'_>, header: &str) -> Result<f64> {
 }
 
 fn throughput(network: &Network<'_>) -> Result<f64> {
-    let report = network.run_client(&["iperf3", "--json", "-t1", "-c", &network.server.to_string()])?;
+    let report =
+        network.run_client(&["iperf3", "--json", "-t1", "-c", &network.server.to_string()])?;
     let report: serde_json::Value = serde_json::from_str(&report)?;
     let rate = report["end"]["sum_received"]["bits_per_second"].as_f64();
     Ok(rate.context("iperf3 gave no rate")? / 1e9)

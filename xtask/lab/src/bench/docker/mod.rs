@@ -76,7 +76,9 @@ fn compare(lab: &Lab, rounds: usize) -> Result<()> {
 
     heading("Result");
     println!("{table}");
-    println!("- Medians of {rounds} rounds. In parentheses: the median ratio to the bridge, and to Swarm.");
+    println!(
+        "- Medians of {rounds} rounds. In parentheses: the median ratio to the bridge, and to Swarm."
+    );
     println!("- Only weave has sandboxes, so they are compared with plain containers.");
     println!("- {}\n- {}", descriptions.join("\n- "), machine()?);
     Ok(())

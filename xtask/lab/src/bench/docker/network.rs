@@ -91,7 +91,9 @@ impl<'a> Network<'a> {
         let path = match self.kind {
             Kind::Bridge => "the other host is reached at a published port".to_owned(),
             Kind::Swarm => {
-                let version = self.engine.sh("docker version --format={{.Server.Version}}")?;
+                let version = self
+                    .engine
+                    .sh("docker version --format={{.Server.Version}}")?;
                 format!("attachable and unencrypted, on Docker {}", version.trim())
             }
             Kind::Weave | Kind::Trusted => {
@@ -106,7 +108,12 @@ impl<'a> Network<'a> {
 
     /// Runs a container that ends at once.
     pub fn run_container(&self, options: &[&str]) -> Result<()> {
-        let args = [&["run", "--rm", "--network", NETWORK], options, &["box", "true"]].concat();
+        let args = [
+            &["run", "--rm", "--network", NETWORK],
+            options,
+            &["box", "true"],
+        ]
+        .concat();
         self.engine.docker(&args)?.ok().map(drop)
     }
 
@@ -142,8 +149,14 @@ fn connect(kind: Kind, first: &Engine<'_>, second: &Engine<'_>) -> Result<()> {
         Kind::Swarm => {
             first.sh(&format!("docker swarm init --advertise-addr {address}"))?;
             let token = first.sh("docker swarm join-token --quiet worker")?;
-            second.sh(&format!("docker swarm join --token {} {address}", token.trim()))?;
-            ("docker network create --driver overlay --attachable", vec![first])
+            second.sh(&format!(
+                "docker swarm join --token {} {address}",
+                token.trim()
+            ))?;
+            (
+                "docker network create --driver overlay --attachable",
+                vec![first],
+            )
         }
         Kind::Weave | Kind::Trusted => {
             start_weave(kind, first, second.host(), &["init"])?;
@@ -175,7 +188,10 @@ fn start_weave(kind: Kind, engine: &Engine<'_>, other: &Host, command: &[&str]) 
 fn start_server_container(kind: Kind, engine: &Engine<'_>) -> Result<IpAddr> {
     if kind == Kind::Bridge {
         let [http, iperf] = [HTTP_PORT, IPERF_PORT].map(|port| format!("--publish={port}:{port}"));
-        engine.run_with("box", &["--name=server", "--network", NETWORK, &http, &iperf])?;
+        engine.run_with(
+            "box",
+            &["--name=server", "--network", NETWORK, &http, &iperf],
+        )?;
         return Ok(engine.host().address());
     }
     engine.run("server", NETWORK)?;
@@ -185,15 +201,24 @@ fn start_server_container(kind: Kind, engine: &Engine<'_>) -> Result<IpAddr> {
 }
 
 fn resolver_of(engine: &Engine<'_>, container: &str) -> Result<IpAddr> {
-    let file = engine.sh(&format!("docker exec {container} busybox cat /etc/resolv.conf"))?;
-    let address = file.lines().find_map(|line| line.strip_prefix("nameserver "));
-    Ok(address.context("the container has no name server")?.parse()?)
+    let file = engine.sh(&format!(
+        "docker exec {container} busybox cat /etc/resolv.conf"
+    ))?;
+    let address = file
+        .lines()
+        .find_map(|line| line.strip_prefix("nameserver "));
+    Ok(address
+        .context("the container has no name server")?
+        .parse()?)
 }
 
 /// Starts nginx and iperf3.
 fn start_servers(engine: &Engine<'_>) -> Result<[Background; 2]> {
     let netns = engine.netns_of("server")?;
-    let file = directory(engine.host())?.join("nginx.conf").display().to_string();
+    let file = directory(engine.host())?
+        .join("nginx.conf")
+        .display()
+        .to_string();
     let body = "x".repeat(BODY_LEN);
     let config = format!(
         "daemon off; master_process off; pid {file}.pid; events {{}}

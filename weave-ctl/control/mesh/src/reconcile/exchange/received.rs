@@ -14,7 +14,12 @@ use crate::queue::Item;
 use crate::reconcile::{Version, Versions, topology};
 
 impl Mesh {
-    pub(super) fn on_records(&mut self, call: &mut Call<'_>, exchange: Exchange<'_>, payload: &[u8]) {
+    pub(super) fn on_records(
+        &mut self,
+        call: &mut Call<'_>,
+        exchange: Exchange<'_>,
+        payload: &[u8],
+    ) {
         let Exchange { conn, channel, .. } = exchange;
         let from = exchange.neighbour;
         let changed: BTreeSet<u64> = if **channel == *TOPOLOGY {
@@ -24,7 +29,9 @@ impl Mesh {
                 c.reconcile().map(|r| r.apply(out, from, payload))
             });
             match applied.flatten() {
-                Some(None) => return self.queue_reconcile(conn, channel, |pending| pending.full = true),
+                Some(None) => {
+                    return self.queue_reconcile(conn, channel, |pending| pending.full = true);
+                }
                 applied => applied.flatten().unwrap_or_default(),
             }
         };
@@ -93,7 +100,12 @@ impl Mesh {
         gossip.or_else(|| self.full_state(call, channel))
     }
 
-    fn on_topology_records(&mut self, now: Now, exchange: Exchange<'_>, payload: &[u8]) -> BTreeSet<u64> {
+    fn on_topology_records(
+        &mut self,
+        now: Now,
+        exchange: Exchange<'_>,
+        payload: &[u8],
+    ) -> BTreeSet<u64> {
         let Exchange { conn, channel, .. } = exchange;
         let records = match topology::decode(payload) {
             Ok(records) => records,
@@ -107,7 +119,9 @@ impl Mesh {
         let mut request = Versions::new();
         for record in records {
             let name = record.peer.name;
-            self.requests.table.remove(&(Arc::clone(channel), name.as_u64()));
+            self.requests
+                .table
+                .remove(&(Arc::clone(channel), name.as_u64()));
             if !self.peers.accepts(&record.peer) && name != self.config.name {
                 continue;
             }

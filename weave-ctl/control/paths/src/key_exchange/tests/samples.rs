@@ -41,7 +41,13 @@ impl Initiator {
     fn receive(&mut self, flight: &str) -> Vec<u8> {
         let records = BASE64.decode(flight.as_bytes()).unwrap();
         self.0.read_tls(&mut records.as_slice()).unwrap();
-        let mut text = vec![0; self.0.process_new_packets().unwrap().plaintext_bytes_to_read()];
+        let mut text = vec![
+            0;
+            self.0
+                .process_new_packets()
+                .unwrap()
+                .plaintext_bytes_to_read()
+        ];
         self.0.reader().read_exact(&mut text).unwrap();
         text
     }
@@ -70,9 +76,11 @@ fn the_recorded_sample_of_the_key_exchange_gives_the_same_keys() {
     let (_, hello) = Handshake::initiate(names, &locked(0)).unwrap();
     assert!(Handshake::respond(names, &locked(1), &sample.recorded("hello", &hello)).is_ok());
     let password = "old".parse().unwrap();
-    sample.check_bytes("proof of a password", &exchange_proof(&password, &[7; 32]).0);
-    let greeting =
-        json!({"from": name(0), "to": name(1), "parameters": parameters(0), "knows_key": true, "proofs": []});
+    sample.check_bytes(
+        "proof of a password",
+        &exchange_proof(&password, &[7; 32]).0,
+    );
+    let greeting = json!({"from": name(0), "to": name(1), "parameters": parameters(0), "knows_key": true, "proofs": []});
     let mut greeting: Value = sample
         .recorded("greeting", &greeting.to_string())
         .parse()
@@ -80,7 +88,8 @@ fn the_recorded_sample_of_the_key_exchange_gives_the_same_keys() {
 
     for (kind, credentials) in [("keys", locked(1)), ("a password", passwords(&["old"]))] {
         let mut peer = Initiator::new();
-        let (mut responder, reply) = Handshake::respond(names, &credentials, &peer.flight()).unwrap();
+        let (mut responder, reply) =
+            Handshake::respond(names, &credentials, &peer.flight()).unwrap();
         peer.receive(&reply);
         greeting["proofs"] = json!([exchange_proof(
             &password,
@@ -142,7 +151,14 @@ fn the_recorded_sample_of_the_messages_about_paths_is_only_extended() {
     sample.check_json("control", &CONTROL);
     sample.check_json(
         "flights",
-        &[Kind::Hello, Kind::Reply, Kind::Proof, Kind::Accept, Kind::Abort].map(flight),
+        &[
+            Kind::Hello,
+            Kind::Reply,
+            Kind::Proof,
+            Kind::Accept,
+            Kind::Abort,
+        ]
+        .map(flight),
     );
     sample.check_json(
         "candidates",
@@ -150,9 +166,17 @@ fn the_recorded_sample_of_the_messages_about_paths_is_only_extended() {
     );
     sample.check_json(
         "kinds of NAT",
-        &[Nat::PortPreserving, Nat::PortChanging, Nat::NoUdp, Nat::Hidden],
+        &[
+            Nat::PortPreserving,
+            Nat::PortChanging,
+            Nat::NoUdp,
+            Nat::Hidden,
+        ],
     );
     sample.check_json("probe", &Message::Probe(probe));
-    sample.check_json("streams", &[Message::StreamRequest, Message::StreamTicket(7)]);
+    sample.check_json(
+        "streams",
+        &[Message::StreamRequest, Message::StreamTicket(7)],
+    );
     sample.check_json("release", &[Message::Idle, Message::Released]);
 }

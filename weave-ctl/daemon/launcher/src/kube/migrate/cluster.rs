@@ -112,8 +112,8 @@ impl LiveCluster {
 
         let pods: Vec<Pod> = kubectl.list(&["pods", "--all-namespaces"])?;
         let proxy_config: Option<Value> = kubectl.get(&["configmap", "kube-proxy"])?;
-        let has_ipvs =
-            proxy_config.is_some_and(|config| selects_ipvs(&config)) || pods.iter().any(has_ipvs_option);
+        let has_ipvs = proxy_config.is_some_and(|config| selects_ipvs(&config))
+            || pods.iter().any(has_ipvs_option);
 
         let existing = kubectl.run(&[
             "get",
@@ -123,7 +123,8 @@ impl LiveCluster {
             "--no-headers",
             "--output=custom-columns=:kind",
         ])?;
-        let admission_kinds = kubectl.run(&["get", "--raw=/apis/admissionregistration.k8s.io/v1"])?;
+        let admission_kinds =
+            kubectl.run(&["get", "--raw=/apis/admissionregistration.k8s.io/v1"])?;
 
         Ok(Self {
             daemon_set,
@@ -138,7 +139,10 @@ impl LiveCluster {
 
     /// Returns the pods of the DaemonSet, whether they run Weave Net or weave.
     pub(super) fn daemon_pods(&self) -> impl Iterator<Item = &Pod> {
-        let in_namespace = self.pods.iter().filter(|pod| pod.metadata.namespace == NAMESPACE);
+        let in_namespace = self
+            .pods
+            .iter()
+            .filter(|pod| pod.metadata.namespace == NAMESPACE);
         in_namespace.filter(|pod| pod.belongs_to(DAEMON_SET) && !pod.spec.node_name.is_empty())
     }
 
@@ -151,7 +155,10 @@ impl LiveCluster {
             .collect();
         old_pods.sort_by_key(|pod| (pod.is_ready(), &pod.spec.node_name));
 
-        old_pods.iter().map(|pod| pod.spec.node_name.as_str()).collect()
+        old_pods
+            .iter()
+            .map(|pod| pod.spec.node_name.as_str())
+            .collect()
     }
 
     /// Checks that weave can run on each node that runs Weave Net. One unfit node stops the whole migration, because all
@@ -207,7 +214,9 @@ fn kernel_version(release: &str) -> Option<[u32; 2]> {
 
 /// Returns whether the ConfigMap of kubeadm's kube-proxy selects IPVS.
 fn selects_ipvs(config_map: &Value) -> bool {
-    let config = config_map["data"]["config.conf"].as_str().unwrap_or_default();
+    let config = config_map["data"]["config.conf"]
+        .as_str()
+        .unwrap_or_default();
     config
         .lines()
         .any(|line| line.starts_with("mode:") && line.contains("ipvs"))
@@ -216,7 +225,8 @@ fn selects_ipvs(config_map: &Value) -> bool {
 /// Returns whether a pod is a kube-proxy with the option for IPVS.
 fn has_ipvs_option(pod: &Pod) -> bool {
     let containers = pod.spec.containers.iter();
-    let mut words = containers.flat_map(|container| container.command.iter().chain(&container.args));
+    let mut words =
+        containers.flat_map(|container| container.command.iter().chain(&container.args));
 
     words.any(|word| word.contains("--proxy-mode=ipvs"))
 }

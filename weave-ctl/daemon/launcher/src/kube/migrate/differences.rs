@@ -175,7 +175,8 @@ fn of_daemon_set(cluster: &LiveCluster, daemon: &Container) -> Vec<String> {
         .get("resources")
         .is_some_and(|resources| !resources["limits"].is_null())
     {
-        differences.push("The container has weave's own resource requests, and no limits.".to_owned());
+        differences
+            .push("The container has weave's own resource requests, and no limits.".to_owned());
     }
 
     if daemon.runs_shell() {
@@ -228,7 +229,10 @@ fn names_of_pods(cluster: &LiveCluster, is_selected: impl Fn(&Pod) -> bool) -> O
 }
 
 /// Lists the selected policies; `None` if there are none.
-fn names_of_policies(cluster: &LiveCluster, is_selected: impl Fn(&NetworkPolicy) -> bool) -> Option<String> {
+fn names_of_policies(
+    cluster: &LiveCluster,
+    is_selected: impl Fn(&NetworkPolicy) -> bool,
+) -> Option<String> {
     let selected = cluster.policies.iter().filter(|policy| is_selected(policy));
     let names: Vec<String> = selected.map(|policy| policy.metadata.full_name()).collect();
 
@@ -240,7 +244,11 @@ fn items(list: &Value) -> impl Iterator<Item = &Value> {
 }
 
 fn admits_address_block(policy: &NetworkPolicy) -> bool {
-    let mut peers = policy.spec.ingress.iter().flat_map(|rule| items(&rule["from"]));
+    let mut peers = policy
+        .spec
+        .ingress
+        .iter()
+        .flat_map(|rule| items(&rule["from"]));
     peers.any(|peer| !peer["ipBlock"].is_null())
 }
 
@@ -254,6 +262,7 @@ fn can_change_its_network(pod: &Pod) -> bool {
 
     contexts.any(|context| {
         let mut added = items(&context["capabilities"]["add"]).filter_map(Value::as_str);
-        context["privileged"] == true || added.any(|name| name.ends_with("NET_ADMIN") || name == "ALL")
+        context["privileged"] == true
+            || added.any(|name| name.ends_with("NET_ADMIN") || name == "ALL")
     })
 }

@@ -104,7 +104,11 @@ fn select_nodes<'a>(args: &MigrateArgs, cluster: &'a LiveCluster) -> Result<Vec<
         .daemon_pods()
         .map(|pod| pod.spec.node_name.as_str())
         .collect();
-    if let Some(unknown) = args.node.iter().find(|name| !known.contains(&name.as_str())) {
+    if let Some(unknown) = args
+        .node
+        .iter()
+        .find(|name| !known.contains(&name.as_str()))
+    {
         bail!(
             "The DaemonSet has no pod on a node {unknown}. Choose from: {}",
             list(known)

@@ -17,8 +17,7 @@ use crate::{Failure, Outcome};
 
 const MANIFEST: &str = include_str!("../../../../../../contrib/kubernetes/weave.yaml");
 const ROLLBACK_MANIFEST: &str = include_str!("../../../../../../contrib/kubernetes/rollback.yaml");
-const HEADER: &str =
-    "# Written by 'kubectl weave migrate'. Install it with that command's options --node or --all.\n";
+const HEADER: &str = "# Written by 'kubectl weave migrate'. Install it with that command's options --node or --all.\n";
 
 /// Variables of Weave Net that mean nothing to weave, or that the new DaemonSet expresses in another way.
 const OBSOLETE_VARIABLES: [&str; 8] = [
@@ -40,7 +39,12 @@ const GENERATED_ANNOTATIONS: [&str; 3] = [
     "kubernetes.io/change-cause",
 ];
 /// Fields of a pod's specification that select its nodes, or let them pull its images.
-const PLACEMENT: [&str; 4] = ["affinity", "imagePullSecrets", "nodeSelector", "tolerations"];
+const PLACEMENT: [&str; 4] = [
+    "affinity",
+    "imagePullSecrets",
+    "nodeSelector",
+    "tolerations",
+];
 /// Default of `DB_PREFIX`, to which Weave Net appends `data.db`.
 const DB_PREFIX: &str = "/weavedb/weave-net";
 
@@ -153,7 +157,8 @@ fn set_image(pod: &mut PodSpec, image: &str) {
 fn remove_weave_net(pod: &mut PodSpec) {
     pod.init_containers
         .retain(|container| container.name != INIT_CONTAINER);
-    pod.containers.retain(|container| container.name != NPC_CONTAINER);
+    pod.containers
+        .retain(|container| container.name != NPC_CONTAINER);
 
     let mounted = pod.volumes.iter().filter(|volume| is_mounted(volume, pod));
     pod.volumes = mounted.cloned().collect();
@@ -204,7 +209,11 @@ fn merge(live: &DaemonSet, standard: &DaemonSet) -> Result<DaemonSet, Failure> {
         template.metadata.labels.entry(name).or_insert(value);
     }
     // Prometheus would otherwise look for a declared port, and weave's container has none.
-    if template.metadata.annotations.contains_key("prometheus.io/scrape") {
+    if template
+        .metadata
+        .annotations
+        .contains_key("prometheus.io/scrape")
+    {
         let port = template
             .metadata
             .annotations
@@ -233,7 +242,8 @@ fn merge_pod(live: &DaemonSet, standard: &DaemonSet) -> Result<PodSpec, Failure>
 
     pod.containers
         .retain(|container| container.name != DAEMON_CONTAINER);
-    pod.containers.insert(0, merge_daemon(live, standard.daemon()?)?);
+    pod.containers
+        .insert(0, merge_daemon(live, standard.daemon()?)?);
 
     pod.volumes
         .retain(|volume| ours.volumes.iter().all(|own| own.name != volume.name));
@@ -274,7 +284,9 @@ fn merge_daemon(live: &DaemonSet, standard: &Container) -> Result<Container, Fai
 
     // The container that installs the CNI plugin decides on hairpin mode.
     let installer = installer(live)?;
-    daemon.env.retain(|variable| variable.name != "HAIRPIN_MODE");
+    daemon
+        .env
+        .retain(|variable| variable.name != "HAIRPIN_MODE");
     let hairpin = installer
         .env
         .iter()
@@ -396,7 +408,10 @@ fn path_on_node(pod: &PodSpec, container: &Container, inside: &Path) -> Option<P
         .iter()
         .filter(|mount| inside.starts_with(&mount.mount_path));
     let mount = around.max_by_key(|mount| mount.mount_path.len())?;
-    let volume = pod.volumes.iter().find(|volume| volume.name == mount.name)?;
+    let volume = pod
+        .volumes
+        .iter()
+        .find(|volume| volume.name == mount.name)?;
 
     let mut path = PathBuf::from(volume.source.get("hostPath")?["path"].as_str()?);
     path.extend(mount.other.get("subPath").and_then(Value::as_str));

@@ -39,7 +39,12 @@ pub(super) struct Rollout<'a> {
 
 impl Rollout<'_> {
     /// Installs the `replacement`, and moves these nodes. Steps that an earlier run has taken change nothing.
-    pub(super) fn run(&self, cluster: &LiveCluster, replacement: &Replacement, nodes: &[&str]) -> Outcome {
+    pub(super) fn run(
+        &self,
+        cluster: &LiveCluster,
+        replacement: &Replacement,
+        nodes: &[&str],
+    ) -> Outcome {
         self.install(cluster, replacement)?;
 
         // This comes first, because a move may fail for lack of the API server.
@@ -78,7 +83,8 @@ impl Rollout<'_> {
         // These pods have weave's image. So each node has downloaded it, and has run it, before Weave Net is touched.
         note("Checking that weave's image runs on all nodes");
         self.restart_failed_rollback_pods()?;
-        if let Err(failure) = self.wait_ready(ROLLBACK_DAEMON_SET, &cluster.nodes_with_weave_net()) {
+        if let Err(failure) = self.wait_ready(ROLLBACK_DAEMON_SET, &cluster.nodes_with_weave_net())
+        {
             bail!(
                 "{}\nWeave Net was not changed. Load weave's image on the nodes or give --image, and run this command again. \
                  To give up instead: kubectl -n {NAMESPACE} delete daemonset {ROLLBACK_DAEMON_SET}",
@@ -137,7 +143,9 @@ impl Rollout<'_> {
             .iter()
             .map(|pod| pod.spec.node_name.as_str())
             .collect();
-        nodes.retain(|node| !node.is_empty() && old_pods.iter().all(|pod| pod.spec.node_name != *node));
+        nodes.retain(|node| {
+            !node.is_empty() && old_pods.iter().all(|pod| pod.spec.node_name != *node)
+        });
 
         self.wait_ready(DAEMON_SET, &nodes)
     }
@@ -162,7 +170,8 @@ impl Rollout<'_> {
             "--wait=false",
         ];
         let grace_period = format!("--grace-period={OVERLAP_SECONDS}");
-        self.kubectl.run(&[&delete[..], &[&grace_period]].concat())?;
+        self.kubectl
+            .run(&[&delete[..], &[&grace_period]].concat())?;
         self.kubectl.run(&[&delete[..], &["--force"]].concat())?;
 
         Ok(())
@@ -172,7 +181,10 @@ impl Rollout<'_> {
     fn wait_for_controller(&self, daemon_set: &str) -> Outcome {
         let deadline = Instant::now() + TIMEOUT;
         loop {
-            let object: Value = self.kubectl.get(&["daemonset", daemon_set])?.unwrap_or_default();
+            let object: Value = self
+                .kubectl
+                .get(&["daemonset", daemon_set])?
+                .unwrap_or_default();
             if object["status"]["observedGeneration"] == object["metadata"]["generation"] {
                 return Ok(());
             }
@@ -197,7 +209,9 @@ impl Rollout<'_> {
 
         loop {
             let mut pods = self.pods_of(daemon_set)?;
-            pods.retain(|pod| nodes.contains(&pod.spec.node_name.as_str()) && !pod.spec.needs_migration());
+            pods.retain(|pod| {
+                nodes.contains(&pod.spec.node_name.as_str()) && !pod.spec.needs_migration()
+            });
             check_for_failures(&pods)?;
 
             let mut waiting = nodes.to_vec();
@@ -232,8 +246,12 @@ impl Rollout<'_> {
 
     fn patch_update_strategy(&self, kind: &str) -> Outcome {
         let patch = json!({"spec": {"updateStrategy": {"type": kind}}});
-        self.kubectl
-            .run(&["patch", "daemonset", DAEMON_SET, &format!("--patch={patch}")])?;
+        self.kubectl.run(&[
+            "patch",
+            "daemonset",
+            DAEMON_SET,
+            &format!("--patch={patch}"),
+        ])?;
 
         Ok(())
     }
@@ -267,7 +285,8 @@ impl Rollout<'_> {
 /// Returns the number of a ControllerRevision, if it has Weave Net's pods.
 fn number_if_weave_net(revision: &Value) -> Option<u64> {
     let is_ours = revision["metadata"]["ownerReferences"][0]["name"] == DAEMON_SET;
-    let pod: PodSpec = serde_json::from_value(revision["data"]["spec"]["template"]["spec"].clone()).ok()?;
+    let pod: PodSpec =
+        serde_json::from_value(revision["data"]["spec"]["template"]["spec"].clone()).ok()?;
 
     revision["revision"]
         .as_u64()
@@ -279,7 +298,10 @@ fn check_for_failures(pods: &[Pod]) -> Outcome {
     let mut lines = String::new();
     for pod in pods {
         if let Some(why) = failure_of(pod) {
-            lines += &format!("\n  {} (pod {}): {why}", pod.spec.node_name, pod.metadata.name);
+            lines += &format!(
+                "\n  {} (pod {}): {why}",
+                pod.spec.node_name, pod.metadata.name
+            );
         }
     }
 

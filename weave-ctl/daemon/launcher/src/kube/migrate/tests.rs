@@ -34,7 +34,9 @@ fn push(list: &mut Value, item: Value) {
 /// Returns the item of a list that has this name; `Value::Null` if there is none.
 fn named<'a>(list: &'a Value, name: &str) -> &'a Value {
     let mut items = list.as_array().into_iter().flatten();
-    items.find(|item| item["name"] == name).unwrap_or(&Value::Null)
+    items
+        .find(|item| item["name"] == name)
+        .unwrap_or(&Value::Null)
 }
 
 fn names(list: &Value) -> Vec<&str> {
@@ -107,7 +109,10 @@ impl Installation {
     }
 
     fn set_variable(&mut self, name: &str, value: &str) {
-        push(&mut self.daemon()["env"], json!({"name": name, "value": value}));
+        push(
+            &mut self.daemon()["env"],
+            json!({"name": name, "value": value}),
+        );
     }
 
     fn add_node(&mut self, name: &str, architecture: &str, kernel: &str, ready: &str) {
@@ -146,7 +151,11 @@ impl Installation {
             nodes: serde_json::from_value(json!(self.nodes)).unwrap(),
             pods: serde_json::from_value(json!(self.pods)).unwrap(),
             policies: serde_json::from_value(json!(self.policies)).unwrap(),
-            existing_kinds: self.existing_kinds.iter().map(ToString::to_string).collect(),
+            existing_kinds: self
+                .existing_kinds
+                .iter()
+                .map(ToString::to_string)
+                .collect(),
             has_admission_policies: true,
             has_ipvs: false,
         }
@@ -175,7 +184,10 @@ impl Installation {
 
         for container in pod["containers"].as_array().unwrap() {
             for volume in names(&container["volumeMounts"]) {
-                assert!(names(&pod["volumes"]).contains(&volume), "{volume} is missing");
+                assert!(
+                    names(&pod["volumes"]).contains(&volume),
+                    "{volume} is missing"
+                );
             }
         }
 
@@ -232,7 +244,11 @@ fn kops_keeps_its_selector_and_its_secret() {
     let new = old.replacement();
 
     assert_eq!(*named(variables_of(&new), "WEAVE_PASSWORD"), password);
-    assert!(old.printed().iter().all(|object| object["kind"] != "Secret"));
+    assert!(
+        old.printed()
+            .iter()
+            .all(|object| object["kind"] != "Secret")
+    );
     let annotations = &new["spec"]["template"]["metadata"]["annotations"];
     assert_eq!(annotations["prometheus.io/port"], "6782");
 
@@ -245,7 +261,10 @@ fn kops_keeps_its_selector_and_its_secret() {
 fn kubespray_has_no_init_container_and_updates_many_nodes_at_once() {
     let mut old = Installation::upstream();
     old.pod()["initContainers"] = json!([]);
-    push(&mut old.daemon()["volumeMounts"], mount("cni-bin", "/host/opt"));
+    push(
+        &mut old.daemon()["volumeMounts"],
+        mount("cni-bin", "/host/opt"),
+    );
     old.pod()["volumes"][1] = host_path("cni-bin", "/srv/opt");
     old.set_variable("HAIRPIN_MODE", "false");
     old.daemon_set["spec"]["updateStrategy"]["rollingUpdate"]["maxUnavailable"] = "20%".into();
@@ -283,8 +302,7 @@ fn kurl_starts_weave_net_through_a_shell() {
 #[test]
 fn rke_keeps_its_sidecar_and_its_affinity() {
     let mut old = Installation::upstream();
-    let sidecar =
-        json!({"name": "weave-plugins", "image": "cni", "volumeMounts": [mount("cni-bin", "/opt")]});
+    let sidecar = json!({"name": "weave-plugins", "image": "cni", "volumeMounts": [mount("cni-bin", "/opt")]});
     push(&mut old.pod()["containers"], sidecar.clone());
     let affinity = json!({"nodeAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": {}}});
     old.pod()["affinity"] = affinity.clone();
@@ -292,9 +310,15 @@ fn rke_keeps_its_sidecar_and_its_affinity() {
 
     let new = old.replacement();
 
-    assert_eq!(*named(&pod_of(&new)["containers"], "weave-plugins"), sidecar);
+    assert_eq!(
+        *named(&pod_of(&new)["containers"], "weave-plugins"),
+        sidecar
+    );
     assert_eq!(named(variables_of(&new), "WEAVE_PASSWORD")["value"], "0123");
-    assert!(old.differences().contains("contains the cluster's password"));
+    assert!(
+        old.differences()
+            .contains("contains the cluster's password")
+    );
     for daemon_set in old.printed().iter().rev().take(2) {
         assert_eq!(pod_of(daemon_set)["affinity"], affinity);
     }
@@ -383,7 +407,10 @@ fn differences_name_only_the_affected_pods_and_policies() {
 #[test]
 fn the_printed_manifest_rolls_out_only_if_apply_removes_weave_npc() {
     let mut old = Installation::upstream();
-    assert_eq!(old.replacement()["spec"]["updateStrategy"]["type"], "OnDelete");
+    assert_eq!(
+        old.replacement()["spec"]["updateStrategy"]["type"],
+        "OnDelete"
+    );
 
     let applied = old.daemon_set.to_string();
     old.daemon_set["metadata"]["annotations"] = json!({LAST_APPLIED: applied});
@@ -392,7 +419,10 @@ fn the_printed_manifest_rolls_out_only_if_apply_removes_weave_npc() {
 
     // This is the state after a migration and `kubectl rollout undo`.
     old.daemon_set["metadata"]["annotations"] = json!({LAST_APPLIED: new.to_string()});
-    assert_eq!(old.replacement()["spec"]["updateStrategy"]["type"], "OnDelete");
+    assert_eq!(
+        old.replacement()["spec"]["updateStrategy"]["type"],
+        "OnDelete"
+    );
 }
 
 #[test]

@@ -66,7 +66,9 @@ async fn blocking_chains_are_found_and_the_remedy_works() {
                 .unwrap()
                 .strip_suffix('\'')
                 .unwrap();
-            nft::run_program(ns, "nft", &[args], String::new()).await.unwrap();
+            nft::run_program(ns, "nft", &[args], String::new())
+                .await
+                .unwrap();
             assert_eq!(find(&nl, &traffic).await, [], "{rules}");
         }
     }
@@ -80,13 +82,17 @@ async fn only_chains_of_other_programs_are_reported() {
         bridge: "weave".to_owned(),
         ..Traffic::default()
     };
-    let table =
-        |name| format!("table ip {name} {{ chain c {{ type filter hook forward priority 0; drop; }}; }}\n");
+    let table = |name| {
+        format!("table ip {name} {{ chain c {{ type filter hook forward priority 0; drop; }}; }}\n")
+    };
     nft::run_script(nl.ns(), table(gateway::TABLE) + &table("other"))
         .await
         .unwrap();
     let found = find(&nl, &traffic).await;
-    assert_eq!(Vec::from_iter(found.iter().map(|one| &one.chain)), ["ip other c"]);
+    assert_eq!(
+        Vec::from_iter(found.iter().map(|one| &one.chain)),
+        ["ip other c"]
+    );
 }
 
 /// Rules of a forward chain with the policy "drop", and the directions in which the chain drops traffic between an
@@ -94,15 +100,30 @@ async fn only_chains_of_other_programs_are_reported() {
 const ROUTED: [(&str, &[&str]); 9] = [
     ("iifname \"weave\" accept", &["to"]),
     ("oifname \"weave\" accept", &["from"]),
-    ("iifname \"weave\" accept; ct state established accept", &["to"]),
-    ("iifname \"weave\" oifname \"weave\" accept", &["from", "to"]),
+    (
+        "iifname \"weave\" accept; ct state established accept",
+        &["to"],
+    ),
+    (
+        "iifname \"weave\" oifname \"weave\" accept",
+        &["from", "to"],
+    ),
     (
         "iifname \"weave\" accept; iifname \"eth0\" ip daddr { 10.32.0.0/11, 192.0.2.1 } accept",
         &["to"],
     ),
-    ("iifname \"weave\" accept; ip daddr 10.32.0.0/11 accept", &[]),
-    ("iifname \"weave\" accept; ip daddr 10.32.0.0/13 accept", &["to"]),
-    ("iifname \"weave\" accept; ip daddr != 192.168.0.0/16 accept", &[]),
+    (
+        "iifname \"weave\" accept; ip daddr 10.32.0.0/11 accept",
+        &[],
+    ),
+    (
+        "iifname \"weave\" accept; ip daddr 10.32.0.0/13 accept",
+        &["to"],
+    ),
+    (
+        "iifname \"weave\" accept; ip daddr != 192.168.0.0/16 accept",
+        &[],
+    ),
     (
         "iifname \"weave\" accept; ip saddr 10.0.0.0-10.255.255.255 accept",
         &["to"],
@@ -122,22 +143,37 @@ async fn blocked_ipv6_traffic_of_exposed_subnets_is_found_and_the_remedy_works()
         ("ct state established accept", &["from", "to"]),
         ("iifname weave accept; ip6 daddr fd77::/48 accept", &[]),
         ("iifname weave accept; ip6 daddr fd77::/65 accept", &["to"]),
-        ("iifname weave accept; ip6 daddr != 2001:db8::/32 accept", &[]),
+        (
+            "iifname weave accept; ip6 daddr != 2001:db8::/32 accept",
+            &[],
+        ),
         ("iifname weave accept; ip6 daddr fd00::-fe00:: accept", &[]),
         ("ip6 saddr fd77::/64 drop; accept", &["from"]),
     ];
     let mixed: [(&str, &[&str]); 3] = [
         ("meta nfproto ipv4 accept", &["from", "to"]),
         ("meta nfproto ipv6 accept", &[]),
-        ("iifname weave accept; ip daddr != 10.0.0.0/8 accept", &["to"]),
+        (
+            "iifname weave accept; ip daddr != 10.0.0.0/8 accept",
+            &["to"],
+        ),
     ];
-    for (family, cases) in [("ip6", &cases[..]), ("inet", &mixed), ("ip", &[("drop", &[])])] {
+    for (family, cases) in [
+        ("ip6", &cases[..]),
+        ("inet", &mixed),
+        ("ip", &[("drop", &[])]),
+    ] {
         check_routed(family, "fd77::1/64", "ipv6/conf/all/forwarding", cases).await;
     }
 }
 
 /// Checks cases like [`ROUTED`] in a table of `family`. `setting` turns forwarding on for the `exposed` address.
-async fn check_routed(family: &str, exposed: &str, setting: &'static str, cases: &[(&str, &[&str])]) {
+async fn check_routed(
+    family: &str,
+    exposed: &str,
+    setting: &'static str,
+    cases: &[(&str, &[&str])],
+) {
     let nl = new_host().await;
     let ns = nl.ns();
     for args in [
@@ -186,7 +222,9 @@ async fn check_routed(family: &str, exposed: &str, setting: &'static str, cases:
         for blocking in found {
             let args = blocking.remedy.strip_prefix("nft '").unwrap();
             let args = args.strip_suffix('\'').unwrap();
-            nft::run_program(ns, "nft", &[args], String::new()).await.unwrap();
+            nft::run_program(ns, "nft", &[args], String::new())
+                .await
+                .unwrap();
         }
         assert_eq!(find(&nl, &traffic).await, [], "{rules}");
     }

@@ -20,7 +20,10 @@ impl Datapath {
     ///
     /// # Errors
     /// If the BPF map cannot be updated.
-    pub fn set_gateways(&mut self, gateways: &BTreeMap<NetworkId, Gateway>) -> Result<(), DatapathError> {
+    pub fn set_gateways(
+        &mut self,
+        gateways: &BTreeMap<NetworkId, Gateway>,
+    ) -> Result<(), DatapathError> {
         Ok(self.maps.gateways.replace(gateways).map(drop)?)
     }
 }

@@ -34,7 +34,11 @@ impl Datapath {
             for (id, groups) in lists {
                 if wanted.len() + groups.len() < end {
                     let behind = kind | u64::from(*id);
-                    let groups = groups.iter().copied().map(host_ip).chain([Listener::COMPLETE]);
+                    let groups = groups
+                        .iter()
+                        .copied()
+                        .map(host_ip)
+                        .chain([Listener::COMPLETE]);
                     wanted.extend(groups.map(|group| (Listener { group, behind }, 1)));
                 }
             }
@@ -42,7 +46,9 @@ impl Datapath {
         self.has_listeners = false;
         self.maps.sync_listeners(&wanted)?;
         self.has_listeners = true;
-        ports.keys().try_for_each(|ifindex| self.filter_port(*ifindex))?;
+        ports
+            .keys()
+            .try_for_each(|ifindex| self.filter_port(*ifindex))?;
         self.confirm_listeners()
     }
 

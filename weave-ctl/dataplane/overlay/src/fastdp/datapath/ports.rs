@@ -18,7 +18,8 @@ impl Datapath {
         if self.ports.get(&ifindex).is_some_and(|known| known == name) {
             return Ok(());
         }
-        if self.mode == Mode::Tcx && !attach::link_pin(&self.bpf_dir, Hook::Port, ifindex).exists() {
+        if self.mode == Mode::Tcx && !attach::link_pin(&self.bpf_dir, Hook::Port, ifindex).exists()
+        {
             attach::attach_filter(self.program(Hook::Port)?, Hook::Port, name)?;
             self.unlinked.insert(ifindex);
             self.has_new_ports = true;
@@ -81,7 +82,8 @@ impl Datapath {
             return Ok(());
         }
         let next = self.unlinked.pop_first();
-        let Some((ifindex, name)) = next.and_then(|index| Some((index, self.ports.get(&index)?.clone())))
+        let Some((ifindex, name)) =
+            next.and_then(|index| Some((index, self.ports.get(&index)?.clone())))
         else {
             return Ok(());
         };
@@ -97,7 +99,11 @@ impl Datapath {
     ///
     /// # Errors
     /// If one of the BPF maps involved cannot be read or updated.
-    pub fn set_source(&mut self, ifindex: u32, source: Option<Source>) -> Result<(), DatapathError> {
+    pub fn set_source(
+        &mut self,
+        ifindex: u32,
+        source: Option<Source>,
+    ) -> Result<(), DatapathError> {
         if self.sources().get(&ifindex) == source.as_ref() {
             return Ok(());
         }
@@ -122,7 +128,9 @@ impl Datapath {
         chosen: [u8; 6],
         substitute: [u8; 6],
     ) -> Result<(), DatapathError> {
-        self.maps.substitutes.set(ifindex, Some([chosen, substitute]))?;
+        self.maps
+            .substitutes
+            .set(ifindex, Some([chosen, substitute]))?;
         self.isolate_port(name, ifindex)
     }
 

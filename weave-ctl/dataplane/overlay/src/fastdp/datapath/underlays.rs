@@ -15,7 +15,12 @@ impl Datapath {
     ///
     /// # Errors
     /// If a program cannot be loaded, the tc program cannot be attached, or the configuration cannot be written.
-    pub fn add_underlay(&mut self, name: &str, ifindex: u32, mtu: u32) -> Result<(), DatapathError> {
+    pub fn add_underlay(
+        &mut self,
+        name: &str,
+        ifindex: u32,
+        mtu: u32,
+    ) -> Result<(), DatapathError> {
         if let Some(known) = self.underlays.get_mut(&ifindex)
             && known.name == name
         {
@@ -45,13 +50,18 @@ impl Datapath {
     /// # Errors
     /// If the kernel refuses to load or attach a program, for example because the interface is gone.
     pub fn guard_underlay(&mut self, ifindex: u32, on: bool) -> Result<(), DatapathError> {
-        let to_change = self.underlays.get(&ifindex).filter(|u| u.guarded != Some(on));
+        let to_change = self
+            .underlays
+            .get(&ifindex)
+            .filter(|u| u.guarded != Some(on));
         match to_change.map(|underlay| underlay.name.clone()) {
             Some(name) if on => self.attach(Hook::Guard, &name, ifindex)?,
             Some(name) => attach::detach(&self.bpf_dir, Hook::Guard, &name, ifindex),
             None => {}
         }
-        self.underlays.entry(ifindex).and_modify(|u| u.guarded = Some(on));
+        self.underlays
+            .entry(ifindex)
+            .and_modify(|u| u.guarded = Some(on));
         Ok(())
     }
 

@@ -51,7 +51,8 @@ impl Gcm {
     /// only once.
     pub(crate) fn seal(&self, number: u64, data: &mut [u8]) -> Option<[u8; TAG_LEN]> {
         let tag = self.with_key(number, |key, nonce| {
-            key.seal_in_place_separate_tag(nonce, Aad::empty(), data).ok()
+            key.seal_in_place_separate_tag(nonce, Aad::empty(), data)
+                .ok()
         })?;
         tag.as_ref().try_into().ok()
     }
@@ -73,7 +74,11 @@ impl Gcm {
     }
 
     /// Calls `apply` with key and nonce of a packet. Neither forged nor replayed packets displace the latest key.
-    fn with_key<T>(&self, number: u64, apply: impl FnOnce(&LessSafeKey, Nonce) -> Option<T>) -> Option<T> {
+    fn with_key<T>(
+        &self,
+        number: u64,
+        apply: impl FnOnce(&LessSafeKey, Nonce) -> Option<T>,
+    ) -> Option<T> {
         let [_, _, _, _, nonce @ ..] = u128::from(number).to_be_bytes();
         let nonce = Nonce::assume_unique_for_key(nonce);
         let epoch = number >> EPOCH_SHIFT;

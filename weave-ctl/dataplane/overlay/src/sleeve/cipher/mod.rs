@@ -61,7 +61,8 @@ mod tests {
     #[test]
     fn heartbeats_match_the_test_vectors() {
         let key = unhex("571792dbfe9aa4f179b16d315ffec7ad5f7229afd4ddb2d80ccb5e5bd2e1b114");
-        let record = unhex("02000000000a02000000000b001600000000000000000000000000000123456789abcdef");
+        let record =
+            unhex("02000000000a02000000000b001600000000000000000000000000000123456789abcdef");
         let sealed = [
             (
                 true,

@@ -11,7 +11,8 @@ async fn a_neighbour_hands_over_only_floods_of_other_hosts_and_only_in_a_partial
     a.connect(&b, 1, true).await;
     b.connect(&c, 2, true).await;
     let all = [&a, &b, &c];
-    a.engine.set_tables(tables(&all, &[(&c, 1)], &[(&a, &[(&b, 1)])]));
+    a.engine
+        .set_tables(tables(&all, &[(&c, 1)], &[(&a, &[(&b, 1)])]));
     b.engine
         .set_tables(tables(&all, &[(&a, 1), (&c, 2)], &[(&a, &[(&c, 2)])]));
     let mut of_c = tables(&all, &[(&a, 2)], &[]);
@@ -33,7 +34,11 @@ async fn a_neighbour_hands_over_only_floods_of_other_hosts_and_only_in_a_partial
             .unwrap();
     receiver.set_read_timeout(Some(20 * SECOND)).unwrap();
     let source = SocketAddr::from((a.address(), 0));
-    let sender = a.ns.run(move || UdpSocket::bind(source)).await.unwrap().unwrap();
+    let sender =
+        a.ns.run(move || UdpSocket::bind(source))
+            .await
+            .unwrap()
+            .unwrap();
     sender.set_broadcast(true).unwrap();
     for (shares_tree, refused) in [
         (false, Ipv4Addr::BROADCAST),

@@ -17,8 +17,16 @@ async fn held_frames_are_reported_and_leave_in_order_once_there_is_a_path() {
     a.engine.set_tables(waiting);
 
     let target = SocketAddr::from((b.address(), 9000));
-    let receiver = b.ns.run(move || UdpSocket::bind(target)).await.unwrap().unwrap();
-    let sender = a.ns.run(|| UdpSocket::bind("0.0.0.0:0")).await.unwrap().unwrap();
+    let receiver =
+        b.ns.run(move || UdpSocket::bind(target))
+            .await
+            .unwrap()
+            .unwrap();
+    let sender =
+        a.ns.run(|| UdpSocket::bind("0.0.0.0:0"))
+            .await
+            .unwrap()
+            .unwrap();
     for number in 0..COUNT {
         sender.send_to(&[number], target).unwrap();
     }

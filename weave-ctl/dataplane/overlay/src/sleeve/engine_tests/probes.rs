@@ -14,8 +14,10 @@ impl Host {
 
     async fn wait_probe(&self, id: SessionId, route: Route) {
         let event = (id, PathEvent::Probe(Probe::default(), route));
-        self.wait_for("a probe", |host| host.events.lock().unwrap().contains(&event))
-            .await;
+        self.wait_for("a probe", |host| {
+            host.events.lock().unwrap().contains(&event)
+        })
+        .await;
     }
 
     fn set_relays(&self, relays: &[(&Self, u64)]) {
@@ -39,7 +41,8 @@ fn padded(mtu: u16) -> Probe {
 /// Gives two hosts a session without a direct path.
 fn add_session(a: &Host, b: &Host, serial: u8) -> SessionId {
     let id = SessionId::Exchange(serial.into());
-    let session_id = |host: &Host| PeerName::from_u64(host.name.as_u64() + 256 * u64::from(serial)).unwrap();
+    let session_id =
+        |host: &Host| PeerName::from_u64(host.name.as_u64() + 256 * u64::from(serial)).unwrap();
     for (host, remote) in [(a, b), (b, a)] {
         let connection = SleeveConnection {
             id,
@@ -88,7 +91,8 @@ async fn a_probe_is_as_long_as_a_frame_and_passes_the_socket_for_nat_t() {
         b.wait_probe(id, Route::Udp(near)).await;
         assert!(a.events.lock().unwrap().is_empty());
         a.probe(id, Route::Udp(far), padded(mtu + 1)).await;
-        a.wait_event((1, PathEvent::TooBig { path_mtu: 1500 })).await;
+        a.wait_event((1, PathEvent::TooBig { path_mtu: 1500 }))
+            .await;
     }
 }
 
@@ -123,7 +127,13 @@ async fn relayed_probes_are_not_traffic_and_do_not_loop() {
     let id = add_session(&a, &b, 1);
     a.probe(id, Route::Relay(relay.name), padded(1414)).await;
     b.wait_probe(id, Route::Relay(relay.name)).await;
-    for (host, peer) in [(&a, &relay), (&relay, &a), (&relay, &b), (&b, &relay), (&b, &a)] {
+    for (host, peer) in [
+        (&a, &relay),
+        (&relay, &a),
+        (&relay, &b),
+        (&b, &relay),
+        (&b, &a),
+    ] {
         let sample = host
             .engine
             .meter()
@@ -134,7 +144,11 @@ async fn relayed_probes_are_not_traffic_and_do_not_loop() {
 
     let second = Host::new(4).await;
     let third = Host::new(5).await;
-    let circle = [(&relay, &second, 3), (&second, &third, 4), (&third, &relay, 5)];
+    let circle = [
+        (&relay, &second, 3),
+        (&second, &third, 4),
+        (&third, &relay, 5),
+    ];
     for (host, next, conn) in circle {
         host.connect(next, conn, true).await;
         host.set_relays(&[(&b, conn)]);
@@ -167,7 +181,8 @@ async fn floods_through_a_relay_are_traffic_only_for_the_relay() {
     });
     a.ip("link set sleeve up").await;
     // Nobody answers the request for the address.
-    a.command("ping", &format!("-c 1 -W 0.1 {}", b.address())).await;
+    a.command("ping", &format!("-c 1 -W 0.1 {}", b.address()))
+        .await;
     let sent = |peer: &Host| {
         let sample = a.engine.meter().take(TrafficSource::Sleeve(peer.name));
         sample.unwrap().sent_packets

@@ -80,7 +80,14 @@ impl PolicyList {
         if self.documents.is_empty() {
             writeln!(f, "No policies: all connections are allowed.")?;
         } else {
-            let header = ["KIND", "NAME", "MODE", "CONTAINERS", "DENIED HERE", "SOURCE"];
+            let header = [
+                "KIND",
+                "NAME",
+                "MODE",
+                "CONTAINERS",
+                "DENIED HERE",
+                "SOURCE",
+            ];
             f.write_str(&table::layout(width, header, self.documents.iter().map(row)).concat())?;
         }
         write_overridden(f, &self.overridden)
@@ -122,7 +129,12 @@ impl fmt::Display for ContainerRules {
     }
 }
 
-fn write_rules(f: &mut fmt::Formatter<'_>, title: &str, preposition: &str, rules: &[Rule]) -> fmt::Result {
+fn write_rules(
+    f: &mut fmt::Formatter<'_>,
+    title: &str,
+    preposition: &str,
+    rules: &[Rule],
+) -> fmt::Result {
     if rules.is_empty() {
         return writeln!(f, "\n{title}: open, no policy selects the container");
     }
@@ -138,7 +150,10 @@ fn write_rules(f: &mut fmt::Formatter<'_>, title: &str, preposition: &str, rules
         };
         let audit = if rule.is_audit { ", audit only" } else { "" };
         let Rule { action, origin, .. } = rule;
-        writeln!(f, "  {action:5} {ports} {preposition} {peers}  [{origin}{audit}]")?;
+        writeln!(
+            f,
+            "  {action:5} {ports} {preposition} {peers}  [{origin}{audit}]"
+        )?;
     }
     Ok(())
 }
@@ -174,7 +189,11 @@ impl fmt::Display for ConnectionVerdict {
             writeln!(f, "  {separation}")?;
         }
         for side in &self.sides {
-            let place = if side.is_remote { " (on another host)" } else { "" };
+            let place = if side.is_remote {
+                " (on another host)"
+            } else {
+                ""
+            };
             writeln!(f, "  {}", side.line(place))?;
             if let Some(miss) = &side.near_miss {
                 writeln!(f, "    near miss: {miss}")?;
@@ -205,7 +224,11 @@ impl fmt::Display for DeniedEnd {
 impl fmt::Display for DeniedConnection {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let action = if self.is_audit { "audit" } else { "denied" };
-        write!(f, "{action} {} {} -> {}: ", self.protocol, self.from, self.to)?;
+        write!(
+            f,
+            "{action} {} {} -> {}: ",
+            self.protocol, self.from, self.to
+        )?;
         if !self.document.is_empty() {
             write!(f, "{}, ", self.document)?;
         }

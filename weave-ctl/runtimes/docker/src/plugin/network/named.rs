@@ -52,7 +52,10 @@ impl Existing {
     ///
     /// # Errors
     /// If the engine refuses or is unreachable.
-    pub async fn remove_if_unused(&self, plugin: &PluginRecord) -> Result<Vec<String>, DockerError> {
+    pub async fn remove_if_unused(
+        &self,
+        plugin: &PluginRecord,
+    ) -> Result<Vec<String>, DockerError> {
         let users = users(&plugin.docker, &self.network).await?;
         if users.is_empty() {
             delete(&plugin.docker, &self.network).await?;
@@ -96,7 +99,13 @@ pub async fn create(plugin: &PluginRecord, created: &CreatedNetwork) -> Result<(
         "Options": bridge_options(created),
     });
 
-    client::send(&plugin.docker, Method::POST, "/networks/create", Some(&request)).await
+    client::send(
+        &plugin.docker,
+        Method::POST,
+        "/networks/create",
+        Some(&request),
+    )
+    .await
 }
 
 /// Returns the options that Docker's bridge needs for a named network.
@@ -104,6 +113,9 @@ pub async fn create(plugin: &PluginRecord, created: &CreatedNetwork) -> Result<(
 pub fn bridge_options(created: &CreatedNetwork) -> Map<String, Value> {
     Map::from_iter([
         (MTU.to_owned(), created.mtu.to_string().into()),
-        (TRUSTED_INTERFACES.to_owned(), created.weave_bridge.clone().into()),
+        (
+            TRUSTED_INTERFACES.to_owned(),
+            created.weave_bridge.clone().into(),
+        ),
     ])
 }

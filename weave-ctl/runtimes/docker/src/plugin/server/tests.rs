@@ -106,7 +106,9 @@ fn mesh() -> Router {
 }
 
 async fn send_request(router: &Router, path: &str, body: &str) -> (u16, String) {
-    let request = HttpRequest::post(path).body(Body::from(body.to_owned())).unwrap();
+    let request = HttpRequest::post(path)
+        .body(Body::from(body.to_owned()))
+        .unwrap();
     let response = TowerToHyperService::new(router.clone())
         .call(request)
         .await
@@ -152,7 +154,11 @@ async fn responses_equal_those_of_the_original_plugin() {
             r#"{"NetworkID":"n2","Options":{"b":"1","a":"2"}}"#,
             r#"{"Err":"","Options":{"a":"2","b":"1"}}"#,
         ),
-        ("/NetworkDriver.FreeNetwork", r#"{"NetworkID":"n2"}"#, "null"),
+        (
+            "/NetworkDriver.FreeNetwork",
+            r#"{"NetworkID":"n2"}"#,
+            "null",
+        ),
         (
             "/NetworkDriver.EndpointOperInfo",
             r#"{"NetworkID":"n2","EndpointID":"e"}"#,
@@ -173,7 +179,11 @@ async fn responses_equal_those_of_the_original_plugin() {
             r#"{"NetworkID":"n2","EndpointID":"e"}"#,
             "{}",
         ),
-        ("/NetworkDriver.DeleteNetwork", r#"{"NetworkID":"n2"}"#, "{}"),
+        (
+            "/NetworkDriver.DeleteNetwork",
+            r#"{"NetworkID":"n2"}"#,
+            "{}",
+        ),
         (
             "/IpamDriver.GetCapabilities",
             "",
@@ -209,15 +219,24 @@ async fn addresses_are_claimed_allocated_and_released() {
     };
     let router = router(plugin(backend.clone()), driver);
     let pool = "weave-10.32.0.0/16-10.32.7.0/24";
-    let request = |address: &str| json!({"PoolID": pool, "Address": address, "Options": {}}).to_string();
-    let (status, given) = send_request(&router, "/IpamDriver.RequestAddress", &request("10.32.7.9")).await;
+    let request =
+        |address: &str| json!({"PoolID": pool, "Address": address, "Options": {}}).to_string();
+    let (status, given) =
+        send_request(&router, "/IpamDriver.RequestAddress", &request("10.32.7.9")).await;
     let expected = r#"{"Error":"","Address":"10.32.7.9/16","Data":null}"#;
     assert_eq!((status, given), (200, sorted(expected)));
     let (status, given) = send_request(&router, "/IpamDriver.RequestAddress", &request("")).await;
-    assert!(status == 200 && given.contains("/16\",\"Data\":null"), "{given}");
+    assert!(
+        status == 200 && given.contains("/16\",\"Data\":null"),
+        "{given}"
+    );
     // A claimed address has the prefix length of the whole subnet.
-    assert_eq!(backend.calls(), ["claim 10.32.7.9/16", "allocate 10.32.7.0/24"]);
-    let (_, twice) = send_request(&router, "/IpamDriver.RequestAddress", &request("10.32.7.9")).await;
+    assert_eq!(
+        backend.calls(),
+        ["claim 10.32.7.9/16", "allocate 10.32.7.0/24"]
+    );
+    let (_, twice) =
+        send_request(&router, "/IpamDriver.RequestAddress", &request("10.32.7.9")).await;
     assert!(twice.contains("already in use"), "{twice}");
     let error = send_request(&router, "/IpamDriver.ReleaseAddress", &request("10.32.7.9")).await;
     let expected = r#"{"Err":"IP address allocation is disabled"}"#;
@@ -232,7 +251,10 @@ async fn addresses_are_claimed_allocated_and_released() {
     let released = send_request(&router, "/IpamDriver.ReleaseAddress", offered).await;
     assert_eq!(released, (200, "{}".to_owned()));
     let bad = send_request(&router, "/IpamDriver.RequestAddress", r#"{"PoolID":"x"}"#).await;
-    assert_eq!(bad, (500, r#"{"Err":"Unrecognized pool ID: x"}"#.to_owned()));
+    assert_eq!(
+        bad,
+        (500, r#"{"Err":"Unrecognized pool ID: x"}"#.to_owned())
+    );
 }
 
 #[tokio::test]
@@ -257,8 +279,18 @@ async fn invalid_requests_are_refused() {
             500,
             r#"{"Err":"unable to find network info: Docker cannot be asked"}"#,
         ),
-        ("/NetworkDriver.DiscoverNew", "{}", 404, "404 page not found\n"),
-        ("/NetworkDriver.DiscoverDelete", "{}", 404, "404 page not found\n"),
+        (
+            "/NetworkDriver.DiscoverNew",
+            "{}",
+            404,
+            "404 page not found\n",
+        ),
+        (
+            "/NetworkDriver.DiscoverDelete",
+            "{}",
+            404,
+            "404 page not found\n",
+        ),
         ("/IpamDriver.Other", "{}", 404, "404 page not found\n"),
         ("/", "", 404, "404 page not found\n"),
         (
@@ -276,7 +308,10 @@ async fn invalid_requests_are_refused() {
     }
     let (status, text) = send_request(&router, "/NetworkDriver.Join", "").await;
     assert_eq!(status, 400);
-    assert!(text.starts_with("Unable to decode JSON payload: "), "{text}");
+    assert!(
+        text.starts_with("Unable to decode JSON payload: "),
+        "{text}"
+    );
 }
 
 #[tokio::test]
@@ -297,11 +332,18 @@ async fn a_driver_without_ipam_has_no_ipam_calls() {
         sorted(r#"{"Err":"","Scope":"global","ConnectivityScope":""}"#)
     );
     assert_eq!(
-        send_request(&router, "/IpamDriver.GetCapabilities", "").await.0,
+        send_request(&router, "/IpamDriver.GetCapabilities", "")
+            .await
+            .0,
         404
     );
-    let request = HttpRequest::get("/Plugin.Activate").body(Body::empty()).unwrap();
-    let response = TowerToHyperService::new(router).call(request).await.unwrap();
+    let request = HttpRequest::get("/Plugin.Activate")
+        .body(Body::empty())
+        .unwrap();
+    let response = TowerToHyperService::new(router)
+        .call(request)
+        .await
+        .unwrap();
     assert_eq!(response.status().as_u16(), 404);
 }
 
@@ -324,7 +366,10 @@ async fn a_bridge_needs_a_subnet_that_a_named_network_can_have() {
 #[tokio::test]
 async fn the_creation_of_a_bridge_takes_no_network_and_no_address() {
     let backend = RecordingBackend::default();
-    let router = router(plugin(backend.clone()), Driver::at("weave.sock".as_ref(), false));
+    let router = router(
+        plugin(backend.clone()),
+        Driver::at("weave.sock".as_ref(), false),
+    );
     let pool = r#"{"Pool":"10.40.0.0/24"}"#;
     let gateway = r#"{"PoolID":"weave-10.40.0.0/24-10.40.0.0/24","Address":"10.40.0.1"}"#;
     for (call, body) in [
