@@ -14,20 +14,13 @@ use crate::setup;
 use crate::shell::{self, root, target};
 
 /// Files and directories of the repository that the site contains.
-const SOURCES: [&str; 5] = [
-    "docs",
-    "contrib",
-    "CHANGELOG.md",
-    "CONTRIBUTING.md",
-    "SECURITY.md",
-];
+const SOURCES: [&str; 4] = ["docs", "contrib", "CHANGELOG.md", "SECURITY.md"];
 /// End of the table of contents, with the pages outside `docs`.
 const PROJECT_PAGES: &str = "
 # Project
 
 - [Security](SECURITY.md)
 - [Changelog](CHANGELOG.md)
-- [Contributing](CONTRIBUTING.md)
 ";
 /// Replaces mdBook's start page: that is a copy of the first chapter, whose links work only inside `docs`.
 const START_PAGE: &str = r#"<!DOCTYPE html>

@@ -274,7 +274,6 @@ fn links_lead_somewhere() -> Result<()> {
     Ok(())
 }
 
-/// mdBook silently leaves out a page that its table of contents lacks.
 /// Returns the first faulty line of each table that Markdown would show as text, or with missing cells.
 fn broken_tables(text: &str) -> Vec<String> {
     // A bar separates cells even in code, unless it is escaped.
@@ -321,6 +320,16 @@ fn tables_are_well_formed() -> Result<()> {
     Ok(())
 }
 
+/// Returns whether a file belongs to the user's manual, which leaves out the pages for developers.
+fn is_in_manual(path: &Path) -> bool {
+    let for_developers = ["docs/architecture.md", "docs/development.md", "docs/spec"];
+
+    path.starts_with("docs")
+        && path.extension().is_some_and(|kind| kind == "md")
+        && !for_developers.iter().any(|page| path.starts_with(page))
+}
+
+/// mdBook silently leaves out a page that its table of contents lacks.
 #[test]
 fn each_page_is_in_the_table_of_contents() -> Result<()> {
     let files = files()?;
@@ -329,9 +338,7 @@ fn each_page_is_in_the_table_of_contents() -> Result<()> {
     for link in links(files.get(summary).context("no docs/SUMMARY.md")?) {
         listed.insert(target(Path::new("docs"), &link));
     }
-    let pages = files.keys().filter(|path| {
-        path.starts_with("docs") && path.extension().is_some_and(|kind| kind == "md")
-    });
+    let pages = files.keys().filter(|path| is_in_manual(path));
     let missing = Vec::from_iter(pages.filter(|page| !listed.contains(*page)));
     ensure!(missing.is_empty(), "add to docs/SUMMARY.md: {missing:?}");
     Ok(())

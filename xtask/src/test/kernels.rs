@@ -1,4 +1,4 @@
-//! `cargo xtask test --kernel`: runs tests in virtual machines, one at a time in each (docs/reference/kernels.md).
+//! `cargo xtask test --kernel`: runs tests in virtual machines, one at a time in each (docs/development.md).
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};

@@ -1,4 +1,4 @@
-//! Virtual machines with Debian's kernels (docs/reference/kernels.md). A machine sees the files of this host, and keeps its own
+//! Virtual machines with Debian's kernels (docs/development.md). A machine sees the files of this host, and keeps its own
 //! changes in memory. Downloads are unpacked below `target/kernels`; no kernel is installed.
 
 mod arch;
