@@ -235,7 +235,7 @@ impl ContainerState {
         self.pending.inspects = true;
     }
 
-    /// Prepares for an event that Docker owes, and may drop.
+    /// Schedules an inspection in case Docker drops an event that it should send soon.
     pub(crate) fn expect_event(&mut self, now: Now) {
         self.recheck_by(now + EVENT_TIMEOUT);
     }
@@ -327,14 +327,20 @@ impl ContainerState {
     /// Does all that is due after an event or at a deadline.
     pub(crate) fn advance(&mut self, context: &mut Context<'_>) {
         let now = context.now;
-        let is_due = |deadline: Option<Now>| deadline.is_some_and(|time| time <= now);
 
-        if self.clients.iter().any(|client| is_due(client.deadline())) {
+        if self
+            .clients
+            .iter()
+            .any(|client| is_due(client.deadline(), now))
+        {
             tracing::info!(container = %self.id, "attaching a container without a start event from Docker");
             self.on_started();
         }
 
-        if is_due(self.update.as_ref().and_then(|update| update.cancel_at)) {
+        if is_due(
+            self.update.as_ref().and_then(|update| update.cancel_at),
+            now,
+        ) {
             self.cancel_update(context.actions);
         }
 
@@ -345,7 +351,7 @@ impl ContainerState {
             update.cancel_at.get_or_insert(now + OVERTIME);
         }
 
-        if is_due(self.recheck_at) {
+        if is_due(self.recheck_at, now) {
             if self.update.is_some() {
                 self.recheck_at = Some(now + RECHECK_INTERVAL);
             } else {
@@ -367,10 +373,10 @@ impl ContainerState {
             .is_some_and(|update| update.work.is_start);
         let is_starting = self.pending.is_start || is_updating_start;
 
-        let is_served = |client: &mut ProxyClient| {
+        let served = self.clients.extract_if(.., |client| {
             !is_starting && client.has_seen_start && client.confirmed_at.is_some()
-        };
-        for client in self.clients.extract_if(.., is_served) {
+        });
+        for client in served {
             actions.push(Action::Answer {
                 call: client.call,
                 answer: Answer::Attachment(client.failure.map_or(Ok(()), Err)),
@@ -681,4 +687,8 @@ impl ContainerState {
             failure,
         });
     }
+}
+
+fn is_due(deadline: Option<Now>, now: Now) -> bool {
+    deadline.is_some_and(|time| time <= now)
 }

@@ -266,13 +266,6 @@ impl Start {
     /// Returns whether the container would fail to start, or lose packets, if the daemon ended now.
     pub(crate) fn needs_daemon(&self) -> bool {
         let mut remaining = self.current.iter().chain(&self.plan);
-        let is_awaited = |stage: &Stage| {
-            matches!(
-                stage,
-                Stage::Optional(StartStep::ResumeEngine)
-                    | Stage::Required(StartStep::FindOwner | StartStep::Adopt { .. })
-            )
-        };
 
         self.join_call.is_some() || remaining.any(is_awaited)
     }
@@ -624,6 +617,15 @@ fn plan_with_delay(is_restricted: bool) -> Vec<Stage> {
     ];
 
     before_arrival.into_iter().chain(after_arrival).collect()
+}
+
+/// Returns whether the container cannot start properly until the daemon has run this stage.
+fn is_awaited(stage: &Stage) -> bool {
+    matches!(
+        stage,
+        Stage::Optional(StartStep::ResumeEngine)
+            | Stage::Required(StartStep::FindOwner | StartStep::Adopt { .. })
+    )
 }
 
 /// Returns whether a stage makes sense only while the engine is delayed.

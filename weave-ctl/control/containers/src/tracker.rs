@@ -1,4 +1,6 @@
 //! The state of all containers and endpoints, and the distribution of events to them.
+//!
+//! `ContainerTracker` keeps a state for each container and for each endpoint that is starting. It routes events to them, collects their actions, and polls the engine for changes that no event has reported.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -264,10 +266,9 @@ impl ContainerTracker {
             return;
         };
 
-        let has_ended = |id: &ContainerId, container: &ContainerState| {
+        let mut outdated = self.ids_where(|id, container| {
             !list.running.contains(id) && (container.is_running() || !list.stopped.contains(id))
-        };
-        let mut outdated = self.ids_where(has_ended);
+        });
 
         let inspects_all = std::mem::take(&mut self.engine.has_unidentified_start);
         for id in list.running {
@@ -415,12 +416,12 @@ impl ContainerTracker {
             return;
         }
 
-        let is_due = |_: &ContainerId, container: &ContainerState| {
+        let due = self.ids_where(|_, container| {
             container
                 .next_deadline()
                 .is_some_and(|deadline| deadline <= now)
-        };
-        for id in self.ids_where(is_due) {
+        });
+        for id in due {
             self.change(now, &id, |_, _| {});
         }
 
