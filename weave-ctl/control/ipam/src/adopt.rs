@@ -7,6 +7,7 @@ use tracing::info;
 use weave_mesh::channel::ChannelContext;
 use weave_types::Now;
 use weave_types::address::Cidr;
+use weave_types::name::PeerName;
 
 use super::allocator::Allocator;
 use super::conflicts::{Conflict, Kind};
@@ -58,27 +59,35 @@ impl Allocator {
         {
             return Err(IpamError::CannotAdoptNow);
         }
-        let name = |c: &&Conflict| {
-            peer.is_none_or(|text| {
-                let nickname = self.peers.nicknames.get(&c.peer);
-                c.peer.to_string() == text || nickname.is_some_and(|n| n == text)
-            })
-        };
-        let found: Vec<&Conflict> = self.conflicts().filter(name).collect();
+
+        let found: Vec<&Conflict> = self
+            .conflicts()
+            .filter(|c| peer.is_none_or(|text| self.is_called(c.peer, text)))
+            .collect();
         let conflict = match (&found[..], peer) {
-            ([one], _) => *one,
+            ([only], _) => *only,
             // Several peers match, but their rings stem from the same first division: any of them will do.
-            ([one, rest @ ..], _) if rest.iter().all(|c| c.ring.seeds == one.ring.seeds) => *one,
+            ([first, rest @ ..], _) if rest.iter().all(|c| c.ring.seeds == first.ring.seeds) => {
+                *first
+            }
             ([], _) => return Err(IpamError::NoConflict(peer.map(str::to_owned))),
             _ => return Err(IpamError::SeveralConflicts),
         };
+
         if conflict.kind == Kind::Range {
             return Err(IpamError::NotAdopted(
                 conflict.text.clone(),
                 conflict.remedy(),
             ));
         }
+
         Ok(conflict.clone())
+    }
+
+    /// Returns whether `text` is the name or the nickname of a peer.
+    fn is_called(&self, peer: PeerName, text: &str) -> bool {
+        let nickname = self.peers.nicknames.get(&peer);
+        peer.to_string() == text || nickname.is_some_and(|nickname| nickname == text)
     }
 
     fn adopt_ring(
@@ -89,6 +98,7 @@ impl Allocator {
     ) {
         let us = self.config.name;
         info!(peer = %conflict.peer, "replacing the address ring by that of another peer");
+
         self.conflicts.rings.retain(|c| c.peer != conflict.peer);
         self.ring = Ring {
             peer: us,
@@ -98,11 +108,13 @@ impl Allocator {
         self.orphans.requests.clear();
         self.rebuild();
         self.remove_resolved_conflicts();
+
         self.pending.adoptions.push(Adoption {
             request,
             since: out.now(),
             addresses,
         });
+
         broadcast(out);
         self.ring_updated(out);
         self.log_orphans("adopted another ring");
@@ -114,13 +126,16 @@ impl Allocator {
         if self.pending.adoptions.is_empty() {
             return;
         }
+
         let recovered = self.orphans().is_empty();
-        let expired = |a: &Adoption| now.is_some_and(|now| now.saturating_sub(a.since) >= MAX_WAIT);
         let done: Vec<Adoption> = self
             .pending
             .adoptions
-            .extract_if(.., |a| recovered || expired(a))
+            .extract_if(.., |a| {
+                recovered || now.is_some_and(|now| now.saturating_sub(a.since) >= MAX_WAIT)
+            })
             .collect();
+
         for adoption in done {
             let mut adopted = Adopted::default();
             for (id, cidr) in adoption.addresses {
@@ -133,6 +148,7 @@ impl Allocator {
                     adopted.kept.push((id, cidr));
                 }
             }
+
             self.outbox.reply(adoption.request, Reply::Adopted(adopted));
         }
     }

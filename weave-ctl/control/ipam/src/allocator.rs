@@ -173,6 +173,7 @@ impl Allocator {
             default_half: None,
             config,
         };
+
         let voter = persisted.and_then(|p| allocator.restore(p));
         let restored = !allocator.ring.is_empty();
         match &allocator.config.mode {
@@ -194,6 +195,7 @@ impl Allocator {
                 info!("Initialising as observer - awaiting IPAM data from another peer");
             }
         }
+
         allocator.finish();
         allocator
     }
@@ -210,32 +212,31 @@ impl Allocator {
             delegations,
         } = persisted;
         let name = self.config.name;
-        let mut discard = |why: String| {
-            info!(reason = %why, "discarding the saved IPAM data");
-            self.saved.discard();
-        };
+
         if peer != name {
-            discard(format!("Deleting persisted data for peername {peer}"));
+            self.discard_saved(&format!("Deleting persisted data for peername {peer}"));
             return None;
         }
+
         let allocation_range = self.ring.range;
-        let nothing = voter.is_none() && owned.is_empty() && delegations.is_empty();
-        if ring.is_empty() && (nothing || ring.range != allocation_range) {
-            discard("No valid persisted data".to_owned());
+        let has_no_records = voter.is_none() && owned.is_empty() && delegations.is_empty();
+        if ring.is_empty() && (has_no_records || ring.range != allocation_range) {
+            self.discard_saved("No valid persisted data");
             return voter;
         }
         if ring.range != allocation_range {
             let theirs = range_text(ring.range);
             let ours = range_text(allocation_range);
-            discard(format!(
+            self.discard_saved(&format!(
                 "Deleting persisted data for IPAM range {theirs}; our range is {ours}"
             ));
             return None;
         }
         if let Err(why) = ring.check() {
-            discard(format!("Deleting persisted data: {why}"));
+            self.discard_saved(&format!("Deleting persisted data: {why}"));
             return None;
         }
+
         ring.peer = name;
         if !ring.is_empty() {
             self.ownership = Ownership::loaded();
@@ -245,6 +246,11 @@ impl Allocator {
         self.owned = Owned::from_records(owned);
         self.rebuild();
         voter
+    }
+
+    fn discard_saved(&mut self, why: &str) {
+        info!(reason = %why, "discarding the saved IPAM data");
+        self.saved.discard();
     }
 
     /// Returns the changes to save, `None` if nothing has changed since the last call or since the state was
@@ -269,16 +275,18 @@ impl Allocator {
 
     /// Writes the numbers of free addresses into this peer's ring entries, unless changes cannot be saved.
     pub(super) fn report_free(&mut self) {
-        // On hold, a new version of an entry could outrank the forgotten one that has given the range away.
+        // While on hold, a new version of an entry could outrank a version that is missing from the backup and has given the range away.
         if self.lifecycle.read_only || self.lifecycle.is_on_hold {
             return;
         }
+
         if !self.has_host_keys() {
             self.ring
                 .report_free(|range| self.space.recount_free(range));
             return;
         }
-        // The versions are those of the delegations.
+
+        // With host keys, the versions come from the delegations, so update the counts without raising them.
         for index in 0..self.ring.entries.len() {
             let Entry { token, peer, .. } = self.ring.entries[index];
             if peer == self.config.name {
@@ -294,11 +302,13 @@ impl Allocator {
         if self.lifecycle.departed {
             return;
         }
+
         let ranges = self.ring.owned_ranges(self.config.name);
         if !self.space.covers_exactly(&ranges) {
             self.space.extend(&ranges);
             self.blocks.awaited.clear();
         }
+
         if !self.space.covers_exactly(&ranges) {
             info!("the ring assigns ranges of this peer to others");
             self.rebuild();
@@ -314,6 +324,7 @@ impl Allocator {
         self.space.clear();
         self.space.extend(&self.ring.owned_ranges(name));
         self.orphans.exist = false;
+
         let addresses = self.owned.addresses();
         for (id, cidr) in addresses.filter(|(_, c)| self.ring.range.contains(c.addr)) {
             if self.manages(cidr.addr)
@@ -340,6 +351,7 @@ impl Allocator {
         if self.bootstrap.ring_needed {
             self.propose(out);
         }
+
         self.learn_owner_nicknames(out);
         self.release_dead(out.now());
         self.expire_conflicts(out);
@@ -348,11 +360,13 @@ impl Allocator {
         self.take_over_expired(out);
         self.administer(out);
         self.report_usage(out);
+
         self.blocks.awaited.clear();
         self.blocks.refused.clear();
         self.finish_adoptions(Some(out.now()));
         self.retry_pending(out);
         self.on_deadline(out);
+
         self.pending.allocates_since = if self.pending.allocates.is_empty() {
             None
         } else {
@@ -366,15 +380,18 @@ impl Allocator {
         // The vote ends because a ring exists.
         self.bootstrap = Bootstrap::default();
         self.blocks.refused.clear();
+
         if self.lifecycle.departed {
             self.hand_over(out);
         }
-        let orphans = self.orphans.exist;
+
+        let had_orphans = self.orphans.exist;
         self.follow_ring();
-        if !orphans {
+        if !had_orphans {
             self.log_orphans("ranges in use on this host were taken over");
             self.announce_addresses(out.now());
         }
+
         self.retry_pending(out);
     }
 
@@ -392,6 +409,7 @@ impl Allocator {
         let mut all: Vec<(Range, PeerName)> = Vec::new();
         let mut subnets = self.managed();
         subnets.retain(|subnet| self.ring.range.contains(subnet.addr));
+
         for subnet in subnets {
             for (range, entry) in self.ring.within(subnet.range()) {
                 match all.last_mut() {
@@ -402,6 +420,7 @@ impl Allocator {
                 }
             }
         }
+
         all
     }
 
@@ -431,6 +450,7 @@ pub fn range_text(range: Range) -> String {
     if !size.is_power_of_two() {
         return range.to_string();
     }
+
     #[expect(clippy::cast_possible_truncation, reason = "at most 32")]
     let prefix_len = 32 - size.trailing_zeros() as u8;
     let addr = range.start;

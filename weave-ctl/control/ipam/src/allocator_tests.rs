@@ -47,11 +47,15 @@ pub(super) struct Net {
 
 impl Net {
     pub(crate) fn new(allocation_range: &str, targets: usize, modes: &[InitMode]) -> Self {
-        let make = |(index, mode): (usize, &InitMode)| {
-            Allocator::new(config(index, allocation_range, mode.clone()), None)
-        };
+        let allocators = modes
+            .iter()
+            .enumerate()
+            .map(|(index, mode)| {
+                Allocator::new(config(index, allocation_range, mode.clone()), None)
+            })
+            .collect();
         Self {
-            allocators: modes.iter().enumerate().map(make).collect(),
+            allocators,
             out: FakeContext {
                 known: (0..modes.len()).map(peer).collect(),
                 targets,
@@ -77,6 +81,7 @@ impl Net {
         run: impl FnOnce(&mut Allocator, &mut dyn ChannelContext) -> R,
     ) -> R {
         let result = run(&mut self.allocators[n], &mut self.out);
+
         let mut queue: VecDeque<(usize, Sent)> = self.out.sent.drain(..).map(|s| (n, s)).collect();
         while let Some((from, sent)) = queue.pop_front() {
             let (to, payload) = match sent {
@@ -86,10 +91,12 @@ impl Net {
                     None,
                 ),
             };
+
             for to in to {
                 if self.cut_off.contains(&to) || self.cut_off.contains(&from) {
                     continue;
                 }
+
                 let name = peer(from);
                 let receiver = to;
                 match &payload {
@@ -106,6 +113,7 @@ impl Net {
                 queue.extend(self.out.sent.drain(..).map(|s| (to, s)));
             }
         }
+
         result
     }
 
@@ -154,9 +162,12 @@ impl Net {
     }
 
     pub(crate) fn tokens(&self, n: usize) -> Vec<String> {
-        let text =
-            |e: &super::ring::Entry| format!("{} {}", Ipv4Addr::from(e.token), e.peer.as_u64());
-        self.allocators[n].ring().entries.iter().map(text).collect()
+        self.allocators[n]
+            .ring()
+            .entries
+            .iter()
+            .map(|entry| format!("{} {}", Ipv4Addr::from(entry.token), entry.peer.as_u64()))
+            .collect()
     }
 
     pub(crate) fn status(&self, n: usize) -> weave_api_types::Ipam {
@@ -194,6 +205,7 @@ fn example_of_the_specification() {
         net.allocate(0, ANONYMOUS, "10.2.0.0/16"),
         some("10.2.0.2/16")
     );
+
     let owned = net.allocators[0].owned();
     assert_eq!(owned[2], ("10.2.0.2".to_owned(), vec![cidr("10.2.0.2/16")]));
     let holders = |address| {
@@ -201,10 +213,12 @@ fn example_of_the_specification() {
     };
     assert_eq!(holders("10.2.0.1/16"), [true, false]);
     assert_eq!(holders("10.2.0.2/16"), [false, true]);
+
     assert_eq!(net.claim(0, "remote", "10.2.200.1/16"), some("done"));
     let expected = ["10.2.0.0 1", "10.2.128.0 2", "10.2.200.1 1", "10.2.200.2 2"];
     assert_eq!(net.tokens(0), expected);
     assert_eq!(net.tokens(1), expected);
+
     net.cut_off(1);
     assert_eq!(net.remove(0, "host2"), "32767");
     assert_eq!(net.remove(0, "host2"), "0");
@@ -234,17 +248,21 @@ fn allocation_matches_three_weave_net_peers() {
     );
     net.out.is_weave_net = true;
     let subnet = "10.32.0.0/12";
+
     assert_eq!(net.allocate(0, "c1", subnet), some("10.32.0.1/12"));
     net.gossip();
     assert_eq!(net.allocate(1, "c2", subnet), some("10.44.0.0/12"));
+
     // In the recording, the third peer asked the second one.
     net.cut_off(0);
     assert_eq!(net.allocate(2, "c3", subnet), some("10.47.0.0/12"));
+
     net.cut_off.clear();
     net.out.known.insert(peer(0));
     let state = net.encode_state(1);
     net.at(0, |a, out| a.on_gossip(out, &state).map(|_| ()))
         .unwrap();
+
     let report = net.status(0);
     let entries = report
         .entries
@@ -269,10 +287,12 @@ fn replies_match_weave_net() {
     assert_eq!(net.allocate(0, "c1", subnet), some("10.32.0.1/12"));
     assert_eq!(net.allocate(0, "x1", subnet), some("10.32.0.2/12"));
     assert_eq!(net.allocate(0, "x1", "10.32.0.0/16"), some("10.32.0.2/16"));
+
     let lookup = |net: &Net, subnet: Option<&str>| net.allocators[0].lookup("x1", subnet.map(cidr));
     assert_eq!(lookup(&net, Some("10.32.0.0/16")), [cidr("10.32.0.2/12")]);
     assert_eq!(lookup(&net, Some("10.33.0.0/16")), []);
     assert_eq!(lookup(&net, None), [cidr("10.32.0.2/12")]);
+
     assert_eq!(
         net.allocate(0, "x1", "10.99.0.0/24"),
         some("range 10.99.0.0/24 out of bounds: 10.32.0.0/12")
@@ -281,17 +301,20 @@ fn replies_match_weave_net() {
         net.allocate(0, "x1", "10.32.0.0/31"),
         some("invalid subnet - smaller than minimum size 4: 10.32.0.0/31")
     );
+
     assert_eq!(net.claim(0, "x2", "10.33.7.7/12"), some("done"));
     assert_eq!(net.claim(0, "x2", "10.33.7.7/12"), some("done"));
     assert_eq!(
         net.claim(0, "x3", "10.33.7.7/12"),
         some("address 10.33.7.7/12 is already owned by x2")
     );
+
     assert_eq!(net.allocate(1, "there", subnet), some("10.40.0.0/12"));
     assert_eq!(
         net.claim(0, "x3", "10.40.0.0/12"),
         some("address 10.40.0.0/12 is owned by other peer 00:00:00:00:00:02 (host2)")
     );
+
     // Outside the allocation range.
     assert_eq!(net.claim(0, "x3", "192.168.9.9/24"), some("done"));
     assert_eq!(
@@ -299,6 +322,7 @@ fn replies_match_weave_net() {
         some("address 192.168.9.9/24 already in use by x3")
     );
     assert_eq!(net.claim(0, ANONYMOUS, "192.168.9.9/24"), some("done"));
+
     // Anonymous.
     assert_eq!(net.claim(0, ANONYMOUS, "10.33.7.8/12"), some("done"));
     assert_eq!(net.claim(0, ANONYMOUS, "10.33.7.8/12"), some("done"));
@@ -307,6 +331,7 @@ fn replies_match_weave_net() {
         net.claim(0, "x5", "10.33.7.8/12"),
         some("address 10.33.7.8/12 already in use")
     );
+
     let mut free = |id: &str, addr: &str| {
         let freed = net.allocators[0].free(id, ip(addr));
         freed.map_err(|e| e.to_string())
@@ -317,12 +342,14 @@ fn replies_match_weave_net() {
     );
     assert_eq!(free("x2", "10.33.7.7"), Ok(()));
     assert_eq!(free("10.33.7.8", "10.33.7.8"), Ok(()));
+
     let mut free_all = |id: &str| net.allocators[0].free_all(id).map_err(|e| e.to_string());
     assert_eq!(free_all("x1"), Ok(()));
     assert_eq!(
         free_all("x1"),
         Err("Delete: no addresses for x1".to_owned())
     );
+
     assert_eq!(net.claim(0, "x6", "10.33.7.7/12"), some("done"));
     assert_eq!(net.allocate(0, "x7", subnet), some("10.32.0.2/12"));
 }
@@ -338,6 +365,7 @@ fn claim_fails_if_the_owner_stays_unreachable() {
         assert_eq!(net.answer(0), None);
     }
     assert_eq!(net.status(0).pending_claims[0].cidr.addr, "10.2.200.1");
+
     net.at(0, |a, out| a.tick(out));
     assert_eq!(
         net.answer(0),
@@ -345,6 +373,7 @@ fn claim_fails_if_the_owner_stays_unreachable() {
             "address 10.2.200.1/16 is owned by other peer 00:00:00:00:00:02 - unknown relay destination: 00:00:00:00:00:02"
         )
     );
+
     // With `no_error_on_unknown`, the claim succeeds at once and is completed later.
     let options = ClaimOptions {
         is_container: true,
@@ -355,6 +384,7 @@ fn claim_fails_if_the_owner_stays_unreachable() {
     });
     assert_eq!(net.answer(0), some("done"));
     assert_eq!(net.allocators[0].lookup("b", None), []);
+
     net.allocators[0].cancel(3);
     net.cut_off.clear();
     net.out.known.insert(peer(1));
@@ -370,11 +400,13 @@ fn requests_wait_for_consensus() {
     assert_eq!(net.allocate(0, "zz", "10.32.0.0/12"), None);
     net.at(0, |a, out| a.prime(out, 9));
     net.at(0, |a, out| a.tick(out));
+
     let report = net.status(0);
     let json = serde_json::to_string(&report).unwrap();
     // Report of a Weave Net peer in the same state.
     let expected = r#"{"Paxos":{"Elector":true,"KnownNodes":1,"Quorum":2},"Range":"10.32.0.0/12","RangeNumIPs":1048576,"ActiveIPs":0,"DefaultSubnet":"10.32.0.0/12","Entries":null,"PendingClaims":null,"PendingAllocates":["zz 10.32.0.0/12"]}"#;
     assert_eq!(json, expected);
+
     // A second voter appears.
     net.allocators.push(Allocator::new(
         config(1, "10.32.0.0/12", InitMode::default()),
@@ -414,6 +446,25 @@ fn an_observer_triggers_the_vote() {
     assert_eq!(net.allocators[1].ring().seeds, [peer(0), peer(2)]);
 }
 
+/// Takes the replies of the first allocator, by request ID.
+fn take_formatted_replies(net: &mut Net) -> BTreeMap<u64, String> {
+    net.allocators[0]
+        .take_replies()
+        .into_iter()
+        .map(|(request, reply)| (request, format_reply(reply)))
+        .collect()
+}
+
+/// Returns the containers that have addresses from the first allocator, separated by spaces.
+fn owner_ids(net: &Net) -> String {
+    let ids: Vec<_> = net.allocators[0]
+        .owned()
+        .into_iter()
+        .map(|(id, _)| id)
+        .collect();
+    ids.join(" ")
+}
+
 #[test]
 fn cancelled_requests_get_no_further_reply() {
     let mut net = Net::new("10.2.0.0/16", 1, &[InitMode::default()]);
@@ -424,30 +475,30 @@ fn cancelled_requests_get_no_further_reply() {
         a.prime(out, 4);
         a.allocate(out, 5, "c", cidr("10.2.0.0/16"), OwnerKind::Container);
     });
-    let replies = |net: &mut Net| -> BTreeMap<u64, String> {
-        let replies = net.allocators[0].take_replies();
-        replies
-            .into_iter()
-            .map(|(request, r)| (request, format_reply(r)))
-            .collect()
-    };
+
     net.allocators[0].cancel(1);
-    assert_eq!(replies(&mut net), BTreeMap::new());
+    assert_eq!(take_formatted_replies(&mut net), BTreeMap::new());
+
     net.at(0, |a, out| a.container_died(out, "b"));
     let cancelled = "cancelled".to_owned();
     assert_eq!(
-        replies(&mut net),
+        take_formatted_replies(&mut net),
         BTreeMap::from([(2, cancelled.clone()), (3, cancelled.clone())])
     );
+
     net.allocators[0].stop();
     assert_eq!(
-        replies(&mut net),
+        take_formatted_replies(&mut net),
         BTreeMap::from([(4, "done".to_owned()), (5, cancelled.clone())])
     );
+
     net.at(0, |a, out| {
         a.allocate(out, 6, "d", cidr("10.2.0.0/16"), OwnerKind::Container)
     });
-    assert_eq!(replies(&mut net), BTreeMap::from([(6, cancelled)]));
+    assert_eq!(
+        take_formatted_replies(&mut net),
+        BTreeMap::from([(6, cancelled)])
+    );
 }
 
 #[test]
@@ -474,14 +525,7 @@ fn dead_containers_keep_their_addresses_for_a_while() {
     }
     assert_eq!(net.claim(0, "fixed", "10.2.0.5/16"), some("done"));
     assert_eq!(net.claim(0, "a", "192.168.0.1/24"), some("done"));
-    let owners = |net: &Net| {
-        net.allocators[0]
-            .owned()
-            .into_iter()
-            .map(|(id, _)| id)
-            .collect::<Vec<_>>()
-            .join(" ")
-    };
+
     for id in ["a", "b", "c", "fixed"] {
         net.at(0, |a, out| a.container_died(out, id));
     }
@@ -491,18 +535,22 @@ fn dead_containers_keep_their_addresses_for_a_while() {
         net.claim(0, "e", "10.2.0.1/16"),
         some("address 10.2.0.1/16 is already owned by a")
     );
+
     net.out.now = Duration::from_secs(20);
     net.at(0, |a, out| a.tick(out));
     net.allocators[0].container_started("b");
     assert_eq!(net.allocate(0, "c", "10.2.0.0/16"), some("10.2.0.3/16"));
+
     net.out.now = Duration::from_secs(31);
     net.at(0, |a, out| a.tick(out));
-    assert_eq!(owners(&net), "b c d fixed e");
+    assert_eq!(owner_ids(&net), "b c d fixed e");
+
     net.allocators[0].container_destroyed("b");
     net.allocators[0].container_destroyed("fixed");
-    assert_eq!(owners(&net), "c d fixed e");
+    assert_eq!(owner_ids(&net), "c d fixed e");
+
     net.allocators[0].retain_containers(&["d".to_owned()]);
-    assert_eq!(owners(&net), "d fixed e");
+    assert_eq!(owner_ids(&net), "d fixed e");
     assert_eq!(net.allocate(0, "new", "10.2.0.0/16"), some("10.2.0.1/16"));
 }
 
@@ -513,12 +561,14 @@ fn an_address_on_an_interface_is_not_released() {
     let address = net.allocate(0, "a", "10.2.0.0/16").unwrap();
     let used = address.parse::<Cidr>().unwrap().addr;
     net.allocators[0].set_attached_addresses([used].into());
+
     net.at(0, |a, out| a.container_died(out, "a"));
     net.out.now = Duration::from_secs(40);
     net.at(0, |a, out| a.tick(out));
     net.allocators[0].container_destroyed("a");
     net.at(0, |a, out| a.tick(out));
     assert_eq!(net.allocators[0].addresses_of("a").len(), 1);
+
     net.allocators[0].set_attached_addresses([].into());
     net.out.now = Duration::from_secs(80);
     net.at(0, |a, out| a.tick(out));
@@ -531,11 +581,13 @@ fn addresses_of_a_removed_container_are_released_without_delay() {
     let mut net = Net::new("10.2.0.0/16", 0, &[InitMode::default()]);
     let address = net.allocate(0, "a", "10.2.0.0/16").unwrap();
     let used = address.parse::<Cidr>().unwrap().addr;
+
     net.out.now = Duration::from_secs(10);
     net.allocators[0].set_attached_addresses([used].into());
     net.at(0, |a, out| a.container_died(out, "a"));
     net.allocators[0].container_destroyed("a");
     net.allocators[0].set_attached_addresses([].into());
+
     net.out.now = Duration::from_secs(15);
     net.at(0, |a, out| a.tick(out));
     assert!(net.allocators[0].addresses_of("a").is_empty());
@@ -547,12 +599,14 @@ fn containers_that_died_without_contact_to_docker_are_released() {
     for id in ["a", "b", "c"] {
         net.allocate(0, id, "10.2.0.0/16");
     }
+
     let died = |net: &mut Net| net.at(0, |a, out| a.containers_died_except(out, &["b".to_owned()]));
     died(&mut net);
     net.out.now = Duration::from_secs(20);
     // A repeated report does not change the time of death. Container `c` has been restarted.
     died(&mut net);
     net.allocators[0].container_started("c");
+
     net.out.now = Duration::from_secs(31);
     net.at(0, |a, out| a.tick(out));
     let owners: Vec<String> = net.allocators[0]
@@ -568,6 +622,7 @@ fn bad_unicasts_are_ignored() {
     let mut net = Net::new("10.2.0.0/16", 0, &[InitMode::default()]);
     net.allocate(0, "a", "10.2.0.0/16");
     let before = net.allocators[0].ring().clone();
+
     for payload in [
         &[] as &[u8],
         &[4],
@@ -581,6 +636,7 @@ fn bad_unicasts_are_ignored() {
             Ok(())
         );
     }
+
     assert_eq!(*net.allocators[0].ring(), before);
     assert_eq!(net.allocators[0].messages_skipped(), 6);
 }
@@ -591,6 +647,7 @@ fn bad_gossip_is_skipped() {
     let mut net = Net::new("10.2.0.0/16", 0, &[InitMode::default()]);
     net.allocate(0, "a", "10.2.0.0/16");
     let before = net.allocators[0].ring().clone();
+
     let mut ring = before.clone();
     ring.peer = peer(1);
     ring.entries[0].token = ip("10.9.0.0");
@@ -600,6 +657,7 @@ fn bad_gossip_is_skipped() {
         ring: Some(ring),
         ..State::default()
     };
+
     let allocator = &mut net.allocators[0];
     for payload in [vec![], vec![9, 9, 9], state.encode(UNIX)] {
         assert!(matches!(
@@ -609,14 +667,14 @@ fn bad_gossip_is_skipped() {
         let forwarded = allocator.on_broadcast(&mut net.out, peer(1), &payload);
         assert!(matches!(forwarded, Ok(None)));
     }
+
     assert_eq!(*allocator.ring(), before);
     assert_eq!(allocator.messages_skipped(), 6);
     assert_eq!(allocator.conflicts().count(), 0);
     assert_eq!(allocator.peers.nicknames.len(), 1);
 }
 
-fn rejection(ours: Allocator, theirs: &mut Net) -> String {
-    let mut ours = ours;
+fn rejection(mut ours: Allocator, theirs: &mut Net) -> String {
     let state = theirs.encode_state(0);
     assert!(matches!(ours.on_gossip(&mut theirs.out, &state), Ok(None)));
     ours.conflicts().next().unwrap().text.clone()
@@ -635,6 +693,7 @@ fn incompatible_rings_are_reported_as_conflicts() {
         "IP allocation was seeded by different peers (received: [00:00:00:00:00:01(host1)], \
          ours: [00:00:00:00:00:02(host2) 00:00:00:00:00:03])"
     );
+
     let ranged = Allocator::new(config(1, "10.40.0.0/16", InitMode::default()), None);
     assert_eq!(
         rejection(ranged, &mut net),
@@ -662,6 +721,7 @@ fn state_survives_a_restart() {
     assert_eq!(same.lookup("a", None), [cidr("10.2.0.1/16")]);
     assert_eq!(same.ring().seeds, [peer(0)]);
     assert_eq!(same.take_changes(), None);
+
     same.allocate(
         &mut net.out,
         1,
@@ -685,11 +745,19 @@ fn state_survives_a_restart() {
         let saved = persist(&mut fresh);
         assert!(saved.peer == name && saved.ring.is_empty() && saved.owned.is_empty());
     }
+
     // An invalid ring is discarded.
     let mut broken = saved.clone();
     broken.ring.entries[0].token = 1;
     let allocator = Allocator::new(config(0, "10.2.0.0/16", InitMode::Observer), Some(broken));
     assert!(!allocator.has_ring());
+}
+
+/// Delivers the full state of one allocator to another.
+fn exchange(from: &mut Allocator, to: &mut Allocator, out: &mut FakeContext) {
+    let data = from.full_state(out).unwrap();
+    let state = from.encode(UNIX, &data);
+    to.on_broadcast(out, peer(7), &state).unwrap();
 }
 
 /// Two of three voters decide. The second one remembers its promise after a restart, so the second and the third cannot
@@ -700,11 +768,7 @@ fn a_restarted_voter_keeps_its_promise() {
     let mut second = Allocator::new(config(1, "10.2.0.0/16", mode.clone()), None);
     let mut first = Allocator::new(config(0, "10.2.0.0/16", mode.clone()), None);
     let mut out = FakeContext::default();
-    let exchange = |from: &mut Allocator, to: &mut Allocator, out: &mut FakeContext| {
-        let data = from.full_state(out).unwrap();
-        let state = from.encode(UNIX, &data);
-        to.on_broadcast(out, peer(7), &state).unwrap();
-    };
+
     first.prime(&mut out, 1);
     exchange(&mut first, &mut second, &mut out);
     exchange(&mut second, &mut first, &mut out);
@@ -725,6 +789,7 @@ fn a_restarted_voter_keeps_its_promise() {
         exchange(&mut third, &mut second, &mut out);
         exchange(&mut second, &mut third, &mut out);
     }
+
     third.tick(&mut out);
     for _ in 0..3 {
         exchange(&mut third, &mut second, &mut out);
@@ -740,6 +805,7 @@ fn a_departing_peer_hands_over_its_space() {
     let mut net = Net::new("10.2.0.0/16", 0, &modes);
     net.gossip();
     net.allocate(0, "a", "10.2.0.0/16");
+
     net.at(0, |a, out| a.depart(out));
     assert_eq!(
         net.allocators[1].our_ranges(),
@@ -749,6 +815,7 @@ fn a_departing_peer_hands_over_its_space() {
     assert_eq!(net.allocators[0].lifecycle.heir, None, "confirmed");
     assert!(persist(&mut net.allocators[0]).owned.is_empty());
     assert_eq!(net.allocate(0, "b", "10.2.0.0/16"), some("cancelled"));
+
     // The last owner hands over to a peer that owns nothing yet.
     net.cut_off(0);
     net.at(1, |a, out| a.depart(out));
@@ -764,10 +831,12 @@ fn a_departure_is_unconfirmed_while_the_heir_does_not_answer() {
     let seeds = InitMode::Seed(vec![peer(0), peer(1)]);
     let mut net = Net::new("10.2.0.0/24", 0, &[seeds.clone(), seeds]);
     net.gossip();
+
     // A peer that cannot save changes ignores requests for space.
     net.allocators[1].lifecycle.read_only = true;
     net.at(0, |a, out| a.depart(out));
     assert_eq!(net.allocators[0].lifecycle.heir, Some(peer(1)));
+
     net.gossip();
     assert_eq!(net.allocators[0].lifecycle.heir, None);
 }
@@ -796,6 +865,7 @@ fn lost_ranges_are_not_allocated() {
     net.allocators[0].on_peer_unreachable(peer(1));
     assert_eq!(net.at(0, |a, out| a.take_over(out, peer(1))), 128);
     assert_eq!(net.allocate(0, "a", "10.2.0.128/25"), some("10.2.0.129/25"));
+
     let mut theirs: Ring = net.allocators[0].ring().clone();
     theirs.entries[0].peer = peer(1);
     theirs.entries[0].version += 50;
@@ -803,18 +873,21 @@ fn lost_ranges_are_not_allocated() {
         ring: Some(theirs),
         ..State::default()
     };
+
     net.out.known.insert(peer(1));
     net.allocators[0]
         .on_gossip(&mut net.out, &state.encode(UNIX))
         .unwrap();
     net.out.known.remove(&peer(1));
     net.out.sent.clear();
+
     assert_eq!(
         net.allocators[0].our_ranges(),
         [cidr("10.2.0.128/25").range()]
     );
     assert_eq!(net.allocate(0, "b", "10.2.0.0/24"), some("10.2.0.128/24"));
     assert_eq!(net.allocate(0, "c", "10.2.0.0/25"), None);
+
     // Once this peer has taken the range back, container `c` gets an address at once.
     net.out.known.insert(peer(1));
     assert_eq!(net.at(0, |a, out| a.take_over(out, peer(1))), 127);
@@ -830,14 +903,17 @@ fn nicknames_follow_the_topology() {
         nicknames: unknown_peers.chain(renamed).collect(),
         ..State::default()
     };
+
     net.at(0, |a, out| {
         a.on_gossip(out, &state.encode(UNIX)).map(|_| ())
     })
     .unwrap();
     assert_eq!(net.allocators[0].peers.nicknames.len(), 8);
+
     net.allocators[0].on_peer_removed(&mut net.out, peer(2), "");
     assert_eq!(net.allocators[0].peers.nicknames.len(), 7);
     assert_eq!(net.allocators[0].peers.nicknames[&peer(0)], "host1");
+
     net.allocate(1, "a", "10.2.0.0/16");
     net.gossip();
     let names: Vec<PeerName> = net.allocators[1].peers.nicknames.keys().copied().collect();
@@ -864,6 +940,7 @@ fn recorded_weave_net_messages_are_understood() {
     let mut allocator = Allocator::new(config(8, "10.32.0.0/24", InitMode::Observer), None);
     let mut out = FakeContext::default();
     let mut counts = [0; 3];
+
     for stream in capture::streams(capture::IPAM).values() {
         let (_, _, bodies) = capture::parts(stream);
         for body in bodies.iter().skip(1) {
@@ -876,6 +953,7 @@ fn recorded_weave_net_messages_are_understood() {
             if envelope.channel != CHANNEL {
                 continue;
             }
+
             counts[kind] += 1;
             let payload = &envelope.payload;
             if kind == 2 {
@@ -891,11 +969,13 @@ fn recorded_weave_net_messages_are_understood() {
             }
         }
     }
+
     assert!(counts.iter().all(|c| *c > 3), "{counts:?}");
     let ring = allocator.ring();
     let seeds: Vec<String> = ring.seeds.iter().map(PeerName::to_string).collect();
     assert_eq!(seeds, ["7a:00:00:00:00:01", "7a:00:00:00:00:03"]);
     assert_eq!(ring.check(), Ok(()));
+
     let nicknames: Vec<&str> = allocator
         .peers
         .nicknames
@@ -914,7 +994,7 @@ fn addresses_that_no_container_needs_leave_half_of_a_subnet_free() {
         net.allocate(host, "first", subnet).unwrap();
         let all = (1..31).map(|last| cidr(&format!("10.2.0.{last}/27")));
         used += 1 + all
-            .filter(|one| net.allocators[host].take_free(*one).unwrap())
+            .filter(|address| net.allocators[host].take_free(*address).unwrap())
             .count();
     }
     assert_eq!(used, 16);

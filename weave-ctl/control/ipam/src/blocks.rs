@@ -1,5 +1,6 @@
-//! Blocks of address space that follow the need (control.md 1.21): their size, the reserve with which a host starts
-//! containers while it is cut off, and the return of what it does not use.
+//! Sizing of address blocks by demand (control.md 1.21). A host keeps a reserve, so that it can start containers while it is cut off, and returns the blocks that it does not use.
+//!
+//! `Allocator::balance` requests and returns blocks according to the caller's `Needs`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -61,14 +62,17 @@ impl Allocator {
     /// Returns the size of this host's next block in a subnet: about as many addresses as it needs there already.
     pub(super) fn block_size(&self, subnet: Cidr) -> u32 {
         let size = subnet.range().size();
-        let waiting = self.pending.allocates.iter();
-        let waiting = waiting
-            .filter(|one| self.source_of(one.subnet) == subnet)
+        let waiting = self
+            .pending
+            .allocates
+            .iter()
+            .filter(|request| self.source_of(request.subnet) == subnet)
             .count();
         let needed = self
             .space
             .count_used(subnet.range())
             .saturating_add(waiting as u32);
+
         let smallest = (size / FIRST_BLOCK).clamp(MIN_BLOCK, FIRST_BLOCK);
         let largest = (size / 8).clamp(smallest, MAX_BLOCK);
         needed
@@ -86,6 +90,7 @@ impl Allocator {
         if self.is_ephemeral() {
             return 0;
         }
+
         let permanent = members.all().filter(|host| host.lease.is_none()).count();
         let share = size / 4 / u32::try_from(permanent).unwrap_or(u32::MAX).max(1);
         share.checked_ilog2().map_or(0, |log| 1 << log)
@@ -114,19 +119,23 @@ impl Allocator {
         if awaited.is_some_and(|since| now < *since + FIRST_DELAY) {
             return;
         }
+
         let count = self.block_size(subnet);
         let mut donors = self
             .ring
             .peers_with_space(subnet.host_range(), &mut self.rng);
-        // A member could give one block to two hosts. After a tick it is asked all the same, as the admin may hang.
+        // Ask admins first, because a member could give one block to two hosts. After a tick, drop that preference, as the admin may hang.
         let is_new = self.pending.allocates_since.is_none();
         donors.sort_by_key(|donor| !(is_new && self.is_admin(*donor)));
+
         // Free counts are estimates, so after a tick all donors have their chance.
         let lessor = self
             .lessor()
             .filter(|lessor| is_new && self.donor(out, subnet, count) == Some(*lessor));
-        let donors = lessor.into_iter().chain(donors);
-        let mut donors = donors.filter(|donor| !self.blocks.refused.contains(&(*donor, subnet)));
+        let mut donors = lessor
+            .into_iter()
+            .chain(donors)
+            .filter(|donor| !self.blocks.refused.contains(&(*donor, subnet)));
         if donors.any(|donor| self.request_block(out, donor, subnet, count)) {
             self.blocks.awaited.insert(subnet, now);
         }
@@ -139,11 +148,12 @@ impl Allocator {
         donor: PeerName,
         range: Range,
     ) {
-        let awaited = self
+        let awaited: Vec<_> = self
             .blocks
             .awaited
-            .extract_if(.., |subnet, _| subnet.range() == range);
-        for (subnet, _) in Vec::from_iter(awaited) {
+            .extract_if(.., |subnet, _| subnet.range() == range)
+            .collect();
+        for (subnet, _) in awaited {
             self.blocks.refused.insert((donor, subnet));
             self.request_space(out, subnet);
         }
@@ -160,14 +170,16 @@ impl Allocator {
         if range.start >= range.end {
             return None;
         }
+
         let lessor = self.lessor();
-        let parts = self.ring.within(range);
-        let free = parts.map(|(part, entry)| (entry.free.min(part.size()), entry));
-        let enough = free.filter(|(free, entry)| *free >= least && self.is_partner(out, entry));
-        let best = enough.max_by_key(|(free, entry)| {
-            (Some(entry.peer) == lessor, self.is_admin(entry.peer), *free)
-        });
-        best.map(|(_, entry)| entry.peer)
+        self.ring
+            .within(range)
+            .map(|(part, entry)| (entry.free.min(part.size()), entry))
+            .filter(|(free, entry)| *free >= least && self.is_partner(out, entry))
+            .max_by_key(|(free, entry)| {
+                (Some(entry.peer) == lessor, self.is_admin(entry.peer), *free)
+            })
+            .map(|(_, entry)| entry.peer)
     }
 
     /// Returns whether this host exchanges blocks with the owner of an entry when no allocation waits.
@@ -194,20 +206,42 @@ impl Allocator {
     pub fn balance(&mut self, out: &mut dyn ChannelContext, needs: &Needs) {
         // An observer stays without space until it has a container.
         let is_observer = self.config.mode == InitMode::Observer && !self.is_ephemeral();
-        if !self.may_rearrange() || is_observer && !self.ring.owns(self.config.name) {
+        if !self.may_rearrange() || (is_observer && !self.ring.owns(self.config.name)) {
             return;
         }
-        let used = self.owned.addresses().map(|(_, cidr)| cidr.network());
-        let used = used.filter(|subnet| self.allocates_in(*subnet));
-        let subnets = used.chain(needs.subnets.iter().copied());
-        let subnets = subnets.filter(|subnet| subnet.prefix_len <= 30);
-        let subnets = BTreeSet::from_iter(subnets.map(|subnet| self.source_of(subnet)));
+
+        let subnets: BTreeSet<_> = self
+            .owned
+            .addresses()
+            .map(|(_, cidr)| cidr.network())
+            .filter(|subnet| self.allocates_in(*subnet))
+            .chain(needs.subnets.iter().copied())
+            .filter(|subnet| subnet.prefix_len <= 30)
+            .map(|subnet| self.source_of(subnet))
+            .collect();
         self.fill_reserves(out, &subnets, needs.wanted);
+
         let now = out.now();
         if *self.blocks.next_return.get_or_insert(now + RETURN_INTERVAL) <= now {
             self.blocks.next_return = Some(now + RETURN_INTERVAL);
             self.return_unused(out, &subnets, needs.kept);
         }
+    }
+
+    /// Returns the donor, the subnet and the number of addresses to ask for, if the reserve in a subnet is too small.
+    fn reserve_request(
+        &self,
+        out: &dyn ChannelContext,
+        subnet: Cidr,
+    ) -> Option<(PeerName, Cidr, u32)> {
+        let count = self.block_size(subnet);
+        let least = match self.space.count_free(subnet.host_range()) {
+            0 => MIN_FREE,
+            free if free < count / 2 => (2 * count).max(MIN_FREE),
+            _ => return None,
+        };
+
+        Some((self.donor(out, subnet, least)?, subnet, count))
     }
 
     fn fill_reserves(
@@ -216,17 +250,12 @@ impl Allocator {
         subnets: &BTreeSet<Cidr>,
         wanted: Option<(PeerName, Cidr)>,
     ) {
-        let shortage = |&subnet: &Cidr| {
-            let count = self.block_size(subnet);
-            let least = match self.space.count_free(subnet.host_range()) {
-                0 => MIN_FREE,
-                free if free < count / 2 => (2 * count).max(MIN_FREE),
-                _ => return None,
-            };
-            Some((self.donor(out, subnet, least)?, subnet, count))
-        };
-        let mut missing = Vec::from_iter(subnets.iter().filter_map(shortage));
+        let mut missing: Vec<_> = subnets
+            .iter()
+            .filter_map(|subnet| self.reserve_request(out, *subnet))
+            .collect();
         missing.extend(wanted.map(|(donor, subnet)| (donor, subnet, subnet.range().size() / 2)));
+
         let now = out.now();
         let earlier = std::mem::take(&mut self.blocks.asked);
         for (donor, subnet, count) in missing {
@@ -249,6 +278,7 @@ impl Allocator {
         if block.size() > MAX_BLOCK {
             return None;
         }
+
         let below = self
             .ring
             .entries
@@ -261,18 +291,23 @@ impl Allocator {
 
     /// Returns whether a block is unused, and all reserves are large enough without it.
     fn is_surplus(&self, block: Range, subnets: &BTreeSet<Cidr>) -> bool {
-        let leaves_reserve = |subnet: &Cidr| {
-            let hosts = subnet.host_range();
-            let lost = block
-                .end
-                .min(hosts.end)
-                .saturating_sub(block.start.max(hosts.start));
-            // More than the level at which the reserve is filled, or the block would come back at once.
-            lost == 0 || self.space.count_free(hosts) - lost >= self.block_size(*subnet) * 3 / 4
-        };
         self.space.count_free(block) == block.size()
             && !self.containers.may_use(block)
-            && subnets.iter().all(leaves_reserve)
+            && subnets
+                .iter()
+                .all(|subnet| self.keeps_reserve_without(block, *subnet))
+    }
+
+    /// Returns whether the reserve in a subnet is large enough without a block.
+    fn keeps_reserve_without(&self, block: Range, subnet: Cidr) -> bool {
+        let hosts = subnet.host_range();
+        let lost = block
+            .end
+            .min(hosts.end)
+            .saturating_sub(block.start.max(hosts.start));
+
+        // Stay above the level at which the reserve is refilled, or the block would come back at once.
+        lost == 0 || self.space.count_free(hosts) - lost >= self.block_size(subnet) * 3 / 4
     }
 
     fn return_unused(
@@ -282,17 +317,23 @@ impl Allocator {
         kept: Option<Range>,
     ) {
         let us = self.config.name;
-        let ours = self.ring.spans().filter(|(_, entry)| entry.peer == us);
-        let ours = Vec::from_iter(ours.map(|(block, _)| block));
+        let ours: Vec<_> = self
+            .ring
+            .spans()
+            .filter(|(_, entry)| entry.peer == us)
+            .map(|(block, _)| block)
+            .collect();
         let mut allowance = if self.is_ephemeral() {
             0
         } else {
             MAX_KEPT_BLOCKS
         };
+
         for block in ours {
             if kept.is_some_and(|kept| kept.overlaps(block)) || !self.is_surplus(block, subnets) {
                 continue;
             }
+
             let first = Cidr {
                 addr: block.start,
                 prefix_len: 32,
@@ -301,6 +342,7 @@ impl Allocator {
                 allowance -= 1;
                 continue;
             }
+
             if let Some(receiver) = self
                 .receiver_of(out, block)
                 .filter(|receiver| out.is_known(*receiver))
@@ -321,6 +363,7 @@ impl Allocator {
                 .filter(|entry| self.is_partner(out, entry));
             return source.map(|entry| entry.peer);
         }
+
         let is_returned = block.size() <= MAX_BLOCK && !self.is_admin(self.config.name);
         match self.lessor() {
             None if is_returned => self.reachable_admin(out),
@@ -331,16 +374,15 @@ impl Allocator {
     /// Returns the other admin with the most free addresses that is reachable.
     pub(super) fn reachable_admin(&self, out: &dyn ChannelContext) -> Option<PeerName> {
         let admins = self.members()?.roster().admins().map(|admin| admin.name);
-        let free = |admin: &PeerName| {
-            let entries = self
-                .ring
-                .entries
-                .iter()
-                .filter(|entry| entry.peer == *admin);
-            entries.map(|entry| entry.free).sum::<u32>()
-        };
         admins
             .filter(|admin| *admin != self.config.name && out.is_known(*admin))
-            .max_by_key(free)
+            .max_by_key(|admin| {
+                self.ring
+                    .entries
+                    .iter()
+                    .filter(|entry| entry.peer == *admin)
+                    .map(|entry| entry.free)
+                    .sum::<u32>()
+            })
     }
 }

@@ -97,12 +97,14 @@ impl Allocator {
         if !self.lifecycle.had_ring {
             return false;
         }
+
         let known = out.membership();
         let now = out.now();
         let expected = match self.config.mode {
             InitMode::Consensus(Some(count)) => count.max(2),
             _ => 2,
         };
+
         let is_partial = known.growing || known.connecting || known.missing || known.absent;
         let told = self.bootstrap.announced.as_ref().map(|(told, _)| told);
         if is_partial || known.peers.len() < expected || !self.lifecycle.knows_attached {
@@ -111,6 +113,7 @@ impl Allocator {
             self.bootstrap.announced = Some((known.peers, now));
             self.send_addresses(now);
         }
+
         let announced = self.bootstrap.announced.as_ref();
         let waits = announced.is_none_or(|(_, at)| now < *at + RECOVERY_INTERVAL);
         self.bootstrap.next_attempt = waits.then(|| now + RECOVERY_INTERVAL);
@@ -122,6 +125,7 @@ impl Allocator {
         if !self.ring.is_empty() || self.bootstrap.ring_needed || self.lifecycle.stopping {
             return;
         }
+
         self.bootstrap.ring_needed = true;
         if self.bootstrap.paxos.is_some() {
             let votes = self.expected_quorum(out);
@@ -146,6 +150,7 @@ impl Allocator {
         if self.bootstrap.paxos.is_none() || self.lifecycle.had_ring {
             return false;
         }
+
         let known = out.membership();
         let voters = known.peers.difference(&self.bootstrap.observers).count();
         let is_stuck = self
@@ -160,14 +165,16 @@ impl Allocator {
         if self.has_host_keys() {
             return self.create_signed_ring(out);
         }
-        if self.awaits_cluster(out) || self.bootstrap.paxos.is_some() && !self.may_vote(out) {
+        if self.awaits_cluster(out) || (self.bootstrap.paxos.is_some() && !self.may_vote(out)) {
             return;
         }
+
         self.update_required_votes(out);
         if let Some(paxos) = &mut self.bootstrap.paxos {
             paxos.drop_claims_after(last_round(out));
             paxos.propose();
         }
+
         gossip::broadcast(out);
         self.create_decided_ring(out);
     }
@@ -182,7 +189,8 @@ impl Allocator {
         self.bootstrap.voters.extend(sender);
         let last = last_round(out);
         let paxos = self.bootstrap.paxos.as_mut();
-        if paxos.is_some_and(|paxos| paxos.update_until(nodes, last)) && !self.vote(out) {
+        let has_changed = paxos.is_some_and(|paxos| paxos.update_until(nodes, last));
+        if has_changed && !self.vote(out) {
             // The vote is postponed. Tell the sender that this peer is a voter, or the others would decide without it.
             if let Some(sender) = sender {
                 self.send_state(out, sender);
@@ -195,6 +203,7 @@ impl Allocator {
         if self.awaits_cluster(out) || !self.may_vote(out) {
             return false;
         }
+
         // Other proposers are content with a majority. A peer that has made no promise may be waiting for the ring.
         if self.lifecycle.had_ring
             && let Some(paxos) = self.bootstrap.paxos.as_ref()
@@ -204,6 +213,7 @@ impl Allocator {
                 return false;
             }
         }
+
         self.update_required_votes(out);
         let paxos = self.bootstrap.paxos.as_mut();
         if paxos.is_some_and(Paxos::update_own_claims) {
@@ -221,11 +231,13 @@ impl Allocator {
             self.bootstrap.next_attempt = Some(out.now() + CHECK_INTERVAL * 20);
             return false;
         }
+
         let known = out.membership();
         let now = out.now();
         let waited = self.bootstrap.time_waited(now);
         let complete = !(known.growing || known.connecting) || waited >= MAX_WAIT;
         let ready = complete && (!known.missing || waited >= MAX_WAIT_FOR_MISSING);
+
         self.bootstrap.next_attempt = (!ready).then(|| now + CHECK_INTERVAL);
         if ready {
             self.bootstrap.votes_since.get_or_insert(now);
@@ -238,6 +250,7 @@ impl Allocator {
         if self.bootstrap.next_attempt.is_none_or(|at| at > out.now()) {
             return;
         }
+
         if self.bootstrap.ring_needed {
             self.propose(out)
         } else {
@@ -255,17 +268,20 @@ impl Allocator {
         if !self.bootstrap.ring_needed {
             return;
         }
+
         let votes = self.expected_quorum(out);
-        // A host that has lost its ring leaves nobody out.
+        // A host that has lost its ring waits for every peer, without a time limit.
         let since = if self.lifecycle.had_ring {
             None
         } else {
             self.bootstrap.votes_since
         };
         let voting_for = since.map_or(Duration::ZERO, |since| out.now().saturating_sub(since));
+
         let mut peers = out.membership().peers;
         self.bootstrap.observers.retain(|peer| peers.contains(peer));
         peers.retain(|peer| !self.bootstrap.observers.contains(peer));
+
         let Some(paxos) = &mut self.bootstrap.paxos else {
             return;
         };
@@ -274,6 +290,7 @@ impl Allocator {
             // Peers that have declared to vote may still be waiting for an unreachable peer.
             peers.retain(|peer| self.bootstrap.voters.contains(peer));
         }
+
         if voting_for >= MAX_WAIT + MAX_WAIT_FOR_MISSING {
             let voting = paxos.voters().intersection(&peers).count();
             paxos.set_quorum(votes.max(quorum(voting)), BTreeSet::new());
@@ -287,6 +304,7 @@ impl Allocator {
         let Some(peers) = self.bootstrap.paxos.as_ref().and_then(Paxos::consensus) else {
             return;
         };
+
         self.ring.divide(peers);
         self.ring_updated(out);
         gossip::broadcast(out);

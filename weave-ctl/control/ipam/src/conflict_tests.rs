@@ -44,6 +44,12 @@ fn texts(allocator: &Allocator) -> Vec<String> {
     allocator.conflicts().map(|c| c.text.clone()).collect()
 }
 
+fn owned_addresses(list: &[(&str, &str)]) -> Vec<(String, weave_types::address::Cidr)> {
+    list.iter()
+        .map(|(id, address)| ((*id).to_owned(), cidr(address)))
+        .collect()
+}
+
 fn adopted(net: &mut Net, n: usize, from: Option<&str>) -> Adopted {
     net.at(n, |a, out| a.adopt(out, 9, from));
     for _ in 0..3 {
@@ -65,10 +71,12 @@ fn a_conflict_is_reported_until_the_other_side_is_reset() {
     let text = "IP allocation was seeded by different peers (received: [00:00:00:00:00:02(host2)], \
                 ours: [00:00:00:00:00:01(host1)])";
     assert_eq!(texts(&net.allocators[0]), [text]);
+
     let since = |net: &Net| net.status(0).conflicts[0].since_seconds;
     net.out.now += Duration::from_secs(40);
     net.gossip();
     assert_eq!(since(&net), 40);
+
     // Gossip is withheld only from a Weave Net peer with a conflicting ring.
     assert!(!net.allocators[0].wants_gossip(neighbour(1, true)));
     assert!(net.allocators[0].wants_gossip(neighbour(1, false)));
@@ -77,10 +85,12 @@ fn a_conflict_is_reported_until_the_other_side_is_reset() {
         net.allocators[0].reconcile().is_none(),
         "during a conflict the full state is sent"
     );
+
     // A broadcast from the other side is not forwarded.
     let state = net.encode_state(1);
     let forwarded = net.allocators[0].on_broadcast(&mut net.out, peer(1), &state);
     assert!(matches!(forwarded, Ok(None)));
+
     // The other side starts again without a ring.
     net.allocators[1] = Allocator::new(config(1, SUBNET, InitMode::default()), None);
     let state = net.encode_state(1);
@@ -89,6 +99,7 @@ fn a_conflict_is_reported_until_the_other_side_is_reset() {
         .unwrap();
     net.out.neighbour = None;
     assert_eq!(texts(&net.allocators[0]), [] as [&str; 0]);
+
     net.gossip();
     assert_eq!(net.allocators[1].ring().seeds, [peer(0)]);
     assert_eq!(net.status(1).conflicts, []);
@@ -126,6 +137,7 @@ fn a_duplicate_address_is_reported_with_both_containers() {
         );
         assert_eq!(first.address, "10.2.0.1");
     }
+
     // One of the two containers is removed.
     net.allocators[0].free_all("a1").unwrap();
     assert!(
@@ -134,6 +146,7 @@ fn a_duplicate_address_is_reported_with_both_containers() {
             .iter()
             .all(|address| address.ident != "a1")
     );
+
     net.out.now += Duration::from_secs(60);
     net.at(1, |a, out| a.tick(out));
     net.at(1, |a, out| a.tick(out));
@@ -158,6 +171,7 @@ fn conflicts_are_limited_and_expire() {
             .unwrap();
     }
     assert_eq!(net.allocators[0].conflicts().count(), MAX_CONFLICTS);
+
     net.out.known = [peer(0), peer(MAX_CONFLICTS)].into();
     net.at(0, |a, out| a.tick(out));
     assert_eq!(
@@ -169,6 +183,7 @@ fn conflicts_are_limited_and_expire() {
         !net.allocators[0].wants_gossip(neighbour(MAX_CONFLICTS - 1, true)),
         "the peer may return soon"
     );
+
     net.out.now += Duration::from_secs(601);
     net.at(0, |a, out| a.tick(out));
     assert!(net.allocators[0].wants_gossip(neighbour(MAX_CONFLICTS - 1, true)));
@@ -178,20 +193,17 @@ fn conflicts_are_limited_and_expire() {
 fn adopting_a_ring_keeps_addresses_that_are_free_there() {
     let mut net = two_clusters();
     let adopted = adopted(&mut net, 1, None);
-    let own = |list: &[(&str, &str)]| -> Vec<(String, weave_types::address::Cidr)> {
-        list.iter()
-            .map(|(id, c)| ((*id).to_owned(), cidr(c)))
-            .collect()
-    };
+
     assert_eq!(
         adopted.kept,
-        own(&[("b3", "10.2.0.3/24"), ("b4", "10.2.0.4/24")])
+        owned_addresses(&[("b3", "10.2.0.3/24"), ("b4", "10.2.0.4/24")])
     );
     assert_eq!(
         adopted.lost,
-        own(&[("b1", "10.2.0.1/24"), ("b2", "10.2.0.2/24")])
+        owned_addresses(&[("b1", "10.2.0.1/24"), ("b2", "10.2.0.2/24")])
     );
     assert_eq!(adopted.waiting, []);
+
     net.gossip();
     let rings: Vec<_> = net
         .allocators
@@ -200,12 +212,14 @@ fn adopting_a_ring_keeps_addresses_that_are_free_there() {
         .collect();
     assert_eq!(rings[0], rings[1]);
     assert_eq!(net.status(0).conflicts, []);
+
     let lost = net.status(1).lost;
     assert_eq!(
         (lost[0].ident.as_str(), lost[0].address.as_str()),
         ("b1", "10.2.0.1")
     );
     assert_eq!(lost.len(), 2);
+
     // Recovered addresses are not allocated again; lost ones are replaced.
     assert_eq!(net.allocate(0, "a3", SUBNET).unwrap(), "10.2.0.5/24");
     assert_eq!(net.allocators[1].lookup("b1", None), []);
@@ -214,6 +228,7 @@ fn adopting_a_ring_keeps_addresses_that_are_free_there() {
     assert_eq!(net.status(1).lost.len(), 1);
     net.allocators[1].free_all("b2").unwrap();
     assert_eq!(net.status(1).lost, []);
+
     // A second adoption is refused without harm.
     net.at(1, |a, out| a.adopt(out, 9, Some("host1")));
     assert_eq!(
@@ -231,9 +246,11 @@ fn successive_adoptions_leave_no_conflict() {
     net.gossip();
     let count = |net: &Net, n: usize| net.status(n).conflicts.len();
     assert_eq!([0, 1, 2].map(|n| count(&net, n)), [2, 1, 1]);
+
     adopted(&mut net, 1, Some("host1"));
     net.gossip();
     assert_eq!([0, 1, 2].map(|n| count(&net, n)), [1, 1, 2]);
+
     net.cut_off(0);
     net.cut_off(1);
     net.out.known.extend([peer(0), peer(1)]);
@@ -245,14 +262,17 @@ fn successive_adoptions_leave_no_conflict() {
 fn an_adoption_survives_a_restart() {
     let mut net = two_clusters();
     net.cut_off(0);
+
     let mut disk = None;
     net.allocators[1].take_changes().unwrap().apply(&mut disk);
     net.at(1, |a, out| a.adopt(out, 9, Some("host1")));
     net.allocators[1].take_changes().unwrap().apply(&mut disk);
+
     net.allocators[1] = Allocator::new(config(1, SUBNET, seed(1)), disk);
     assert_eq!(net.allocators[1].ring().seeds, [peer(0)]);
     // The address is not confirmed before its new owner has replied.
     assert_eq!(net.allocate(1, "b3", SUBNET), None);
+
     net.cut_off.clear();
     net.out.known.insert(peer(0));
     // The other side grants nothing until it has received the adopted ring.
@@ -261,6 +281,7 @@ fn an_adoption_survives_a_restart() {
     net.at(1, |a, out| a.tick(out));
     assert_eq!(net.answer(1).unwrap(), "10.2.0.3/24");
     assert_eq!(net.status(1).lost, [], "one refusal is not enough");
+
     net.out.now += Duration::from_secs(5);
     net.at(1, |a, out| a.tick(out));
     assert_eq!(net.status(1).lost.len(), 2);
@@ -272,6 +293,7 @@ fn a_ring_of_another_range_cannot_be_adopted() {
     net.allocators[1] = Allocator::new(config(1, "10.3.0.0/24", InitMode::default()), None);
     net.gossip();
     assert_eq!(texts(&net.allocators[1]).len(), 1);
+
     net.at(1, |a, out| a.adopt(out, 9, None));
     let answer = format_reply(net.allocators[1].take_replies().pop().unwrap().1);
     assert!(
@@ -289,15 +311,18 @@ fn a_returning_peer_recovers_free_addresses() {
     net.gossip();
     assert_eq!(net.allocate(1, "b1", SUBNET).unwrap(), "10.2.0.128/24");
     assert_eq!(net.allocate(1, "b2", SUBNET).unwrap(), "10.2.0.129/24");
+
     net.cut_off(1);
     net.at(0, |a, out| a.take_over(out, peer(1)));
     assert_eq!(net.claim(0, "a1", "10.2.0.129/24").unwrap(), "done");
+
     net.cut_off.clear();
     net.out.known.insert(peer(1));
     net.gossip();
     net.out.now += Duration::from_secs(5);
     net.at(1, |a, out| a.tick(out));
     net.gossip();
+
     let rings: Vec<_> = net.allocators.iter().map(|a| &a.ring().entries).collect();
     assert_eq!(rings[0], rings[1]);
     assert_eq!(
@@ -322,6 +347,7 @@ fn a_returning_weave_net_peer_causes_a_conflict() {
     net.gossip();
     net.allocate(1, "b1", SUBNET);
     let theirs = net.encode_state(1);
+
     net.cut_off(1);
     net.at(0, |a, out| a.take_over(out, peer(1)));
     net.out.neighbour = Some(neighbour(1, true));
@@ -334,12 +360,14 @@ fn a_returning_weave_net_peer_causes_a_conflict() {
             "reconciliation with other peers continues"
         );
     }
+
     assert!(!net.allocators[0].wants_gossip(neighbour(1, true)));
     let text = texts(&net.allocators[0]).concat();
     assert!(
         text.contains("Received update for IP range I own at 10.2.0.128"),
         "{text}"
     );
+
     // The ring of the Weave Net peer can be adopted as well.
     net.out.neighbour = None;
     net.at(0, |a, out| a.adopt(out, 9, None));
@@ -357,13 +385,18 @@ fn clock_offsets_of_neighbours_are_reported() {
     let payload = super::message::State::decode(&state)
         .unwrap()
         .encode(UNIX + 3600);
+
     net.out.neighbour = Some(neighbour(1, false));
     net.allocators[0].on_gossip(&mut net.out, &payload).unwrap();
-    assert_eq!(
-        Vec::from_iter(net.allocators[0].peers.clock_offsets.clone()),
-        [(peer(1), 3600)]
-    );
+    let offsets: Vec<_> = net.allocators[0]
+        .peers
+        .clock_offsets
+        .clone()
+        .into_iter()
+        .collect();
+    assert_eq!(offsets, [(peer(1), 3600)]);
     assert_eq!(net.status(0).clock_skew[0].seconds, 3600);
+
     net.allocators[0].on_peer_removed(&mut FakeContext::default(), peer(1), "");
     assert_eq!(net.allocators[0].peers.clock_offsets.len(), 0);
 }

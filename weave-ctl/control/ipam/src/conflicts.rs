@@ -94,8 +94,10 @@ impl Conflict {
 impl Allocator {
     /// Returns the confirmed conflicts with reachable peers.
     pub fn conflicts(&self) -> impl Iterator<Item = &Conflict> {
-        let present = |c: &&Conflict| c.is_confirmed() && c.absent_since.is_none();
-        self.conflicts.rings.iter().filter(present)
+        self.conflicts
+            .rings
+            .iter()
+            .filter(|c| c.is_confirmed() && c.absent_since.is_none())
     }
 
     pub(super) fn in_conflict(&self, peer: PeerName) -> bool {
@@ -117,6 +119,7 @@ impl Allocator {
         if peer == us {
             return;
         }
+
         let previous = self
             .conflicts
             .rings
@@ -132,10 +135,12 @@ impl Allocator {
             absent_since: None,
             text,
         };
+
         let logged = previous.is_some_and(|c| c.is_confirmed() && c.text == conflict.text);
         if conflict.is_confirmed() && !logged {
             warn!(peer = %self.full_name(peer), error = %conflict.text, remedy = %conflict.remedy(), "ring conflict");
         }
+
         if self.conflicts.rings.len() >= MAX_CONFLICTS {
             self.conflicts.rings.remove(0);
         }
@@ -153,12 +158,16 @@ impl Allocator {
     pub(super) fn remove_resolved_conflicts(&mut self) {
         let ring = &self.ring;
         let space = &self.space;
-        let in_use = |range: Range| space.count_free(range) != range.size();
-        let is_resolved = |c: &mut Conflict| {
-            let merged = ring.clone().merge(&c.ring, in_use).is_ok();
+
+        self.conflicts.end(|c| {
+            let merged = ring
+                .clone()
+                .merge(&c.ring, |range: Range| {
+                    space.count_free(range) != range.size()
+                })
+                .is_ok();
             merged && (c.kind != Kind::Refused || ring.refused_by(&c.ring).is_none())
-        };
-        self.conflicts.end(is_resolved);
+        });
     }
 
     /// Forgets conflicts with peers that have been unreachable for long.
@@ -171,16 +180,17 @@ impl Allocator {
         });
     }
 
+    fn joined_full_names(&self, peers: &[PeerName]) -> String {
+        let names: Vec<_> = peers.iter().map(|name| self.full_name(*name)).collect();
+        names.join(" ")
+    }
+
     /// Returns the error text as worded in Weave Net, with nicknames (control.md 1.7).
     fn explain(&self, theirs: &Ring, error: &RingError) -> String {
-        let peers = |names: &[PeerName]| {
-            let names = names.iter().map(|name| self.full_name(*name));
-            names.collect::<Vec<_>>().join(" ")
-        };
         match error {
             RingError::DifferentSeeds => {
-                let received = peers(&theirs.seeds);
-                let ours = peers(&self.ring.seeds);
+                let received = self.joined_full_names(&theirs.seeds);
+                let ours = self.joined_full_names(&self.ring.seeds);
                 format!(
                     "IP allocation was seeded by different peers (received: [{received}], ours: [{ours}])"
                 )

@@ -47,7 +47,7 @@ impl Allocator {
         self.cancel_pending(|pending| pending == id);
     }
 
-    /// Allocates an address, which may still be in use, only as the last resort for this time. It can still be claimed.
+    /// Makes an address, which may still be in use, the last choice for allocations during `time`. It can still be claimed.
     pub fn spare(&mut self, now: Now, addr: Address, time: Duration) {
         self.containers.spared.insert(addr, now + time);
     }
@@ -65,12 +65,16 @@ impl Allocator {
             .spared
             .range(within.clone())
             .map(|(addr, _)| addr);
-        let mut avoided =
-            BTreeSet::from_iter(spared.chain(unwanted.range(within)).copied().map(single));
+        let mut avoided: BTreeSet<_> = spared
+            .chain(unwanted.range(within))
+            .copied()
+            .map(single)
+            .collect();
         if !self.has_host_keys() {
             return self.take_outside(range, &avoided);
         }
-        // A member has got a single address for a container that asks for it, and may do so again.
+
+        // Avoid ranges of a single address: this member got each for a container that asked for it, and that may ask again.
         let owned = self.ring.owned_ranges(self.config.name).into_iter();
         avoided.extend(owned.filter(|owned| owned.size() == 1));
         let unconfirmed = self
@@ -79,6 +83,7 @@ impl Allocator {
             .parts()
             .filter(|part| !part.is_confirmed);
         let doubtful = &avoided | &unconfirmed.map(|part| part.assignment.range).collect();
+
         self.take_outside(range, &doubtful)
             .or_else(|| self.take_outside(range, &avoided))
     }
@@ -95,6 +100,7 @@ impl Allocator {
             }
             start = start.max(hole.end);
         }
+
         None
     }
 
@@ -166,11 +172,14 @@ impl Allocator {
 
     pub(super) fn release_dead(&mut self, now: Now) {
         self.containers.spared.retain(|_, until| *until > now);
+
         // Removed containers, and containers found dead at the daemon's start, have no time of death and no
         // grace period.
-        let due = |died: Now| died.is_zero() || now.saturating_sub(died) > GRACE_PERIOD;
-        let expired = self.containers.dead.extract_if(|_, died| due(*died));
-        let expired: Vec<(String, Now)> = expired.collect();
+        let expired: Vec<(String, Now)> = self
+            .containers
+            .dead
+            .extract_if(|_, died| died.is_zero() || now.saturating_sub(*died) > GRACE_PERIOD)
+            .collect();
         for (id, died) in expired {
             self.release_container(&id, died);
         }

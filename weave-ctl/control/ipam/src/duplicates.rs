@@ -54,6 +54,7 @@ impl Allocator {
         duplicates
             .found
             .retain(|_, d| now.saturating_sub(d.seen) < EXPIRY);
+
         if self.ring.is_empty() {
             duplicates.reserved_at = now;
         } else {
@@ -61,25 +62,30 @@ impl Allocator {
             let is_current = now.saturating_sub(duplicates.reserved_at) < EXPIRY;
             duplicates.reserved.retain(|_| is_current);
         }
-        let recently = |announced_at: Now| now.saturating_sub(announced_at) < ANNOUNCE_INTERVAL;
+
+        let is_recent = self
+            .conflicts
+            .duplicates
+            .announced_at
+            .is_some_and(|at| now.saturating_sub(at) < ANNOUNCE_INTERVAL);
         let has_lost_ring = self.lifecycle.had_ring && self.ring.is_empty();
         let needed = has_lost_ring || self.orphans.exist || self.conflicts().next().is_some();
-        if needed && !self.conflicts.duplicates.announced_at.is_some_and(recently) {
+        if needed && !is_recent {
             self.send_addresses(now);
         }
     }
 
     /// Returns whether this peer's part of a new ring contains addresses that other hosts use, and have yet to claim.
     pub(super) fn awaits_claims(&self) -> bool {
-        let is_unclaimed = |addr: &Address| {
+        self.conflicts.duplicates.reserved.iter().any(|addr| {
             self.ring.owner(*addr) == Some(self.config.name) && self.owned.owner(*addr).is_none()
-        };
-        self.conflicts.duplicates.reserved.iter().any(is_unclaimed)
+        })
     }
 
     /// Announces the addresses in use on this host. Without a ring, they are those of the pending claims.
     pub(super) fn send_addresses(&mut self, now: Now) {
         self.conflicts.duplicates.announced_at = Some(now);
+
         let mut all = self.addresses_in_range();
         all.retain(|(_, cidr)| !self.is_disconnected(cidr.addr));
         if self.ring.is_empty() {
@@ -87,11 +93,12 @@ impl Allocator {
             all.extend(claims.map(|claim| (claim.id.clone(), claim.cidr)));
         }
         all.truncate(MAX_ADDRESSES);
+
         for part in all.chunks(ADDRESSES_PER_MESSAGE) {
             let addresses = part
                 .iter()
-                .map(|(id, cidr)| (Ipv4Addr::from(cidr.addr), display_id(id)));
-            let addresses = addresses.collect();
+                .map(|(id, cidr)| (Ipv4Addr::from(cidr.addr), display_id(id)))
+                .collect();
             self.outbox.announce(TakeoverMessage::InUse { addresses });
         }
     }
@@ -112,12 +119,14 @@ impl Allocator {
                 duplicates.reserved.insert(addr);
                 duplicates.reserved_at = now;
             }
+
             if peer == self.config.name || self.is_disconnected(addr) {
                 continue;
             }
             let Some(ours) = self.owned.owner(addr) else {
                 continue;
             };
+
             let found = &self.conflicts.duplicates.found;
             let known = found.get(&addr).filter(|d| d.peer == peer);
             if known.is_none() {
@@ -128,6 +137,7 @@ impl Allocator {
                     "an address is in use twice"
                 );
             }
+
             let since = known.map_or(now, |d| d.since);
             if found.len() < MAX_ADDRESSES || known.is_some() {
                 let duplicate = Duplicate {
@@ -139,6 +149,7 @@ impl Allocator {
                 self.conflicts.duplicates.found.insert(addr, duplicate);
             }
         }
+
         // The other peer may not know of the conflict, and then does not announce its addresses.
         if !reply.is_empty() {
             self.outbox

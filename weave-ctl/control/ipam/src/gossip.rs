@@ -1,4 +1,6 @@
 //! Handling of the IPAM messages from other peers (control.md 1.6, 1.7, 1.9).
+//!
+//! This module implements `Channel` for the `Allocator`. It merges received rings and votes, answers requests for address space, and skips unusable messages without closing the connection.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -79,6 +81,7 @@ impl Allocator {
         if self.in_conflict(to) || self.has_host_keys() {
             return;
         }
+
         self.report_free();
         let update = Unicast::RingUpdate(self.state());
         // Best effort: gossip delivers the same state.
@@ -100,10 +103,12 @@ impl Allocator {
             self.skip(out, &error.to_string());
             return false;
         }
+
         self.learn_nicknames(state.nicknames);
         if let Some(theirs) = state.ring {
             return self.on_ring(out, &theirs);
         }
+
         // Peers forward only rings. A state without a ring therefore comes from the neighbour itself.
         if let Some(neighbour) = out
             .neighbour()
@@ -111,12 +116,14 @@ impl Allocator {
         {
             self.end_conflict(neighbour.name);
         }
+
         if !self.ring.is_empty() {
             if let Some(sender) = sender {
                 self.send_state(out, sender);
             }
             return true;
         }
+
         match (state.paxos, sender) {
             (Some(_), Some(sender)) if self.bootstrap.paxos.is_none() => {
                 // Without this reply, the voters would wait for the vote of an observer.
@@ -151,6 +158,7 @@ impl Allocator {
                 return false;
             }
         };
+
         self.ownership.add_recent(out.now(), merged.gained);
         self.ring = merged.ring;
         self.lifecycle
@@ -159,6 +167,7 @@ impl Allocator {
         if merged.corrected > 0 {
             self.publish_corrections(out, theirs.peer, merged.corrected);
         }
+
         let weave_net = out
             .neighbour()
             .filter(|n| n.is_weave_net && n.name == theirs.peer);
@@ -166,6 +175,7 @@ impl Allocator {
             Some(error) => self.on_conflict(out, theirs, &error, Kind::Refused),
             None => self.end_conflict(theirs.peer),
         }
+
         if merged.changed {
             self.remove_resolved_conflicts();
             self.prune_nicknames(out);
@@ -180,8 +190,11 @@ impl Allocator {
         let now = out.now();
         let skipped = &mut self.gossip.skipped;
         skipped.messages += 1;
-        let is_due = |logged_at| now.saturating_sub(logged_at) >= LOG_INTERVAL;
-        if skipped.logged_at.is_none_or(is_due) {
+
+        if skipped
+            .logged_at
+            .is_none_or(|at| now.saturating_sub(at) >= LOG_INTERVAL)
+        {
             skipped.logged_at = Some(now);
             let count = skipped.messages;
             let from = out
@@ -224,18 +237,20 @@ impl Allocator {
         let must_wait = self.in_conflict(from)
             || self.is_paused()
             || !self.knows_terms_of(from)
-            || range != NOWHERE && !self.is_in_demand(range)
-            || range.size() > 1 && self.awaits_claims()
+            || (range != NOWHERE && !self.is_in_demand(range))
+            || (range.size() > 1 && self.awaits_claims())
             || self.lifecycle.read_only
             || !self.is_synchronised(out);
         if self.ring.is_empty() || from == self.config.name || must_wait {
             return;
         }
+
         // With host keys the ring covers that address, but it must not be granted.
         if range == NOWHERE && self.has_host_keys() {
             let _ = self.send(out, from, &Unicast::SpaceDenied(range));
             return;
         }
+
         // The requester has yet to hear of the new owner, whom it then asks.
         let is_passed_on = range.size() == 1
             && self.ring.range.contains(range.start)
@@ -243,7 +258,8 @@ impl Allocator {
         if is_passed_on && self.has_host_keys() {
             return;
         }
-        // The requester of an ephemeral host sees the new owner, and asks there.
+
+        // An ephemeral host gives space only to its lessor. The requester then sees the new owner, and asks there.
         let receiver = self.lessor().unwrap_or(from);
         match self
             .donate_to(out, from, range, count)
@@ -257,6 +273,7 @@ impl Allocator {
                 let _ = self.send(out, from, &Unicast::SpaceDenied(range));
             }
         }
+
         self.send_state(out, from);
     }
 
@@ -271,6 +288,7 @@ impl Allocator {
         if self.has_host_keys() {
             return self.delegate(out, &[range], self.config.name, to);
         }
+
         self.ring.grant(range, to);
         broadcast(out);
         true
@@ -287,11 +305,13 @@ impl Allocator {
         if !self.may_choose(requester, range) {
             return None;
         }
+
         loop {
             let chunk = self.donate(range, count)?;
             if self.may_receive(requester, chunk) && !self.needs_reserve(out, chunk) {
                 return Some(chunk);
             }
+
             self.space.extend(&[chunk]);
             count = Some(chunk.size() / 2).filter(|half| *half > 0);
             count?;
@@ -307,12 +327,14 @@ impl Allocator {
             ..4 => range,
             _ => span(range.start + 1, range.end - 1),
         };
+
         let full = self.ring.entries.len() + 2 > MAX_ENTRIES;
         if full || self.lifecycle.departed || self.space.count_free(usable) == 0 {
             return None;
         }
+
         match count {
-            // A smaller block could consist of these two.
+            // A smaller block could consist only of the subnet's first and last address.
             Some(count) if count < 4 || self.space.count_free(usable) < 8 => {
                 self.space.donate_block(usable, count)
             }
@@ -359,6 +381,7 @@ impl Channel for Allocator {
             }
             Err(error) => self.skip(out, &format!("unicast of {from}: {error}")),
         }
+
         self.finish();
         Ok(())
     }
@@ -372,6 +395,7 @@ impl Channel for Allocator {
         let state = self.decode_state(out, payload);
         let used = state.is_some_and(|state| self.on_state(out, Some(from), state));
         self.finish();
+
         // An observer has no part in the vote, so its own state would make the sender look like an observer too.
         let is_observing = self.ring.is_empty() && self.bootstrap.paxos.is_none();
         Ok(used.then(|| {
@@ -393,6 +417,7 @@ impl Channel for Allocator {
                 self.gossip.initial_sync.mark_synchronised(neighbour.name);
             }
         }
+
         self.finish();
         // Peers behind this one may be waiting for a ring, too. Later changes reach them by the owners'
         // broadcasts.
@@ -424,7 +449,7 @@ impl Channel for Allocator {
         // a conflict, since only the full state shows when the conflict is over. A refusal by a Weave Net peer is an
         // exception: that peer's ring is already merged here, and its own gossip shows when the refusal ends.
         let merged = self.conflicts.rings.iter().all(|c| c.kind == Kind::Refused);
-        (!self.ring.is_empty() && merged || self.has_host_keys()).then_some(self)
+        ((!self.ring.is_empty() && merged) || self.has_host_keys()).then_some(self)
     }
 
     fn on_peer_removed(&mut self, _: &mut dyn ChannelContext, peer: PeerName, nickname: &str) {

@@ -52,11 +52,13 @@ impl Allocator {
         if self.gossip.initial_sync.done {
             return true;
         }
+
         let known = out.membership();
         let now = out.now();
         let sync = &mut self.gossip.initial_sync;
         let since = *sync.since.get_or_insert(now);
         let complete = !known.connecting && known.neighbours.is_subset(&sync.synchronised);
+
         sync.done = complete || now.saturating_sub(since) >= MAX_WAIT;
         sync.next_check = (!sync.done).then(|| now + CHECK_INTERVAL);
         sync.done

@@ -51,7 +51,7 @@ impl Allocator {
 
     /// Returns whether allocation is paused, because this host's space may be taken over.
     pub(super) fn is_paused(&self) -> bool {
-        self.lifecycle.is_on_hold || !self.lifecycle.has_lease && self.is_ephemeral()
+        self.lifecycle.is_on_hold || (!self.lifecycle.has_lease && self.is_ephemeral())
     }
 
     /// Returns a hash of the addresses that the ring assigns to a peer.
@@ -59,7 +59,7 @@ impl Allocator {
     pub fn fingerprint_of(&self, peer: PeerName) -> u64 {
         let ranges = merge_adjacent(&self.ring.owned_ranges(peer));
         let bounds = ranges.iter().flat_map(|range| [range.start, range.end]);
-        hash(&Vec::from_iter(bounds.flat_map(u32::to_be_bytes)))
+        hash(&bounds.flat_map(u32::to_be_bytes).collect::<Vec<_>>())
     }
 
     /// Takes over the space that is leased from this host to hosts that the roster no longer lists. That includes blocks
@@ -71,10 +71,10 @@ impl Allocator {
             .entries
             .iter()
             .filter(|entry| entry.lessor == Some(us));
-        let expired = leased
+        let expired: BTreeSet<_> = leased
             .map(|entry| entry.peer)
-            .filter(|peer| !self.knows_terms_of(*peer));
-        let expired = BTreeSet::from_iter(expired);
+            .filter(|peer| !self.knows_terms_of(*peer))
+            .collect();
         if expired.is_empty()
             || self.lifecycle.read_only
             || self.lifecycle.stopping
@@ -82,6 +82,7 @@ impl Allocator {
         {
             return;
         }
+
         for peer in expired {
             self.take_over(out, peer);
             self.removals.record_completed(out.now(), peer);

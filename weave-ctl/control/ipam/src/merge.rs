@@ -15,6 +15,7 @@ use std::cmp::Ordering;
 
 use weave_mesh::{records, serial};
 use weave_types::address::Range;
+use weave_types::name::PeerName;
 
 use super::ring::{Entry, Ring, RingError};
 
@@ -37,6 +38,18 @@ pub(crate) enum MergePolicy<'a> {
     KeepOwned(&'a [Range]),
 }
 
+impl MergePolicy<'_> {
+    /// Returns whether the peer `us` would keep a range of its own against the received entry `new`.
+    fn keeps(self, us: PeerName, new: &Entry) -> bool {
+        match self {
+            Self::KeepOwned(recent) => {
+                new.peer != us && !recent.iter().any(|range| range.contains(new.token))
+            }
+            _ => false,
+        }
+    }
+}
+
 impl Ring {
     /// Merges `theirs` into this ring; leaves the ring unchanged on an error. `has_allocations` returns
     /// whether a range contains addresses that are not free. Returns whether entries changed.
@@ -52,17 +65,22 @@ impl Ring {
     /// `free` fields of its entries show which ranges it uses.
     #[must_use]
     pub(crate) fn refused_by(&self, theirs: &Ring) -> Option<RingError> {
-        let used = |range: Range| {
-            let mut ranges = theirs.ranges();
-            ranges.any(|(part, entry)| {
-                let distance = theirs.distance(entry.token, theirs.token_after(entry.token));
-                entry.peer == theirs.peer && entry.free != distance && part.overlaps(range)
-            })
-        };
         theirs
             .clone()
-            .merge_with_policy(self, used, MergePolicy::WeaveNet)
+            .merge_with_policy(
+                self,
+                |range| theirs.reports_use_of(range),
+                MergePolicy::WeaveNet,
+            )
             .err()
+    }
+
+    /// Returns whether the free counts show that the holder of this ring has allocated addresses in an entry that overlaps `range`.
+    fn reports_use_of(&self, range: Range) -> bool {
+        self.ranges().any(|(part, entry)| {
+            let distance = self.distance(entry.token, self.token_after(entry.token));
+            entry.peer == self.peer && entry.free != distance && part.overlaps(range)
+        })
     }
 
     /// Merges like [`Ring::merge`], with the given policy.
@@ -79,6 +97,7 @@ impl Ring {
         if self.range != theirs.range {
             return Err(RingError::DifferentRange);
         }
+
         let Merged { entries, changed } = self.merge_entries(theirs, has_allocations, policy)?;
         let seeds = if self.seeds.is_empty() {
             &theirs.seeds
@@ -94,8 +113,25 @@ impl Ring {
         merged
             .check()
             .map_err(|e| RingError::AfterMerge(Box::new(e)))?;
+
         *self = merged;
         Ok(changed)
+    }
+
+    /// Returns whether a received entry splits a range of this peer, which only this peer may do.
+    fn is_illegal_split(&self, new: &Entry, policy: MergePolicy<'_>) -> bool {
+        policy.keeps(self.peer, new) && self.owner(new.token) == Some(self.peer)
+    }
+
+    /// Returns an entry that takes back the range of `new` with a newer version. Its free count is recomputed after the merge.
+    fn reclaiming_entry(&self, new: &Entry) -> Entry {
+        Entry {
+            peer: self.peer,
+            version: new.version.wrapping_add(1),
+            free: 0,
+            lessor: None,
+            ..*new
+        }
     }
 
     fn merge_entries(
@@ -105,32 +141,17 @@ impl Ring {
         policy: MergePolicy<'_>,
     ) -> Result<Merged, RingError> {
         let us = self.peer;
-        let keeps = |new: &Entry| match policy {
-            MergePolicy::KeepOwned(recent) => {
-                new.peer != us && !recent.iter().any(|range| range.contains(new.token))
-            }
-            _ => false,
-        };
-        // True for a received entry that splits a range of this peer, which only this peer may do.
-        let splits_ours = |new: &Entry| keeps(new) && self.owner(new.token) == Some(us);
-        // Takes such an entry over with a newer version. Its free count is recomputed after the merge.
-        let corrected = |new: &Entry| Entry {
-            peer: us,
-            version: new.version.wrapping_add(1),
-            free: 0,
-            lessor: None,
-            ..*new
-        };
         let in_use = |token, next| self.parts(token, next).any(&has_allocations);
         let mut result = Vec::with_capacity(self.entries.len().max(theirs.entries.len()));
         let mut changed = false;
         // Owner of the previous entry, if that was copied from this ring.
         let mut last = None;
         let mut their_entries = theirs.entries.iter().peekable();
+
         for (index, ours) in self.entries.iter().enumerate() {
             while let Some(new) = their_entries.next_if(|t| t.token < ours.token) {
-                if splits_ours(new) {
-                    result.push(corrected(new));
+                if self.is_illegal_split(new, policy) {
+                    result.push(self.reclaiming_entry(new));
                     changed = true;
                     continue;
                 }
@@ -141,20 +162,23 @@ impl Ring {
                 last = None;
                 changed = true;
             }
+
             let Some(new) = their_entries.next_if(|t| t.token == ours.token) else {
                 result.push(*ours);
                 last = Some(ours.peer);
                 continue;
             };
+
             let owner_uses_it = || ours.peer == us && in_use(ours.token, self.next_token(index));
             let order = serial::order(new.version.into(), ours.version.into(), u32::MAX.into());
             // Another peer has taken an entry of this peer, or has a wrong free count for it. Without a newer version,
             // others would use that until the next change.
             let is_miscounted =
                 new.peer == us && new.free != ours.free && policy != MergePolicy::WeaveNet;
-            let differs = keeps(new) || is_miscounted;
+            let keeps_range = policy.keeps(us, new);
+            let differs = keeps_range || is_miscounted;
             if ours.peer == us
-                && (keeps(new) || new.peer == us)
+                && (keeps_range || new.peer == us)
                 && let Some(version) = records::correction(
                     ours.version.into(),
                     new.version.into(),
@@ -168,10 +192,11 @@ impl Ring {
                 });
                 // A later version of this peer's own entry is from before a restart, and may come with a split of the
                 // range that this peer has made and forgotten.
-                last = (keeps(new) || order.is_eq()).then_some(us);
+                last = (keeps_range || order.is_eq()).then_some(us);
                 changed = true;
                 continue;
             }
+
             let keep = match order {
                 Ordering::Less => true,
                 Ordering::Equal if new.peer == ours.peer => true,
@@ -193,13 +218,15 @@ impl Ring {
                 }
                 Ordering::Greater => false,
             };
+
             result.push(if keep { *ours } else { *new });
             last = keep.then_some(ours.peer);
             changed |= !keep;
         }
+
         for new in their_entries {
-            if splits_ours(new) {
-                result.push(corrected(new));
+            if self.is_illegal_split(new, policy) {
+                result.push(self.reclaiming_entry(new));
                 changed = true;
                 continue;
             }
@@ -210,6 +237,7 @@ impl Ring {
             last = None;
             changed = true;
         }
+
         Ok(Merged {
             entries: result,
             changed,
@@ -223,6 +251,7 @@ impl Ring {
             let Some(entry) = self.entries.get_mut(index).filter(|e| e.free > distance) else {
                 continue;
             };
+
             if entry.peer == self.peer {
                 // A new version, so that other peers do not keep the old entry with its excessive free count.
                 entry.change(entry.peer, distance);

@@ -1,4 +1,6 @@
 //! Encoding of the IPAM messages between allocators (control.md 1.6, 1.9).
+//!
+//! `State` is the payload of gossip and broadcasts, and `Unicast` is a message to one peer. Both use Go's gob encoding, as Weave Net does.
 
 use std::collections::BTreeMap;
 
@@ -111,19 +113,11 @@ impl State {
     /// Encodes the state as gossip or broadcast. `unix_now` is in seconds.
     #[must_use]
     pub fn encode(&self, unix_now: i64) -> Vec<u8> {
-        let nickname = |out: &mut Vec<u8>, (peer, nickname): (&PeerName, &String)| {
-            put_name(out, peer);
-            put_bytes(out, nickname.as_bytes());
-        };
-        let vote = |out: &mut Vec<u8>, (node, claims)| {
-            put_node(Fields::new(out), node).end();
-            put_claims(Fields::new(out), claims).end();
-        };
         encode(&STATE, |out| {
             Fields::new(out)
                 .int(unix_now)
-                .map(Some(self.nicknames.iter()), nickname)
-                .map(self.paxos.as_ref().map(Nodes::iter), vote)
+                .map(Some(self.nicknames.iter()), put_nickname)
+                .map(self.paxos.as_ref().map(Nodes::iter), put_vote)
                 .child(self.ring.as_ref(), put_ring)
                 .end()
         })
@@ -154,6 +148,7 @@ impl State {
                 state.nicknames.insert(name, nickname.to_owned());
             }
         }
+
         if let Some(nodes) = value.map("Paxos")? {
             let mut known = Nodes::new();
             for (node, claims) in nodes {
@@ -166,6 +161,7 @@ impl State {
             }
             state.paxos = Some(known);
         }
+
         state.ring = value.get("Ring")?.map(decode_ring).transpose()?;
         Ok(state)
     }
@@ -224,6 +220,16 @@ fn put_name(out: &mut Vec<u8>, name: &PeerName) {
     put_uint(out, name.as_u64());
 }
 
+fn put_nickname(out: &mut Vec<u8>, (peer, nickname): (&PeerName, &String)) {
+    put_name(out, peer);
+    put_bytes(out, nickname.as_bytes());
+}
+
+fn put_vote(out: &mut Vec<u8>, (node, claims): (&NodeId, &Claims)) {
+    put_node(Fields::new(out), node).end();
+    put_claims(Fields::new(out), claims).end();
+}
+
 fn put_node<'o>(fields: Fields<'o>, node: &NodeId) -> Fields<'o> {
     fields.uint(node.name.as_u64()).uint(node.uid)
 }
@@ -250,19 +256,19 @@ fn put_claims<'o>(fields: Fields<'o>, claims: &Claims) -> Fields<'o> {
     })
 }
 
+fn put_entry(out: &mut Vec<u8>, entry: &Entry) {
+    Fields::new(out)
+        .uint(entry.token.into())
+        .uint(entry.peer.as_u64())
+        .uint(entry.version.into())
+        .uint(entry.free.into())
+        .end();
+}
+
 fn put_ring<'o>(fields: Fields<'o>, ring: &Ring) -> Fields<'o> {
-    let entry = |out: &mut Vec<u8>, entry: &Entry| {
-        let fields = Fields::new(out)
-            .uint(entry.token.into())
-            .uint(entry.peer.as_u64());
-        fields
-            .uint(entry.version.into())
-            .uint(entry.free.into())
-            .end();
-    };
-    let fields = put_range(fields, ring.range).uint(ring.peer.as_u64());
-    fields
-        .slice(ring.entries.iter(), entry)
+    put_range(fields, ring.range)
+        .uint(ring.peer.as_u64())
+        .slice(ring.entries.iter(), put_entry)
         .slice(ring.seeds.iter(), put_name)
 }
 
@@ -318,16 +324,19 @@ fn decode_claims(value: &Value<'_>) -> Result<Option<Claims>, MessageError> {
     let (Ok(promise), Ok(accepted), Ok(origin)) = (promise, accepted, origin) else {
         return Ok(None);
     };
+
     let Some(proposal) = accepted else {
         let accepted = None;
         return Ok(Some(Claims { promise, accepted }));
     };
+
     let (Some(origin), Ok(value)) = (origin, decode_names(names, "Value")) else {
         return Ok(None);
     };
     if value.len() > MAX_NODES {
         return Ok(None);
     }
+
     let accepted = Some(Accepted {
         proposal,
         value,
@@ -337,11 +346,26 @@ fn decode_claims(value: &Value<'_>) -> Result<Option<Claims>, MessageError> {
 }
 
 fn decode_names(values: &[Value<'_>], field: &'static str) -> Result<Vec<PeerName>, MessageError> {
-    let name = |v: &Value<'_>| {
-        let name = PeerName::from_u64(v.as_uint(field)?);
-        name.ok_or(MessageError::OutOfRange(field))
-    };
-    values.iter().map(name).collect()
+    values
+        .iter()
+        .map(|value| {
+            PeerName::from_u64(value.as_uint(field)?).ok_or(MessageError::OutOfRange(field))
+        })
+        .collect()
+}
+
+fn decode_peer(value: &Value<'_>) -> Result<PeerName, MessageError> {
+    PeerName::from_u64(value.uint("Peer")?).ok_or(MessageError::OutOfRange("Peer"))
+}
+
+fn decode_entry(value: &Value<'_>) -> Result<Entry, MessageError> {
+    Ok(Entry {
+        token: uint32(value, "Token")?,
+        peer: decode_peer(value)?,
+        version: uint32(value, "Version")?,
+        free: uint32(value, "Free")?,
+        lessor: None,
+    })
 }
 
 /// Decodes a ring from a gob value, as used in messages and in Weave Net's data file. Does not check the
@@ -350,19 +374,6 @@ fn decode_names(values: &[Value<'_>], field: &'static str) -> Result<Vec<PeerNam
 /// # Errors
 /// Fails if a field has the wrong type or is out of range, or if there are too many entries or seeds.
 pub fn decode_ring(value: &Value<'_>) -> Result<Ring, MessageError> {
-    let name = |value: &Value<'_>| {
-        let name = PeerName::from_u64(value.uint("Peer")?);
-        name.ok_or(MessageError::OutOfRange("Peer"))
-    };
-    let entry = |value: &Value<'_>| {
-        Ok::<_, MessageError>(Entry {
-            token: uint32(value, "Token")?,
-            peer: name(value)?,
-            version: uint32(value, "Version")?,
-            free: uint32(value, "Free")?,
-            lessor: None,
-        })
-    };
     let entries = value.slice("Entries")?;
     let seeds = value.slice("Seeds")?;
     if entries.len() > MAX_ENTRIES {
@@ -371,10 +382,11 @@ pub fn decode_ring(value: &Value<'_>) -> Result<Ring, MessageError> {
     if seeds.len() > MAX_ENTRIES {
         return Err(MessageError::TooMany("seeds"));
     }
+
     Ok(Ring {
         range: fields_to_range(value)?,
-        peer: name(value)?,
-        entries: entries.iter().map(entry).collect::<Result<_, _>>()?,
+        peer: decode_peer(value)?,
+        entries: entries.iter().map(decode_entry).collect::<Result<_, _>>()?,
         seeds: decode_names(seeds, "Seeds")?,
     })
 }

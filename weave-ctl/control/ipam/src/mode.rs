@@ -44,6 +44,7 @@ impl InitMode {
             Some((mode, parameter)) => (mode, Some(parameter)),
             None => (text, None),
         };
+
         match (mode, parameter) {
             ("", None) | ("consensus", None) => Ok(Self::Consensus(None)),
             ("consensus", Some(count)) => match count.parse::<u32>() {

@@ -37,11 +37,12 @@ impl Allocator {
             .containers
             .attached
             .iter()
-            .filter(|addr| self.owned.owner(**addr).is_none());
-        let foreign = foreign.map(|&addr| Cidr {
-            addr,
-            prefix_len: 32,
-        });
+            .filter(|addr| self.owned.owner(**addr).is_none())
+            .map(|&addr| Cidr {
+                addr,
+                prefix_len: 32,
+            });
+
         recorded.chain(claimed).chain(lost).chain(foreign)
     }
 
@@ -50,10 +51,12 @@ impl Allocator {
         if Arc::ptr_eq(&self.networks, &networks) {
             return;
         }
+
         let range = self.config.allocation_range;
         let mut subnets = networks.all().iter().map(|entry| entry.network.subnet);
         let inside = subnets.find(|subnet| range.includes(*subnet));
         self.default_half = inside.and_then(|subnet| network::free_half(range, subnet));
+
         let before = self.managed();
         self.networks = networks;
         if self.managed() != before && !self.lifecycle.departed {
@@ -66,7 +69,9 @@ impl Allocator {
     #[must_use]
     pub fn managed(&self) -> Vec<Cidr> {
         let external = self.networks.external().map(|entry| entry.network.subnet);
-        let mut all = Vec::from_iter(external.chain([self.config.allocation_range.network()]));
+        let mut all: Vec<_> = external
+            .chain([self.config.allocation_range.network()])
+            .collect();
         all.sort_unstable();
         all
     }
@@ -78,7 +83,7 @@ impl Allocator {
             prefix_len: 32,
         };
         self.config.allocation_range.includes(single)
-            || self.networks.is_external(single) && self.networks.at(single.ip()).is_some()
+            || (self.networks.is_external(single) && self.networks.at(single.ip()).is_some())
     }
 
     /// Returns whether addresses can be allocated in a subnet.

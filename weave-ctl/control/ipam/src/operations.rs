@@ -1,4 +1,6 @@
 //! Address operations: allocate, claim, free, and waiting for the first IPAM ring (control.md 1.10).
+//!
+//! Each request has a `RequestId` and is answered with a `Reply`. A request that needs a ring, free space or another peer's answer stays pending, and is retried on each tick and whenever the ring changes.
 
 mod claims;
 
@@ -250,7 +252,7 @@ impl Allocator {
         (subnet, mut preference): (Cidr, Preference),
         kind: OwnerKind,
     ) {
-        // On a bridge this is the host's address, which projects with a subnet of their own tend to trust.
+        // Skip the first address of a custom subnet. On a Docker bridge it belongs to the host, so projects with their own subnet tend to trust it.
         if let Some(network) = self
             .networks
             .at(subnet.ip())
@@ -259,6 +261,7 @@ impl Allocator {
         {
             preference.excluded.insert(network.host_range().start);
         }
+
         if self.admit(request) {
             let allocate = Allocate {
                 request,
@@ -269,6 +272,7 @@ impl Allocator {
             };
             self.attempt_allocate(out, allocate);
         }
+
         self.finish();
     }
 
@@ -289,6 +293,7 @@ impl Allocator {
         if !self.is_synchronised(out) {
             return None;
         }
+
         let range = subnet.range();
         let mut owned = self.owned.addresses_of(id).iter().map(|own| own.addr);
         if let Some(addr) = owned.find(|addr| range.contains(*addr)) {
@@ -300,6 +305,7 @@ impl Allocator {
             self.containers.dead.remove(id);
             return Some(Reply::Allocated(Cidr { addr, prefix_len }));
         }
+
         if !self.allocates_in(*subnet) {
             let allocation_range = self.config.allocation_range;
             return Some(Reply::Failed(IpamError::OutOfBounds(
@@ -310,36 +316,54 @@ impl Allocator {
         if self.lifecycle.read_only {
             return Some(Reply::Failed(IpamError::NotSaved));
         }
+
         self.start_bootstrap(out);
         if self.is_paused() || self.awaits_claims() {
             return None;
         }
+
         let source = self.source_of(*subnet);
         if let Some(addr) = self.take_preferring(source.host_range(), &allocate.preference) {
             let cidr = Cidr { addr, prefix_len };
             self.record(id, allocate.kind, cidr);
             return Some(Reply::Allocated(cidr));
         }
+
         if let Some(error) = self.limit_error(source)
             && !self.ring.is_empty()
         {
             return Some(Reply::Failed(error));
         }
+
         self.request_space(out, source);
         None
     }
 
     /// Takes a free address of a range from this peer's space.
     fn take_preferring(&mut self, hosts: Range, preference: &Preference) -> Option<Address> {
-        let mut claim = |addr: &Address| hosts.contains(*addr) && self.space.claim(*addr).is_ok();
-        let set_aside = Vec::from_iter(preference.excluded.iter().copied().filter(&mut claim));
-        let preferred = preference.first.filter(claim);
+        // Claim the excluded addresses for the duration of the search, so that it cannot find them.
+        let set_aside: Vec<_> = preference
+            .excluded
+            .iter()
+            .copied()
+            .filter(|addr| self.claim_within(hosts, *addr))
+            .collect();
+
+        let preferred = preference
+            .first
+            .filter(|addr| self.claim_within(hosts, *addr));
         let unspared = preferred.or_else(|| self.take_unspared(hosts, &preference.last));
         let taken = unspared.or_else(|| self.space.allocate(hosts));
+
         for addr in set_aside {
             self.release(addr);
         }
         taken
+    }
+
+    /// Takes an address if it is free and lies in `hosts`. Returns whether it did.
+    fn claim_within(&mut self, hosts: Range, addr: Address) -> bool {
+        hosts.contains(addr) && self.space.claim(addr).is_ok()
     }
 
     /// Returns the error for a further address of a subnet, if no donor would give it to this host.
@@ -351,12 +375,14 @@ impl Allocator {
             let nickname = self.config.nickname.clone();
             return Some(IpamError::NetworkOutOfScope(network.name.clone(), nickname));
         }
+
         if !self.may_choose(self.config.name, wanted.range()) {
             return Some(IpamError::OutOfScope(
                 wanted.network(),
                 self.config.nickname.clone(),
             ));
         }
+
         let subnet = self.exceeded_quota(self.config.name, single(wanted.range().start))?;
         Some(IpamError::Quota(subnet, self.config.nickname.clone()))
     }
@@ -369,6 +395,7 @@ impl Allocator {
         if self.lifecycle.read_only {
             return Err(IpamError::NotSaved);
         }
+
         let is_taken = !self.is_paused()
             && self.manages(cidr.addr)
             && self.has_plenty(cidr.range())
@@ -377,6 +404,7 @@ impl Allocator {
             self.record(ANONYMOUS, OwnerKind::Other, cidr);
             self.finish();
         }
+
         Ok(is_taken)
     }
 
@@ -384,7 +412,7 @@ impl Allocator {
     /// container needs therefore never fill a subnet.
     fn has_plenty(&self, subnet: Range) -> bool {
         let parts = self.ring.ranges().filter(|(part, _)| part.overlaps(subnet));
-        let owners = BTreeSet::from_iter(parts.map(|(_, entry)| entry.peer));
+        let owners: BTreeSet<_> = parts.map(|(_, entry)| entry.peer).collect();
         let share = subnet.size() / owners.len().max(1) as u32;
         self.space.count_used(subnet) < share / 2
     }
@@ -419,6 +447,7 @@ impl Allocator {
         if !self.pending.ring_waiters.is_empty() && self.is_synchronised(out) {
             self.start_bootstrap(out);
         }
+
         if !self.ring.is_empty() {
             for request in std::mem::take(&mut self.pending.ring_waiters) {
                 self.outbox.reply(request, Reply::Done);
@@ -429,6 +458,7 @@ impl Allocator {
     pub(super) fn retry_pending(&mut self, out: &mut dyn ChannelContext) {
         self.answer_ring_waiters(out);
         self.recover_orphans(out);
+
         for claim in std::mem::take(&mut self.pending.claims) {
             self.attempt_claim(out, claim);
         }
@@ -455,6 +485,7 @@ impl Allocator {
         for request in std::mem::take(&mut self.pending.ring_waiters) {
             self.outbox.reply(request, Reply::Done);
         }
+
         self.cancel_pending(|_| true);
         let removals = self.cancel_removals(|_| true);
         self.outbox.cancel(removals);
@@ -510,6 +541,7 @@ impl Allocator {
         {
             return Err(IpamError::NotSaved);
         }
+
         if self
             .orphans
             .lost
@@ -519,9 +551,11 @@ impl Allocator {
             self.orphans.lost.remove(&addr);
             return Ok(());
         }
+
         if !self.owned.remove(id, addr) {
             return Err(IpamError::NotFound(addr.into(), id.to_owned()));
         }
+
         self.release(addr);
         self.finish();
         Ok(())
@@ -535,14 +569,17 @@ impl Allocator {
         if self.lifecycle.read_only && !self.owned.addresses_of(id).is_empty() {
             return Err(IpamError::NotSaved);
         }
+
         let cidrs = self.owned.remove_all(id);
         self.containers.dead.remove(id);
-        if self.forget_lost(id) && cidrs.is_empty() {
+        let had_lost_addresses = self.forget_lost(id);
+        if had_lost_addresses && cidrs.is_empty() {
             return Ok(());
         }
         if cidrs.is_empty() {
             return Err(IpamError::NothingOwned(id.to_owned()));
         }
+
         for cidr in cidrs {
             self.release(cidr.addr);
         }

@@ -66,6 +66,7 @@ impl Allocator {
         if !self.orphans.exist {
             return Vec::new();
         }
+
         let orphans = self
             .owned
             .addresses()
@@ -75,36 +76,44 @@ impl Allocator {
 
     /// Returns the addresses that a host with a key keeps asking for, although their new owners have refused.
     pub(super) fn refused_orphans(&self) -> Vec<LostAddress> {
-        let refused = |(id, cidr): (String, Cidr)| {
-            let request = self.orphans.requests.get(&cidr.addr)?;
-            if !self.has_host_keys() {
-                return None;
-            }
-            Some(LostAddress {
-                id,
-                cidr,
-                owner: request.refused_by?,
-                since: request.at,
-            })
-        };
-        self.orphans().into_iter().filter_map(refused).collect()
+        self.orphans()
+            .into_iter()
+            .filter_map(|(id, cidr)| self.refused_orphan(id, cidr))
+            .collect()
+    }
+
+    fn refused_orphan(&self, id: String, cidr: Cidr) -> Option<LostAddress> {
+        let request = self.orphans.requests.get(&cidr.addr)?;
+        if !self.has_host_keys() {
+            return None;
+        }
+
+        Some(LostAddress {
+            id,
+            cidr,
+            owner: request.refused_by?,
+            since: request.at,
+        })
     }
 
     /// Returns whether this host is ephemeral or on hold, and keeps the user of one of its addresses disconnected.
     pub(super) fn is_disconnected(&self, addr: Address) -> bool {
-        self.is_paused() || self.is_ephemeral() && self.is_orphan(addr)
+        self.is_paused() || (self.is_ephemeral() && self.is_orphan(addr))
     }
 
     /// Returns the addresses that containers of this host have, but at which other hosts would reach nothing or a stranger.
     #[must_use]
     pub fn unusable_addresses(&self) -> BTreeSet<Address> {
         let lost = self.orphans.lost.keys().copied();
-        let mut unusable =
-            BTreeSet::from_iter(lost.filter(|addr| self.owned.owner(*addr).is_none()));
+        let mut unusable: BTreeSet<_> = lost
+            .filter(|addr| self.owned.owner(*addr).is_none())
+            .collect();
+
         if self.is_paused() || self.orphans.exist {
             let owned = self.owned.addresses().map(|(_, cidr)| cidr.addr);
             unusable.extend(owned.filter(|addr| self.is_disconnected(*addr)));
         }
+
         unusable
     }
 
@@ -114,12 +123,14 @@ impl Allocator {
             self.orphans.requests.clear();
             return;
         }
+
         let now = out.now();
         let orphans = self.orphans();
         let addresses: BTreeSet<Address> = orphans.iter().map(|(_, c)| c.addr).collect();
         self.orphans
             .requests
             .retain(|addr, _| addresses.contains(addr));
+
         let mut sent = 0;
         for addr in addresses {
             let previous = self.orphans.requests.get(&addr).copied();
@@ -131,6 +142,7 @@ impl Allocator {
             let Some(owner) = self.ring.owner(addr) else {
                 continue;
             };
+
             let refused_by = previous.and_then(|request| request.refused_by);
             self.orphans.requests.insert(
                 addr,
@@ -152,6 +164,7 @@ impl Allocator {
         if !self.is_orphan(addr) {
             return;
         }
+
         match self.orphans.requests.get_mut(&addr) {
             Some(request) if request.refused_by == Some(owner) => {}
             Some(request) => {
@@ -160,6 +173,7 @@ impl Allocator {
             }
             None => return,
         }
+
         let Some((id, cidr)) = self.owned.addresses().find(|(_, c)| c.addr == addr) else {
             return;
         };
@@ -167,12 +181,14 @@ impl Allocator {
         if self.has_host_keys() && (id == EXPOSE || self.containers.attached.contains(&addr)) {
             return;
         }
+
         let id = id.to_owned();
         self.orphans.requests.remove(&addr);
         warn!(
             %cidr, container = %id, peer = %self.full_name(owner),
             "a container needs another address: another peer now owns and uses it"
         );
+
         self.owned.remove(&id, addr);
         if self.orphans.lost.len() < MAX_LOST {
             let lost = LostAddress {

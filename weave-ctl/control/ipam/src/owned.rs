@@ -51,6 +51,7 @@ impl Owned {
                 owned.changed.insert(number);
                 continue;
             }
+
             owned.by_id.insert(record.id.clone(), number);
             owned
                 .by_addr
@@ -58,6 +59,7 @@ impl Owned {
             owned.next = number.saturating_add(1);
             owned.records.insert(number, record);
         }
+
         owned
     }
 
@@ -105,6 +107,7 @@ impl Owned {
         if self.by_addr.contains_key(&cidr.addr) {
             return;
         }
+
         let key = *self.by_id.entry(id.to_owned()).or_insert(self.next);
         self.next = self.next.max(key.saturating_add(1));
         let record = self.records.entry(key).or_insert_with(|| OwnedRecord {
@@ -112,6 +115,7 @@ impl Owned {
             is_container,
             cidrs: Vec::new(),
         });
+
         record.is_container |= is_container;
         record.cidrs.push(cidr);
         self.by_addr.insert(cidr.addr, key);
@@ -127,6 +131,7 @@ impl Owned {
         else {
             return false;
         };
+
         self.by_addr.remove(&addr);
         if let Some(record) = self.records.get_mut(&key) {
             record.cidrs.retain(|c| c.addr != addr);
@@ -135,6 +140,7 @@ impl Owned {
                 self.by_id.remove(id);
             }
         }
+
         self.changed.insert(key);
         true
     }

@@ -99,6 +99,7 @@ impl Allocator {
             .any(|peer| out.is_known(*peer));
         let takeover_possible = Some(out.now()) < self.ownership.takeover_possible_until;
         let may_be_outdated = self.ownership.loaded || self.lifecycle.is_on_hold;
+
         if may_be_outdated || owner_returned || takeover_possible || self.lifecycle.departed {
             MergePolicy::AcceptNewOwner
         } else {
@@ -109,10 +110,11 @@ impl Allocator {
     /// Returns the ranges that this peer owns in `ring` but not in its current ring.
     fn gained_ranges(&self, ring: &Ring) -> Vec<Range> {
         let us = self.config.name;
-        let ours = ring.ranges().filter(|(_, entry)| entry.peer == us);
-        let new = ours
-            .filter(|(range, _)| !self.ring.is_empty() && self.ring.owner(range.start) != Some(us));
-        new.map(|(range, _)| range).collect()
+        ring.ranges()
+            .filter(|(_, entry)| entry.peer == us)
+            .filter(|(range, _)| !self.ring.is_empty() && self.ring.owner(range.start) != Some(us))
+            .map(|(range, _)| range)
+            .collect()
     }
 
     /// Returns the result of merging another peer's ring into this peer's, without applying it. Fails if the rings
@@ -126,6 +128,7 @@ impl Allocator {
         let us = self.config.name;
         let mut ring = self.ring.clone();
         let changed = ring.merge_with_policy(theirs, in_use, self.merge_policy(out))?;
+
         let given = theirs.entries.iter().filter(|e| changed && e.peer != us);
         let corrected: Vec<&Entry> = given
             .filter(|theirs| {
@@ -136,6 +139,7 @@ impl Allocator {
                 is_correction && was.is_none_or(|e| e.version != next)
             })
             .collect();
+
         let mut corrections = self.ownership.corrections;
         match corrected.first() {
             Some(entry) if !corrections.take(out.now(), CORRECTION_RATE) => {
@@ -160,8 +164,12 @@ impl Allocator {
         super::gossip::broadcast(out);
         let now = out.now();
         self.ownership.corrections.take(now, CORRECTION_RATE);
-        let recently = |logged_at: Now| now.saturating_sub(logged_at) < LOG_INTERVAL;
-        if !self.ownership.logged_at.is_some_and(recently) {
+
+        let is_log_due = self
+            .ownership
+            .logged_at
+            .is_none_or(|at| now.saturating_sub(at) >= LOG_INTERVAL);
+        if is_log_due {
             self.ownership.logged_at = Some(now);
             warn!(
                 peer = %self.full_name(by), count,
@@ -189,12 +197,14 @@ impl Allocator {
         let us = self.config.name;
         let is_gossiped = !self.has_host_keys();
         let ownership = &mut self.ownership;
+
         let returned = ownership
             .unreachable
             .extract_if(.., |peer| out.is_known(*peer));
         if returned.count() > 0 {
             ownership.allow_takeover(now + ACCEPT_AFTER_RETURN);
         }
+
         let owners = self.ring.owners().into_iter();
         let absent = owners.filter(|p| *p != us && !out.is_known(*p));
         let earlier = std::mem::take(&mut ownership.absent);
@@ -204,6 +214,7 @@ impl Allocator {
                 .absent
                 .insert(peer, earlier.get(&peer).copied().unwrap_or(now));
         }
+
         if now >= ownership.recent_until {
             ownership.recent.clear();
         }

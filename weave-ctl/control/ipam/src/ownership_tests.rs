@@ -71,8 +71,10 @@ fn a_peer_that_claims_all_ranges_gets_none() {
                 .into(),
             ..net.allocators[0].ring().clone()
         };
+
         send_ring(&mut net, 0, ring);
         disconnect_liar(&mut net);
+
         for n in 0..2 {
             let owners = net.allocators[n].ring().owners();
             assert_eq!(
@@ -100,9 +102,11 @@ fn rmpeer_recovers_ranges_stolen_with_the_highest_version() {
         }
         net.at(n, |a, out| a.tick(out));
     }
+
     net.out.known.remove(&peer(LIAR));
     assert_ne!(net.remove(0, &peer(LIAR).to_string()), "0");
     disconnect_liar(&mut net);
+
     assert_eq!(
         net.allocators[0].ring().entries,
         net.allocators[1].ring().entries
@@ -121,6 +125,7 @@ fn wrong_ring(net: &Net, rng: &mut SmallRng) -> Ring {
     let mut ring = net.allocators[rng.random_range(0..3)].ring().clone();
     let versions = [0, 1, 2, 100, 1 << 30, 1 << 31, u32::MAX];
     let owners = [0, 1, 2, LIAR, LIAR, LIAR + 1];
+
     for _ in 0..rng.random_range(1..4) {
         let token = ring.range.start + rng.random_range(0..256);
         let peer = peer(owners[rng.random_range(0..owners.len())]);
@@ -146,6 +151,7 @@ fn wrong_ring(net: &Net, rng: &mut SmallRng) -> Ring {
             );
         }
     }
+
     // A free count above the size of its range would make the ring invalid.
     for entry in &mut ring.entries {
         entry.free = 0;
@@ -163,6 +169,7 @@ proptest! {
     fn the_cluster_recovers_from_a_lying_peer(seed: u64, lies in 1..12) {
         let mut rng = SmallRng::seed_from_u64(seed);
         let mut net = net(3);
+
         for _ in 0..lies {
             let ring = wrong_ring(&net, &mut rng);
             send_ring(&mut net, rng.random_range(0..3), ring);
@@ -170,14 +177,17 @@ proptest! {
                 net.gossip();
             }
         }
+
         disconnect_liar(&mut net);
         for gone in [LIAR, LIAR + 1] {
             net.remove(0, &peer(gone).to_string());
         }
         disconnect_liar(&mut net);
+
         let rings: Vec<_> = net.allocators.iter().map(|a| a.ring().entries.clone()).collect();
         prop_assert!(rings[0] == rings[1] && rings[1] == rings[2], "{rings:?}");
         prop_assert!((0..3).all(|n| net.status(n).conflicts.is_empty()));
+
         let mut used: Vec<Cidr> = Vec::new();
         for n in 0..3 {
             let first = net.allocators[n].lookup("first", None);

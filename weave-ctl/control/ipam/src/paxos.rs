@@ -113,6 +113,7 @@ impl Paxos {
             paxos.us.uid = voter.uid;
             paxos.nodes.insert(paxos.us, voter.claims);
         }
+
         paxos
     }
 
@@ -172,6 +173,7 @@ impl Paxos {
             count += 1;
             needed.remove(&vote.name);
         }
+
         self.quorum > 0 && count >= self.quorum && needed.is_empty()
     }
 
@@ -193,6 +195,7 @@ impl Paxos {
                 }
                 continue;
             };
+
             if theirs.promise > ours.promise {
                 ours.promise = theirs.promise;
                 changed = true;
@@ -202,6 +205,7 @@ impl Paxos {
                 changed = true;
             }
         }
+
         changed
     }
 
@@ -213,6 +217,7 @@ impl Paxos {
             proposer: self.us,
         };
         self.nodes.entry(self.us).or_default().promise = Some(proposal);
+
         if self.votes_needed() == 1 {
             self.update_own_claims();
         }
@@ -223,18 +228,22 @@ impl Paxos {
         let Some(promise) = self.nodes.values().filter_map(|c| c.promise).max() else {
             return false;
         };
+
         let mut ours = self.nodes.get(&self.us).cloned().unwrap_or_default();
         let before = ours.clone();
         ours.promise = Some(promise);
+
         if promise.proposer == self.us
             && let Some(value) = self.choose(promise)
         {
             ours.accepted = Some(value);
         }
+
         let accepted = self.nodes.values().filter_map(|c| c.accepted.as_ref());
         if let Some(same) = accepted.into_iter().find(|a| a.proposal == promise) {
             ours.accepted = Some(same.clone());
         }
+
         let changed = ours != before;
         self.nodes.insert(self.us, ours);
         changed
@@ -243,32 +252,42 @@ impl Paxos {
     /// Returns the value to accept once a quorum has promised this peer's proposal: the latest value accepted in that
     /// quorum, or else the list of the reachable voters (of all voters if none is reachable).
     fn choose(&self, promise: Proposal) -> Option<Accepted> {
-        let promised = || {
-            self.nodes
-                .iter()
-                .filter(|(_, c)| c.promise == Some(promise))
-        };
-        if !self.is_quorum(promised().map(|(node, _)| node)) {
+        let promised = self
+            .nodes
+            .iter()
+            .filter(|(_, c)| c.promise == Some(promise));
+        if !self.is_quorum(promised.clone().map(|(node, _)| node)) {
             return None;
         }
-        let latest = promised()
+
+        let latest = promised
             .filter_map(|(_, c)| c.accepted.as_ref())
             .max_by_key(|a| a.proposal);
         let (value, origin) = match latest {
             Some(accepted) => (accepted.value.clone(), accepted.origin),
-            None => {
-                let voters = || self.nodes.keys().map(|node| node.name);
-                let present = |name: &PeerName| self.present.contains(name);
-                let value: Vec<PeerName> = voters().filter(present).collect();
-                let all = value.is_empty();
-                (if all { voters().collect() } else { value }, promise)
-            }
+            None => (self.first_owners(), promise),
         };
+
         Some(Accepted {
             proposal: promise,
             value,
             origin,
         })
+    }
+
+    /// Returns the reachable voters, or all voters if none is reachable.
+    fn first_owners(&self) -> Vec<PeerName> {
+        let voters = self.nodes.keys().map(|node| node.name);
+        let reachable: Vec<PeerName> = voters
+            .clone()
+            .filter(|name| self.present.contains(name))
+            .collect();
+
+        if reachable.is_empty() {
+            voters.collect()
+        } else {
+            reachable
+        }
     }
 
     /// Returns the chosen value, if the vote is decided.
@@ -283,6 +302,7 @@ impl Paxos {
                 votes.push(node);
             }
         }
+
         let mut all = accepted.into_values();
         let decided = all.find(|(_, votes)| self.is_quorum(votes.iter().copied()));
         decided.map(|(accepted, _)| accepted.value.clone())

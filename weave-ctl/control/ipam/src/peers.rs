@@ -35,12 +35,19 @@ impl Allocator {
     /// Looks up in the topology the nicknames of the peers that own addresses. Gossip omits the nicknames of owners
     /// whose ring entries have not changed.
     pub(super) fn learn_owner_nicknames(&mut self, out: &dyn ChannelContext) {
-        let owners = self.ring.owners().into_iter();
-        let named = owners.filter_map(|peer| {
-            let admitted = || Some(self.members()?.get(peer)?.nickname.clone());
-            Some((peer, out.nickname(peer).or_else(admitted)?))
-        });
-        let named = named.filter(|(_, nickname)| !nickname.is_empty()).collect();
+        let named = self
+            .ring
+            .owners()
+            .into_iter()
+            .filter_map(|peer| {
+                let nickname = out
+                    .nickname(peer)
+                    .or_else(|| Some(self.members()?.get(peer)?.nickname.clone()))?;
+                Some((peer, nickname))
+            })
+            .filter(|(_, nickname)| !nickname.is_empty())
+            .collect();
+
         self.learn_nicknames(named);
     }
 

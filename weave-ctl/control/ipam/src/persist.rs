@@ -131,6 +131,7 @@ impl Changes {
         if self.replaces_all {
             *state = None;
         }
+
         if let Some(head) = self.head {
             let state = state.get_or_insert_with(|| Persisted::new(head.clone()));
             state.peer = head.peer;
@@ -138,13 +139,16 @@ impl Changes {
             state.ring.range = head.range;
             state.ring.seeds = head.seeds;
         }
+
         let Some(state) = state else {
             return;
         };
+
         let old = state.ring.entries.drain(..).map(|e| (e.token, Some(e)));
         let mut entries: BTreeMap<Address, Option<Entry>> = old.collect();
         entries.extend(self.entries);
         state.ring.entries = entries.into_values().flatten().collect();
+
         update(&mut state.owned, self.owned);
         update(&mut state.delegations, self.delegations);
         if let Some(voter) = self.voter {
@@ -189,6 +193,7 @@ impl Saved {
         if !(self.replaces_all || seeds_changed || voter_changed || has_records) {
             return None;
         }
+
         let head = head(peer, ring);
         let new_head =
             (self.replaces_all || self.head.as_ref() != Some(&head)).then(|| head.clone());
@@ -200,6 +205,7 @@ impl Saved {
             voter: voter_changed.then(|| voter.clone()),
             delegations,
         };
+
         self.head = Some(head);
         self.entries.clone_from(&ring.entries);
         self.voter = voter;
@@ -236,6 +242,7 @@ fn difference(old: &[Entry], new: &[Entry]) -> BTreeMap<Address, Option<Entry>> 
             changes.insert(entry.token, Some(*entry));
         }
     }
+
     changes.extend(old.map(|gone| (gone.token, None)));
     changes
 }

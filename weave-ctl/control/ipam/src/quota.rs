@@ -19,19 +19,35 @@ pub(super) fn covers(outer: Range, inner: Range) -> bool {
     outer.start <= inner.start && inner.end <= outer.end
 }
 
+/// Returns whether `host` has a quota in a named network, which is the case if the network is large or has other users.
+fn has_quota(entry: &Entry, host: PeerName) -> bool {
+    entry.network.subnet.prefix_len <= MAX_PREFIX_LEN
+        || entry.users.iter().any(|user| user.peer != host)
+}
+
+/// Returns whether the `owned` ranges and a further block are more than a member may have in a subnet.
+fn exceeds_quota(owned: &[Range], block: Range, subnet: Cidr) -> bool {
+    let all = subnet.range();
+    let total: u64 = owned
+        .iter()
+        .chain([&block])
+        .filter(|range| range.overlaps(all))
+        .map(|range| span(range.start.max(all.start), range.end.min(all.end)).size())
+        .map(u64::from)
+        .sum();
+
+    total > subnet.size() / 2 || owned.len() >= MAX_ENTRIES
+}
+
 impl Allocator {
     /// Returns the subnets of which a member owns at most half: the range, the default subnet, the pool and the named networks.
     fn subnets_with_quota(&self, host: PeerName) -> impl Iterator<Item = Cidr> {
         let default = self.source_of(self.config.default_subnet);
         let pool = self.networks.pool();
-        let is_shared = move |entry: &&Entry| {
-            entry.network.subnet.prefix_len <= MAX_PREFIX_LEN
-                || entry.users.iter().any(|user| user.peer != host)
-        };
         let named = self
             .networks
             .disjoint()
-            .filter(is_shared)
+            .filter(move |entry| has_quota(entry, host))
             .map(|entry| entry.network.subnet);
         named
             .chain([default])
@@ -43,20 +59,11 @@ impl Allocator {
     pub(super) fn exceeded_quota(&self, host: PeerName, block: Range) -> Option<Cidr> {
         self.members()?.get(host).filter(|host| host.has_quota())?;
         let owned = self.ring.owned_ranges(host);
-        let is_exceeded = |subnet: &Cidr| {
-            let all = subnet.range();
-            let overlapping = owned
-                .iter()
-                .chain([&block])
-                .filter(|range| range.overlaps(all));
-            let sizes = overlapping
-                .map(|range| span(range.start.max(all.start), range.end.min(all.end)).size());
-            sizes.map(u64::from).sum::<u64>() > subnet.size() / 2 || owned.len() >= MAX_ENTRIES
-        };
+
         let mut concerned = self
             .subnets_with_quota(host)
             .filter(|subnet| subnet.range().overlaps(block));
-        concerned.find(is_exceeded)
+        concerned.find(|subnet| exceeds_quota(&owned, block, *subnet))
     }
 
     /// Returns the subnets in which this host's next allocation fails because of its quota.
@@ -80,18 +87,22 @@ impl Allocator {
         else {
             return true;
         };
+
         let default = self.source_of(self.config.default_subnet);
         let own = self
             .networks
             .disjoint()
             .filter(|entry| host.may_use_network(entry.network.name.as_str()));
-        let granted = Vec::from_iter(host.grants.addresses.iter().copied());
+        let granted: Vec<_> = host.grants.addresses.iter().copied().collect();
         let mut chosen = own.map(|entry| entry.network.subnet).chain(ipv4(&granted));
-        // These are slots for its future networks.
-        let has_slots = |pool: Cidr| range.size() >= 256 && covers(pool.range(), range);
+
+        // A large block in the pool is a slot for one of the host's future networks.
         covers(range, default.range())
             || chosen.any(|subnet| covers(subnet.range(), range))
-            || self.networks.pool().is_some_and(has_slots)
+            || self
+                .networks
+                .pool()
+                .is_some_and(|pool| range.size() >= 256 && covers(pool.range(), range))
     }
 
     /// Returns whether this host would be left without a reserve, now that it has taken a block out of its space. That matters
@@ -104,6 +115,7 @@ impl Allocator {
         {
             return false;
         }
+
         let named = self.networks.disjoint().map(|entry| entry.network.subnet);
         let mut subnets = named.chain([self.source_of(self.config.default_subnet)]);
         let subnet = subnets.find(|subnet| subnet.range().overlaps(block));
@@ -126,6 +138,7 @@ impl Allocator {
         let Some(members) = self.members() else {
             return true;
         };
+
         let mut forbidden = self.networks_out_of_scope(host);
         members.get(host).is_some()
             && !forbidden.any(|network| network.subnet.range().overlaps(block))

@@ -18,6 +18,7 @@ impl Allocator {
     pub fn undo(&mut self, saved: Option<Persisted>) {
         info!("changes cannot be saved: restoring the last saved state");
         self.cancel_removals(|_| true);
+
         let is_on_hold = self.lifecycle.is_on_hold;
         let at_start = Lifecycle {
             is_on_hold,
@@ -41,18 +42,22 @@ impl Allocator {
             },
             ..Self::with_lifecycle(self.config.clone(), saved, at_start)
         };
+
         if let Some(members) = self.delegations.members() {
             undone.use_delegations(Arc::clone(members));
             undone.derive_ring();
         }
         undone.orphans.lost = take(&mut self.orphans.lost);
+
         // The undone changes had released the addresses of these containers, and Docker will not repeat the event.
         // Marking the containers as dead releases the addresses again.
-        let released = undone.owned.records();
-        let released =
-            released.filter(|r| r.is_container && self.owned.addresses_of(&r.id).is_empty());
-        let released = released.map(|r| (r.id.clone(), Now::ZERO));
+        let released = undone
+            .owned
+            .records()
+            .filter(|r| r.is_container && self.owned.addresses_of(&r.id).is_empty())
+            .map(|r| (r.id.clone(), Now::ZERO));
         undone.containers.dead.extend(released);
+
         *self = undone;
     }
 

@@ -88,11 +88,10 @@ impl Removals {
     }
 
     fn forget_old(&mut self, now: Now) {
-        let is_recent = |time: Now, limit: Duration| now.saturating_sub(time) < limit;
         self.others
-            .retain(|other| is_recent(other.received, ANNOUNCEMENT_VALIDITY));
+            .retain(|other| now.saturating_sub(other.received) < ANNOUNCEMENT_VALIDITY);
         self.completed
-            .retain(|(_, time)| is_recent(*time, RECENT_TAKEOVER_PERIOD));
+            .retain(|(_, time)| now.saturating_sub(*time) < RECENT_TAKEOVER_PERIOD);
     }
 }
 
@@ -140,6 +139,7 @@ impl Allocator {
         if !self.may_take_over() {
             return Err(IpamError::NotAdmin);
         }
+
         let us = self.config.name;
         let found = self.find_peer(out, text).filter(|p| *p != us);
         let Some(peer) = found.filter(|p| self.ring.owns(*p)) else {
@@ -148,10 +148,14 @@ impl Allocator {
         if out.is_known(peer) && if_reachable == IfReachable::Refuse {
             return Err(IpamError::StillConnected(self.full_name(peer)));
         }
+
         self.removals.forget_old(out.now());
         let removals = &self.removals;
-        let has_priority = |other: &&Announcement| other.peer == peer && other.by < us;
-        if let Some(other) = removals.others.iter().find(has_priority) {
+        if let Some(other) = removals
+            .others
+            .iter()
+            .find(|other| other.peer == peer && other.by < us)
+        {
             return Err(IpamError::TakenOverBy(
                 self.full_name(peer),
                 self.full_name(other.by),
@@ -160,6 +164,7 @@ impl Allocator {
         if removals.ours.len() >= MAX_REMEMBERED {
             return Err(IpamError::TooManyPending);
         }
+
         Ok(Some(peer))
     }
 
@@ -188,12 +193,14 @@ impl Allocator {
         if peer == us {
             self.accept_takeover(out.now(), by);
         }
+
         let received = out.now();
         let removals = &mut self.removals;
         removals.forget_old(received);
         if removals.others.len() < MAX_REMEMBERED {
             removals.others.push(Announcement { by, peer, received });
         }
+
         let ours = removals.ours.iter().any(|r| r.peer == peer);
         let completed = removals.completed.iter().any(|(p, _)| *p == peer);
         if completed || (ours && us < by) {

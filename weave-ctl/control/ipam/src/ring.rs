@@ -1,4 +1,6 @@
 //! IPAM ring: the replicated table of which peer owns which part of the allocation range (control.md 1.3, 1.4).
+//!
+//! A `Ring` is a list of `Entry` values, each of which assigns the addresses from its token up to the next token. This module has the queries and the local changes. Merging with another peer's ring is in `merge.rs`.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -112,6 +114,7 @@ impl Ring {
         let (Some(first), Some(last)) = (self.entries.first(), self.entries.last()) else {
             return Ok(());
         };
+
         if self.entries.len() > MAX_ENTRIES {
             return Err(RingError::TooManyEntries(self.entries.len()));
         }
@@ -124,6 +127,7 @@ impl Ring {
         if first.token < self.range.start || last.token >= self.range.end {
             return Err(RingError::TokenOutOfRange);
         }
+
         for (index, entry) in self.entries.iter().enumerate() {
             let next = self.next_token(index);
             let distance = self.distance(entry.token, next);
@@ -133,6 +137,7 @@ impl Ring {
                 return Err(RingError::TooMuchFree(token, next, entry.free, distance));
             }
         }
+
         Ok(())
     }
 
@@ -177,6 +182,7 @@ impl Ring {
         let ends = self.entries.first().zip(self.entries.last());
         let wrapped = ends.map(|(first, last)| (span(self.range.start, first.token), last));
         let wrapped = wrapped.filter(|(low, _)| low.start < low.end);
+
         let rest = self.entries.iter().enumerate().map(|(index, entry)| {
             let end = self
                 .entries
@@ -184,6 +190,7 @@ impl Ring {
                 .map_or(self.range.end, |e| e.token);
             (span(entry.token, end), entry)
         });
+
         wrapped.into_iter().chain(rest)
     }
 
@@ -197,6 +204,7 @@ impl Ring {
             .iter()
             .skip(self.entries.partition_point(|e| e.token <= range.start));
         let inner = later.take_while(move |e| e.token < range.end);
+
         let tokens = inner.clone().map(|e| e.token);
         let starts = std::iter::once(range.start).chain(tokens.clone());
         let parts = starts
@@ -210,6 +218,7 @@ impl Ring {
         if self.range == range {
             return Cow::Borrowed(self);
         }
+
         let inside = self
             .entries
             .iter()
@@ -284,16 +293,20 @@ impl Ring {
             if ends_before || entry.free == 0 || entry.peer == self.peer {
                 continue;
             }
+
             let end = next.map_or(range.end, |next| next.token.min(range.end));
             let within = end.saturating_sub(entry.token.max(range.start));
             *free.entry(entry.peer).or_default() += u64::from(entry.free.min(within));
         }
+
         #[expect(
             clippy::cast_precision_loss,
             reason = "a random order needs no precision"
         )]
-        let weigh = |(peer, total): (PeerName, u64)| (total as f64 * rng.random::<f64>(), peer);
-        let mut weighed: Vec<(f64, PeerName)> = free.into_iter().map(weigh).collect();
+        let mut weighed: Vec<(f64, PeerName)> = free
+            .into_iter()
+            .map(|(peer, total)| (total as f64 * rng.random::<f64>(), peer))
+            .collect();
         weighed.sort_by(|a, b| b.0.total_cmp(&a.0));
         weighed.into_iter().map(|(_, peer)| peer).collect()
     }
@@ -313,6 +326,7 @@ impl Ring {
         if !self.is_empty() {
             return;
         }
+
         peers.sort_unstable();
         peers.dedup();
         self.divide_part(self.range, &peers);
@@ -327,6 +341,7 @@ impl Ring {
             self.insert(part.start, first, part.size());
             return;
         }
+
         let middle = part.start + part.size() / 2;
         let (left, right) = peers.split_at(peers.len() / 2);
         self.divide_part(span(part.start, middle), left);
@@ -339,6 +354,7 @@ impl Ring {
         let Some(prev) = self.index_covering(start) else {
             return;
         };
+
         let after_prev = self.next_token(prev);
         let free = self.distance(start, after_prev).min(range.size());
         if let Some(entry) = self.entries.get_mut(prev).filter(|e| e.token == start) {
@@ -351,6 +367,7 @@ impl Ring {
             }
             self.insert(start, to, free);
         }
+
         let inner = self.entries.partition_point(|e| e.token <= start);
         let until = self.entries.partition_point(|e| e.token < end);
         for index in inner..until {
@@ -360,6 +377,7 @@ impl Ring {
                 entry.change(to, entry.free.min(distance));
             }
         }
+
         let rest = if end == self.range.end {
             self.range.start
         } else {
@@ -394,6 +412,7 @@ impl Ring {
             let Some(entry) = self.entries.get(index).filter(|e| e.peer == self.peer) else {
                 continue;
             };
+
             let free = self
                 .parts(entry.token, self.next_token(index))
                 .map(&mut count)
@@ -405,6 +424,7 @@ impl Ring {
                 changed = true;
             }
         }
+
         changed
     }
 }

@@ -39,25 +39,29 @@ fn tokens(ring: &Ring) -> Vec<(String, u64)> {
         .collect()
 }
 
+/// Returns a ring that is divided among `count` seeds, which were given in reverse order and with a duplicate.
+fn divided(count: u64) -> Ring {
+    let allocation_range = "10.32.0.0/12".parse::<Cidr>().unwrap().range();
+    let mut ring = Ring::new(allocation_range, peer(1));
+    ring.divide((1..=count).rev().chain([1]).map(peer).collect());
+
+    assert_eq!(ring.seeds, (1..=count).map(peer).collect::<Vec<_>>());
+    assert!(ring.check().is_ok());
+    ring
+}
+
+fn range_starts(count: u64) -> Vec<String> {
+    tokens(&divided(count))
+        .into_iter()
+        .map(|(start, _)| start)
+        .collect()
+}
+
 #[test]
 fn initial_division() {
-    let allocation_range = "10.32.0.0/12".parse::<Cidr>().unwrap().range();
-    let divided = |n: u64| {
-        let mut ring = Ring::new(allocation_range, peer(1));
-        ring.divide((1..=n).rev().chain([1]).map(peer).collect());
-        assert_eq!(ring.seeds, (1..=n).map(peer).collect::<Vec<_>>());
-        assert!(ring.check().is_ok());
-        ring
-    };
-    let starts = |n| {
-        tokens(&divided(n))
-            .into_iter()
-            .map(|t| t.0)
-            .collect::<Vec<_>>()
-    };
-    assert_eq!(starts(3), ["10.32.0.0", "10.40.0.0", "10.44.0.0"]);
+    assert_eq!(range_starts(3), ["10.32.0.0", "10.40.0.0", "10.44.0.0"]);
     assert_eq!(
-        starts(5),
+        range_starts(5),
         [
             "10.32.0.0",
             "10.36.0.0",
@@ -78,11 +82,12 @@ fn grants() {
     // One address out of the middle (control.md A.7).
     let mut ring = Ring::new("10.2.0.0/16".parse::<Cidr>().unwrap().range(), peer(2));
     ring.divide(vec![peer(1), peer(2)]);
-    let one = Range {
+    let single_address = Range {
         start: ip("10.2.200.1"),
         end: ip("10.2.200.2"),
     };
-    ring.grant(one, peer(1));
+    ring.grant(single_address, peer(1));
+
     let names = tokens(&ring);
     let names: Vec<_> = names.iter().map(|(t, p)| (t.as_str(), *p)).collect();
     assert_eq!(
@@ -150,11 +155,13 @@ fn ownership_wraps_around() {
         [r(0, 10), r(40, 60), r(90, 100)]
     );
     assert_eq!(ring.owned_ranges(peer(2)), [r(10, 40), r(60, 90)]);
+
     let owners: Vec<_> = [0, 10, 39, 40, 95]
         .iter()
         .map(|a| ring.owner(*a).unwrap().as_u64())
         .collect();
     assert_eq!(owners, [1, 2, 2, 1, 1]);
+
     assert_eq!(self::ring(1, &[]).owner(5), None);
     let single = self::ring(1, &[entry(30, 1, 0, 100)]);
     assert_eq!(single.owned_ranges(peer(1)), [r(0, 30), r(30, 100)]);
@@ -215,6 +222,7 @@ fn peers_with_more_space_are_asked_first() {
     assert_eq!(donors(20, 80), [3]);
     assert_eq!(donors(19, 81), [2, 3, 5]);
     assert_eq!(donors(40, 80), [] as [u64; 0]);
+
     let mut first = [0; 6];
     for _ in 0..1000 {
         let order = ring.peers_with_space(Range { start: 0, end: 100 }, &mut rng);
@@ -224,6 +232,7 @@ fn peers_with_more_space_are_asked_first() {
         first[5] > first[2] && first[2] > first[3] && first[3] > 0,
         "{first:?}"
     );
+
     assert_eq!(ring.successor(|p| p.as_u64() > 2), Some(peer(3)));
     assert_eq!(ring.successor(|p| p.as_u64() == 1), None);
 }
@@ -271,6 +280,7 @@ fn merge_errors() {
         assert_eq!(ours, base, "a failed merge must not change the ring");
     };
     let name = |n: u64| peer(n).to_string();
+
     check(
         &[entry(0, 1, 2, 20), entry(20, 3, 0, 0), entry(50, 2, 0, 50)],
         &format!(
@@ -286,6 +296,7 @@ fn merge_errors() {
             name(3)
         ),
     );
+
     // Weave Net refuses a new owner for a range in use, which `refused_by` predicts. Our merge accepts it.
     let theirs = ring(2, &[entry(0, 3, 9, 50), entry(50, 2, 0, 50)]);
     let text = "Received update for IP range I own at 0.0.0.0 v2: incoming message says owner ";
@@ -333,11 +344,13 @@ fn merge_compares_seeds_before_ranges() {
         ours.clone().merge(&theirs, |_| false),
         Err(RingError::DifferentSeeds)
     );
+
     let mut unseeded = ring(1, &[]);
     assert_eq!(
         unseeded.merge(&theirs, |_| false),
         Err(RingError::DifferentRange)
     );
+
     theirs = ring(2, &[entry(0, 2, 0, 100)]);
     theirs.seeds = vec![peer(2)];
     assert_eq!(unseeded.merge(&theirs, |_| false), Ok(true));
@@ -476,6 +489,7 @@ proptest! {
             space.extend(&ring.owned_ranges(ring.peer));
             (ring, space)
         }).collect();
+
         let merge = |peers: &mut [(Ring, Space)], at: usize, from: usize| {
             let theirs = peers[from].0.clone();
             let (ring, space) = &mut peers[at];
@@ -483,6 +497,7 @@ proptest! {
             space.extend(&ring.owned_ranges(ring.peer));
             Ok::<_, RingError>(changed)
         };
+
         for step in steps {
             match step {
                 Step::Merge { at, from } => { merge(&mut peers, at, from)?; }
@@ -511,6 +526,7 @@ proptest! {
                 prop_assert!(claims.count() <= 1, "two owners of {addr}");
             }
         }
+
         for _ in 0..2 {
             for (at, from) in (0..4).flat_map(|at| (0..4).map(move |from| (at, from))) {
                 merge(&mut peers, at, from)?;

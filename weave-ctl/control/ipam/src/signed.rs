@@ -5,7 +5,7 @@
 //! - Where the delegations name an owner, the ring has that owner. Elsewhere it stays as it was, until an admin signs that.
 //! - The ring covers the allocation range until all other unicast addresses have an owner too. No entry crosses the ends of
 //!   the allocation range.
-//! - An admin confirms what members have signed, which ends their chains and settles gifts that contradict each other.
+//! - An admin confirms what members have signed, which ends their chains and settles delegations that contradict each other.
 
 use std::sync::Arc;
 
@@ -79,11 +79,13 @@ impl Allocator {
         let Some(news) = self.delegations.take_news() else {
             return;
         };
+
         for neighbour in news.synchronised {
             self.gossip.initial_sync.mark_synchronised(neighbour);
             self.gossip.has_compared_delegations = true;
             self.end_conflict(neighbour);
         }
+
         for (neighbour, range) in news.foreign {
             self.on_conflict(
                 out,
@@ -92,6 +94,7 @@ impl Allocator {
                 Kind::Range,
             );
         }
+
         if news.is_changed && self.derive_ring() {
             self.prune_nicknames(out);
             self.ring_updated(out);
@@ -134,10 +137,11 @@ impl Allocator {
     pub(super) fn derive_ring(&mut self) -> bool {
         let table = self.delegations.table();
         if table.parts().next().is_none()
-            || self.ring.is_empty() && !table.gaps(self.ring.range).is_empty()
+            || (self.ring.is_empty() && !table.gaps(self.ring.range).is_empty())
         {
             return false;
         }
+
         let [below, inside, above] = self.sections();
         let is_complete = self.unowned().next().is_none();
         let extent = if is_complete {
@@ -145,11 +149,13 @@ impl Allocator {
         } else {
             self.ring.range
         };
+
         let mut sections = vec![below, inside, above];
         sections.retain(|section| section.size() > 0 && covers(extent, *section));
         let signed = sections.iter().flat_map(|section| table.within(*section));
-        let mut all = Vec::from_iter(signed.chain(self.unsigned()));
-        all.sort_by_key(|one| one.range);
+        let mut all: Vec<_> = signed.chain(self.unsigned()).collect();
+        all.sort_by_key(|assignment| assignment.range);
+
         // A member's entries stay apart, as it returns them one by one.
         all.dedup_by(|next, last| {
             let is_same_section = ![inside.start, inside.end].contains(&next.range.start);
@@ -161,28 +167,50 @@ impl Allocator {
             }
             is_joined
         });
-        let entry = |one: &Assignment| {
-            let reported = self.delegations.used_by(one.owner).iter();
-            let used = reported.filter(|(start, _)| one.range.contains(*start));
-            let free = used.fold(one.range.size(), |free, (_, count)| {
-                free.saturating_sub(*count)
-            });
-            Entry {
-                lessor: one.lessor,
-                ..Entry::new(one.range.start, one.owner, one.version as u32, free)
-            }
-        };
-        let entries = Vec::from_iter(all.iter().map(entry));
-        let owners =
-            |entries: &[Entry]| Vec::from_iter(entries.iter().map(|one| (one.token, one.peer)));
-        let is_changed = owners(&entries) != owners(&self.ring.entries);
+
+        let entries: Vec<_> = all
+            .iter()
+            .map(|assignment| self.entry_for(assignment))
+            .collect();
+        let old_owners = self
+            .ring
+            .entries
+            .iter()
+            .map(|entry| (entry.token, entry.peer));
+        let is_changed = entries
+            .iter()
+            .map(|entry| (entry.token, entry.peer))
+            .ne(old_owners);
+
         self.ring.entries = entries;
         self.ring.seeds.clear();
+
         // Saved addresses of external networks are not free.
         if std::mem::replace(&mut self.ring.range, extent) != extent && !self.lifecycle.departed {
             self.rebuild();
         }
         is_changed
+    }
+
+    /// Returns the ring entry for an assignment, with the free count that follows from its owner's reported usage.
+    fn entry_for(&self, assignment: &Assignment) -> Entry {
+        let Assignment {
+            range,
+            owner,
+            version,
+            lessor,
+        } = *assignment;
+        let free = self
+            .delegations
+            .used_by(owner)
+            .iter()
+            .filter(|(start, _)| range.contains(*start))
+            .fold(range.size(), |free, (_, count)| free.saturating_sub(*count));
+
+        Entry {
+            lessor,
+            ..Entry::new(range.start, owner, version as u32, free)
+        }
     }
 
     /// Signs ranges of `from` over to `to`, and sends that host the delegation. Returns whether it counts.
@@ -199,21 +227,23 @@ impl Allocator {
         } else {
             TAKEOVER_VERSION_STEP.into()
         };
+
         let parts = ranges
             .iter()
             .flat_map(|range| self.delegations.table().within(*range));
-        let assignments = parts
+        let assignments: Vec<_> = parts
             .filter(|part| part.owner == from)
             .map(|part| Assignment {
                 range: part.range,
                 owner: to,
                 version: part.version.saturating_add(step),
                 lessor: self.lessor_of(to),
-            });
-        let assignments = Vec::from_iter(assignments);
+            })
+            .collect();
         let Some(line) = self.delegations.delegate(assignments) else {
             return false;
         };
+
         self.derive_ring();
         if to != self.config.name {
             // Best effort: gossip delivers it too.
@@ -225,16 +255,18 @@ impl Allocator {
     /// Returns whether this host signs for addresses that have no delegation. Two admins that both did so could contradict each
     /// other, and one that has not heard from its neighbours may only lack the delegations.
     pub(super) fn is_first_signer(&self, out: &dyn ChannelContext) -> bool {
-        let admins = self
+        let admins: Vec<_> = self
             .members()
             .into_iter()
-            .flat_map(|members| members.roster().admins());
-        let admins = Vec::from_iter(admins.map(|admin| admin.name));
+            .flat_map(|members| members.roster().admins())
+            .map(|admin| admin.name)
+            .collect();
         let first = admins
             .iter()
             .copied()
             .filter(|admin| out.is_known(*admin))
             .min();
+
         first == Some(self.config.name)
             && (admins.len() == 1 || self.gossip.has_compared_delegations)
     }
@@ -260,6 +292,7 @@ impl Allocator {
         else {
             return;
         };
+
         if !self.ring.is_empty() {
             self.confirm_delegations(out);
             self.take_back_out_of_scope(out);
@@ -278,6 +311,7 @@ impl Allocator {
         {
             return;
         }
+
         let mut taken = Vec::new();
         for network in self.networks.disjoint().map(|entry| &entry.network) {
             for (range, entry) in self.ring.within(network.subnet.range()) {
@@ -287,6 +321,7 @@ impl Allocator {
                 }
             }
         }
+
         for (range, owner) in &taken {
             self.delegate(out, &[*range], *owner, self.config.name);
         }
@@ -300,6 +335,7 @@ impl Allocator {
         if self.lifecycle.read_only || self.lifecycle.departed || !self.is_synchronised(out) {
             return;
         }
+
         let own_key = self
             .members()
             .map(|members| members.credentials().key.public());
@@ -314,6 +350,7 @@ impl Allocator {
                     .filter(|part| !part.is_confirmed);
                 unconfirmed.map(|part| part.assignment).collect()
             };
+
         if self.is_first_signer(out) {
             assignments.extend(self.unsigned());
             assignments.extend(self.unowned().map(|range| Assignment {
@@ -323,6 +360,7 @@ impl Allocator {
                 lessor: None,
             }));
         }
+
         if !assignments.is_empty() {
             self.delegations.delegate(assignments);
             self.derive_ring();
@@ -331,27 +369,39 @@ impl Allocator {
 
     /// Returns all assignments, with this host's adjacent ones joined.
     fn checkpoint(&self) -> Vec<Assignment> {
-        let mut all = Vec::from_iter(self.delegations.table().parts().map(|part| part.assignment));
+        let mut all: Vec<_> = self
+            .delegations
+            .table()
+            .parts()
+            .map(|part| part.assignment)
+            .collect();
+
         // Addresses that have never changed hands keep version 0. If this host runs from an old backup, a higher one would undo
         // the delegations that it has forgotten.
-        let may_join = |one: &Assignment| one.owner == self.config.name && one.version > 0;
         all.dedup_by(|next, last| {
-            let is_joined = may_join(last) && may_join(next) && last.range.end == next.range.start;
+            let is_ours = last.owner == self.config.name && next.owner == self.config.name;
+            let has_changed_hands = last.version > 0 && next.version > 0;
+            let is_joined = is_ours && has_changed_hands && last.range.end == next.range.start;
             if is_joined {
                 last.range.end = next.range.end;
                 last.version = last.version.max(next.version);
             }
             is_joined
         });
+
         all
     }
 
     /// Tells the other hosts how many of this one's addresses are in use.
     pub(super) fn report_usage(&mut self, out: &dyn ChannelContext) {
         if self.has_host_keys() && !self.lifecycle.departed {
-            let ranges = self.ring.owned_ranges(self.config.name).into_iter();
-            let used = ranges.map(|range| (range.start, self.space.count_used(range)));
-            let used = used.filter(|(_, count)| *count > 0).collect();
+            let used = self
+                .ring
+                .owned_ranges(self.config.name)
+                .into_iter()
+                .map(|range| (range.start, self.space.count_used(range)))
+                .filter(|(_, count)| *count > 0)
+                .collect();
             self.delegations
                 .report_usage(self.config.name, out.unix_now(), used);
         }

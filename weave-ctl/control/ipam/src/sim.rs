@@ -1,4 +1,6 @@
 //! Simulation of many peers' IP address allocators on an unreliable network, with crashes between any two steps.
+//!
+//! Each peer has an allocator and a simulated disk. The simulation delivers, drops and duplicates their messages at random, and checks that no address is given to two containers and that all rings become equal.
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, clippy::panic)]
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -17,7 +19,6 @@ use super::allocator::{Allocator, Changes, Config, Persisted};
 use super::blocks::Needs;
 use super::mode::InitMode;
 use super::operations::{ClaimOptions, IpamError, Reply, RequestId};
-use super::ring::Entry;
 use super::takeover_channel::TakeoverMessage;
 use crate::OwnerKind;
 
@@ -183,6 +184,7 @@ impl World {
         } else {
             count
         };
+
         let nodes = (0..count).map(|index| {
             let mode = match init_kind {
                 InitKind::Seeds => InitMode::Seed(seeds.clone()),
@@ -210,6 +212,7 @@ impl World {
             }
         });
         let nodes = nodes.collect();
+
         let mut world = Self {
             seed,
             rng,
@@ -224,6 +227,7 @@ impl World {
             split: 0.3,
             replies_received: 0,
         };
+
         for n in 0..count {
             world.start(n);
         }
@@ -236,6 +240,7 @@ impl World {
         if node.state != NodeState::Down {
             return;
         }
+
         let config = Config {
             uid,
             ..node.config.clone()
@@ -244,6 +249,7 @@ impl World {
         let disk = serde_json::to_vec(&node.disk).unwrap();
         let persisted: Option<Persisted> = serde_json::from_slice(&disk).unwrap();
         assert_eq!(persisted, node.disk);
+
         node.allocator = Some(Allocator::new(config, persisted));
         node.state = NodeState::Up;
         self.step(n, |_, _| Ok(()));
@@ -292,6 +298,7 @@ impl World {
         let Some(allocator) = self.nodes[n].allocator.as_mut() else {
             return;
         };
+
         if let Err(why) = run(allocator, &mut out) {
             panic!("seed {seed}: {n} rejects: {why}");
         }
@@ -302,9 +309,11 @@ impl World {
             allocator.orphans().is_empty(),
             "seed {seed}: {n} lost addresses"
         );
+
         let messages = allocator.take_takeover_messages();
         let changes = allocator.take_changes();
         let replies = allocator.take_replies();
+
         if self.chaos && self.rng.random_bool(self.crash) {
             return self.stop(n, NodeState::Down);
         }
@@ -316,9 +325,11 @@ impl World {
         if self.chaos && self.rng.random_bool(self.crash) {
             return self.stop(n, NodeState::Down);
         }
+
         for (request, reply) in replies {
             self.on_reply(n, request, reply);
         }
+
         for (to, message) in messages {
             let others = self.reachable(n).into_iter().filter(|o| *o != n);
             let to: Vec<usize> = match to {
@@ -334,6 +345,7 @@ impl World {
                 });
             }
         }
+
         for sent in out.sent {
             match sent {
                 Sent::Unicast(to, payload) => {
@@ -363,6 +375,7 @@ impl World {
         else {
             return false;
         };
+
         if allocator.is_read_only() {
             unsaved.push(changes);
         } else if full {
@@ -394,6 +407,7 @@ impl World {
         let Some(allocator) = self.nodes[n].allocator.as_mut() else {
             return;
         };
+
         let data = allocator.full_state(&mut FakeContext::default()).unwrap();
         let payload = allocator.encode(UNIX, &data);
         for to in others {
@@ -413,6 +427,7 @@ impl World {
         if self.chaos && self.rng.random_bool(0.1) {
             self.in_flight.push(in_flight.clone());
         }
+
         self.in_flight.push(in_flight);
         if self.chaos && self.in_flight.len() > 300 {
             let lost = self.rng.random_range(0..self.in_flight.len());
@@ -432,10 +447,12 @@ impl World {
             kind,
             payload,
         } = in_flight;
+
         let apart = self.nodes[from].group != self.nodes[to].group;
         if apart {
             return;
         }
+
         self.step(to, |allocator, out| match kind {
             Kind::Unicast => allocator.on_unicast(out, peer(from), &payload),
             Kind::Broadcast => allocator
@@ -452,6 +469,7 @@ impl World {
     fn on_reply(&mut self, n: usize, request: RequestId, reply: Reply) {
         let kind = self.nodes[n].requests.remove(&request).unwrap();
         self.replies_received += 1;
+
         let (id, addr) = match (kind, reply) {
             (Request::Allocate(id), Reply::Allocated(cidr)) => (id, cidr.addr),
             (Request::Claim(id, addr), Reply::Done) => (id, addr),
@@ -459,6 +477,7 @@ impl World {
             | (_, Reply::Cancelled | Reply::Failed(IpamError::NotSaved)) => return,
             other => panic!("seed {}: {other:?}", self.seed),
         };
+
         let user = (n, id);
         let first = self.users.entry(addr).or_insert_with(|| user.clone());
         assert_eq!(
@@ -468,17 +487,24 @@ impl World {
         );
     }
 
+    fn saved_addresses(&self, n: usize) -> BTreeSet<Address> {
+        self.nodes[n]
+            .disk
+            .iter()
+            .flat_map(|disk| disk.owned.values())
+            .flat_map(|record| record.cidrs.iter().map(|cidr| cidr.addr))
+            .collect()
+    }
+
     /// Checks that no two peers have saved the same address as in use.
     fn check_disks(&self, changed: usize) {
-        let addresses = |n: usize| -> BTreeSet<Address> {
-            let records = self.nodes[n].disk.iter().flat_map(|d| d.owned.values());
-            records
-                .flat_map(|r| r.cidrs.iter().map(|c| c.addr))
-                .collect()
-        };
-        let here = addresses(changed);
+        let here = self.saved_addresses(changed);
         for other in (0..self.nodes.len()).filter(|o| *o != changed) {
-            let both: Vec<_> = addresses(other).intersection(&here).copied().collect();
+            let both: Vec<_> = self
+                .saved_addresses(other)
+                .intersection(&here)
+                .copied()
+                .collect();
             assert!(
                 both.is_empty(),
                 "seed {}: {changed} and {other} both use {both:x?}",
@@ -498,6 +524,7 @@ impl World {
         let request = self.next_request;
         let allocation_range = self.allocation_range;
         self.nodes[n].requests.insert(request, kind.clone());
+
         self.step(n, |allocator, out| {
             match kind {
                 Request::Allocate(id) => {
@@ -536,6 +563,7 @@ impl World {
         self.now += Duration::from_millis(self.rng.random_range(0..500));
         let n = self.rng.random_range(0..self.nodes.len());
         let id = format!("c{n}.{}", self.rng.random_range(0..12));
+
         match self.rng.random_range(0..100) {
             0..6 => self.request(n, Request::Allocate(id)),
             6..8 => {
@@ -575,6 +603,7 @@ impl World {
             self.nodes[n].group = 0;
             self.start(n);
         }
+
         let mut deliveries = 0;
         for _ in 0..30 {
             self.now += Duration::from_secs(5);
@@ -582,6 +611,7 @@ impl World {
                 self.tick(n);
                 self.send_state(n, Kind::Gossip);
             }
+
             while !self.in_flight.is_empty() {
                 self.deliver(0);
                 deliveries += 1;
@@ -591,10 +621,12 @@ impl World {
                     self.seed
                 );
             }
+
             if self.has_converged() {
                 return;
             }
         }
+
         for n in self.up() {
             let allocator = self.nodes[n].allocator.as_ref().unwrap();
             println!(
@@ -612,8 +644,8 @@ impl World {
             .into_iter()
             .map(|n| &self.nodes[n].allocator.as_ref().unwrap().ring().entries);
         let first = rings.next().unwrap();
-        let same = |other: &Vec<Entry>| other == first;
-        rings.all(same) && self.nodes.iter().all(|n| n.requests.is_empty())
+        rings.all(|entries| entries == first)
+            && self.nodes.iter().all(|node| node.requests.is_empty())
     }
 
     /// Releases addresses until all pending requests, and one more for each peer, can be served.
@@ -626,6 +658,7 @@ impl World {
                 (n, records.map(|r| r.id.clone()).collect())
             })
             .collect();
+
         let total: usize = disks.values().map(Vec::len).sum();
         let excess = total.saturating_sub(limit.saturating_sub(5 * self.nodes.len()));
         let victims = disks
@@ -647,6 +680,7 @@ impl World {
         {
             return;
         }
+
         let victim = up[self.rng.random_range(0..up.len())];
         if self.rng.random_bool(0.5) {
             // Handover whose messages may be lost.
@@ -661,14 +695,17 @@ impl World {
                 self.deliver(0);
             }
         }
+
         self.stop(victim, NodeState::Removed);
         self.converge("before the takeover");
+
         let successor = self.up()[0];
         self.step(successor, |allocator, out| {
             allocator.take_over(out, peer(victim));
             Ok(())
         });
         self.converge("after the takeover");
+
         for n in self.up() {
             let ring = self.nodes[n].allocator.as_ref().unwrap().ring();
             assert!(!ring.owns(peer(victim)), "seed {}", self.seed);
@@ -683,6 +720,7 @@ fn run(seed: u64) -> usize {
         for _ in 0..700 {
             world.random_event();
         }
+
         world.chaos = false;
         for n in 0..world.nodes.len() {
             world.start(n);
@@ -690,6 +728,7 @@ fn run(seed: u64) -> usize {
         world.make_room();
         world.converge(&format!("round {round}"));
         world.remove_one_peer();
+
         // Each peer can allocate an address.
         for n in world.up() {
             world.request(n, Request::Allocate(format!("last{round}")));
@@ -744,6 +783,7 @@ fn exhausted_space_causes_no_message_storm() {
             world.request_without_limit(n, Request::Allocate(format!("c{n}.{index}")));
         }
     }
+
     let mut deliveries = 0;
     for _ in 0..40 {
         deliveries = 0;
@@ -758,6 +798,7 @@ fn exhausted_space_causes_no_message_storm() {
             assert!(deliveries < 20_000, "a storm of messages");
         }
     }
+
     assert_eq!(world.users.len() as u64, world.allocation_range.size() - 2);
     let nodes = world.nodes.len();
     assert!(

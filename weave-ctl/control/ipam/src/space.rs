@@ -1,4 +1,6 @@
 //! Address space of this peer: free and used addresses (control.md 1.5).
+//!
+//! `Space` keeps both as sets of ranges. It allocates the lowest free address, and picks CIDR-aligned blocks to donate to other peers.
 
 use std::collections::BTreeMap;
 
@@ -25,6 +27,7 @@ impl RangeSet {
         if start >= end {
             return;
         }
+
         // Merge with each range that touches the new one.
         while let Some((&s, &e)) = self.ranges.range(..=end).next_back() {
             if e < start {
@@ -34,6 +37,7 @@ impl RangeSet {
             end = end.max(e);
             self.ranges.remove(&s);
         }
+
         self.ranges.insert(start, end);
     }
 
@@ -44,6 +48,7 @@ impl RangeSet {
             let Some((&s, &e)) = self.ranges.range(..=part.start).next_back() else {
                 continue;
             };
+
             self.ranges.remove(&s);
             if s < part.start {
                 self.ranges.insert(s, part.start);
@@ -173,10 +178,12 @@ impl Space {
                 best = Some(block);
             }
         }
+
         let mut chosen = best?;
         if chosen.size() > free / 2 {
             chosen.start += chosen.size() / 2;
         }
+
         self.remove(chosen);
         Some(chosen)
     }
@@ -184,7 +191,7 @@ impl Space {
     /// Like [`Self::donate`], for a peer that asks for `count` addresses. The block is the highest CIDR-aligned one of that
     /// size. It is smaller if there is none, or it would take more than half of the free addresses.
     pub(crate) fn donate_block(&mut self, range: Range, count: u32) -> Option<Range> {
-        let chunks = Vec::from_iter(self.free.overlapping(range));
+        let chunks: Vec<_> = self.free.overlapping(range).collect();
         let largest = count.min(self.free.count(range) / 2).max(1).ilog2();
         let mut sizes = (0..=largest).rev().map(|log| 1 << log);
         let chosen = sizes.find_map(|size: u32| {
@@ -196,6 +203,7 @@ impl Space {
                 Some(span(start, end))
             })
         })?;
+
         self.remove(chosen);
         Some(chosen)
     }
@@ -212,12 +220,14 @@ impl Space {
         self.counts = Counts::default();
         for &range in owned {
             self.all.insert(range);
+
             let known = self
                 .used
                 .overlapping(range)
                 .chain(self.free.overlapping(range));
             let mut known: Vec<Range> = known.collect();
             known.sort_unstable();
+
             let mut next = range.start;
             for part in known {
                 self.free.insert(span(next, part.start));
@@ -284,23 +294,26 @@ pub(super) fn single(addr: Address) -> Range {
 
 /// Returns the largest CIDR-aligned block of a non-empty range (control.md 1.5, last paragraph but one).
 fn largest_aligned(range: Range) -> Range {
-    let a = range.start;
-    let n = range.size();
-    let s = 1 << n.max(1).ilog2();
-    let r = a % s;
-    let block = |start: Address, size: u32| span(start, start + size);
-    if r == 0 {
-        return block(a, s);
+    let size = 1 << range.size().max(1).ilog2();
+    let offset = range.start % size;
+    if offset == 0 {
+        return block(range.start, size);
     }
-    if s - r <= n - s {
-        return block(a + (s - r), s);
+    if size - offset <= range.size() - size {
+        return block(range.start + (size - offset), size);
     }
-    let h = s / 2;
-    if h >= r {
-        block(a + (h - r), h)
+
+    // No aligned block of the full size fits, so take one of half the size.
+    let half = size / 2;
+    if half >= offset {
+        block(range.start + (half - offset), half)
     } else {
-        block(a + (s - r), h)
+        block(range.start + (size - offset), half)
     }
+}
+
+fn block(start: Address, size: u32) -> Range {
+    span(start, start + size)
 }
 
 #[cfg(test)]

@@ -10,6 +10,12 @@ use super::allocator::Allocator;
 use super::paxos::Paxos;
 use super::space::span;
 
+/// Returns the addresses that two ranges have in common, which may be none.
+fn intersection(a: Range, b: Range) -> Range {
+    let start = a.start.max(b.start);
+    span(start, a.end.min(b.end).max(start))
+}
+
 impl Allocator {
     /// Returns the nickname from gossip, else from the topology.
     fn nickname(&self, out: &dyn ChannelContext, peer: PeerName) -> String {
@@ -22,23 +28,20 @@ impl Allocator {
     /// possible are assumed to lie in the subnet.
     fn default_subnet_free(&self, out: &dyn ChannelContext) -> Option<u64> {
         let subnet = self.config.default_subnet;
-        let part = |range: Range, of: Range| {
-            let start = range.start.max(of.start);
-            span(start, range.end.min(of.end).max(start))
-        };
         let within = self
             .ring
             .ranges()
             .filter(|(_, entry)| out.is_known(entry.peer));
         let free = within.map(|(range, entry)| {
             // The first and the last address of the subnet are never allocated.
-            let usable = part(range, subnet.host_range());
+            let usable = intersection(range, subnet.host_range());
             if entry.peer == self.config.name {
                 return u64::from(self.space.count_free(usable));
             }
-            let never = part(range, subnet.range()).size() - usable.size();
+            let never = intersection(range, subnet.range()).size() - usable.size();
             entry.free.saturating_sub(never).min(usable.size()).into()
         });
+
         (!self.ring.is_empty()).then(|| free.sum())
     }
 
@@ -58,6 +61,7 @@ impl Allocator {
                 free: Some(entry.free.into()),
                 unreachable_seconds: self.absent_for(out.now(), entry.peer).map(|d| d.as_secs()),
             });
+
         let claims = self.pending.claims.iter();
         let claims = claims.map(|claim| weave_api_types::PendingClaim {
             ident: claim.id.clone(),
@@ -66,15 +70,16 @@ impl Allocator {
                 prefix_len: claim.cidr.prefix_len,
             },
         });
+
         let allocates = self.pending.allocates.iter();
         let paxos = self.bootstrap.paxos.as_ref();
-        let waited = |since| out.now().saturating_sub(since).as_secs();
         let clocks = self.peers.clock_offsets.iter();
         let clock_skew = clocks.map(|(&peer, &seconds)| weave_api_types::ClockSkew {
             peer: peer.to_string(),
             nickname: self.peers.nickname(peer),
             seconds,
         });
+
         weave_api_types::Ipam {
             paxos: self.bootstrap.ring_needed.then(|| weave_api_types::Paxos {
                 elector: paxos.is_some(),
@@ -96,7 +101,11 @@ impl Allocator {
             pending_allocates: allocates
                 .map(|a| format!("{} {}", a.id, a.subnet))
                 .collect(),
-            pending_seconds: self.pending.allocates_since.map(waited).filter(|s| *s > 0),
+            pending_seconds: self
+                .pending
+                .allocates_since
+                .map(|since| out.now().saturating_sub(since).as_secs())
+                .filter(|s| *s > 0),
             unconfirmed_heir: self.lifecycle.heir.map(|heir| self.full_name(heir)),
             can_create_ring: self.can_create_ring(out),
             withheld: self.is_paused(),

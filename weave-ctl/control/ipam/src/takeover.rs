@@ -23,6 +23,7 @@ impl Allocator {
         if ranges.is_empty() {
             return ranges;
         }
+
         if !self.has_host_keys() {
             self.ring.transfer(from, to);
             broadcast(out);
@@ -41,10 +42,12 @@ impl Allocator {
         if moved.is_empty() {
             return 0;
         }
+
         self.ownership.add_recent(out.now(), moved);
         self.ring_updated(out);
         let gained = self.space.count_free(range).saturating_sub(before);
         info!(%peer, count = gained, "took over addresses");
+
         self.prune_nicknames(out);
         self.finish();
         gained
@@ -55,10 +58,12 @@ impl Allocator {
     pub(super) fn find_peer(&mut self, out: &dyn ChannelContext, text: &str) -> Option<PeerName> {
         self.learn_owner_nicknames(out);
         let owners = self.ring.owners();
-        // Any host can take the name of an owner for its nickname.
+
+        // Match names first, because any host could choose an owner's name as its nickname.
         if let Some(owner) = text.parse().ok().filter(|peer| owners.contains(peer)) {
             return Some(owner);
         }
+
         let all = self.peers.nicknames.iter();
         let named = all.filter_map(|(name, nickname)| (nickname == text).then_some(*name));
         named
@@ -79,10 +84,12 @@ impl Allocator {
         self.lifecycle.departed = true;
         let peer = self.config.name;
         self.outbox.announce(TakeoverMessage::Left { peer });
+
         self.space.clear();
         let successor = self.successor(out);
         let heir = if self.has_ring() { successor } else { None };
         self.hand_over(out);
+
         // The protocol has no acknowledgement, but every peer answers a request for space, once it has
         // saved what came before.
         self.lifecycle.heir = None;
@@ -93,6 +100,7 @@ impl Allocator {
                 self.lifecycle.heir = Some(heir);
             }
         }
+
         self.finish();
     }
 
@@ -105,6 +113,7 @@ impl Allocator {
         if self.transfer(out, us, successor).is_empty() {
             return;
         }
+
         // Addresses inside the allocation range now belong to the successor.
         for (id, cidr) in self.addresses_in_range() {
             self.owned.remove(&id, cidr.addr);
@@ -117,24 +126,32 @@ impl Allocator {
         if self.is_ephemeral() {
             return self.lessor();
         }
-        let is_permanent = |p: PeerName| {
-            self.members()
-                .is_none_or(|members| members.get(p).is_some_and(|host| host.lease.is_none()))
-        };
-        let named = || {
-            self.peers
-                .nicknames
-                .keys()
-                .copied()
-                .filter(|p| *p != us && is_permanent(*p))
-        };
-        let admin = self.reachable_admin(out);
-        let known = admin.or_else(|| self.ring.successor(|p| out.is_known(p) && is_permanent(p)));
-        let newcomer = || named().find(|p| out.is_known(*p) && !self.ring.owns(*p));
-        let any = || self.ring.successor(is_permanent);
-        known
-            .or_else(newcomer)
-            .or_else(any)
-            .or_else(|| named().next())
+
+        let named = self
+            .peers
+            .nicknames
+            .keys()
+            .copied()
+            .filter(|p| *p != us && self.is_permanent(*p));
+
+        // Prefer reachable peers: an admin, then an owner, then a newcomer.
+        self.reachable_admin(out)
+            .or_else(|| {
+                self.ring
+                    .successor(|p| out.is_known(p) && self.is_permanent(p))
+            })
+            .or_else(|| {
+                named
+                    .clone()
+                    .find(|p| out.is_known(*p) && !self.ring.owns(*p))
+            })
+            .or_else(|| self.ring.successor(|p| self.is_permanent(p)))
+            .or_else(|| named.clone().next())
+    }
+
+    /// Returns whether a peer is a member without a lease. Without host keys, every peer is permanent.
+    fn is_permanent(&self, peer: PeerName) -> bool {
+        self.members()
+            .is_none_or(|members| members.get(peer).is_some_and(|host| host.lease.is_none()))
     }
 }

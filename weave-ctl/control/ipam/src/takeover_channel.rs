@@ -71,6 +71,7 @@ impl TakeoverMessage {
         let mut messages: Vec<Self> = lines
             .filter_map(|line| serde_json::from_slice(line).ok())
             .collect();
+
         for message in &mut messages {
             if let Self::InUse { addresses } = message {
                 for (_, id) in addresses {
@@ -81,6 +82,7 @@ impl TakeoverMessage {
                 }
             }
         }
+
         messages
     }
 }
@@ -102,6 +104,7 @@ impl TakeoverChannel {
         if out.locked_keys().is_some_and(|keys| !keys.is_admin(from)) {
             messages.retain(|message| message.is_about(from));
         }
+
         let any = !messages.is_empty();
         let room = MAX_QUEUED.saturating_sub(self.received.len());
         self.received.extend(
@@ -110,6 +113,7 @@ impl TakeoverChannel {
                 .take(room)
                 .map(|message| (from, message)),
         );
+
         any
     }
 }

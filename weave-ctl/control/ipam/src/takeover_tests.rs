@@ -60,10 +60,12 @@ fn a_connected_peer_is_not_removed() {
         answer.contains("weave status peers") && answer.contains("--force"),
         "{answer}"
     );
+
     net.at(0, |a, out| {
         a.remove_peer(out, 8, "host2", IfReachable::Force)
     });
     assert_eq!(net.answer(0), None, "other peers can object");
+
     net.out.now += Duration::from_secs(1);
     net.at(0, |a, out| a.on_deadline(out));
     assert_eq!(net.answer(0).unwrap(), "128");
@@ -78,11 +80,13 @@ fn concurrent_removals_of_one_peer_are_refused() {
             a.remove_peer(out, 8, "host3", IfReachable::Refuse)
         });
     }
+
     deliver_takeover_messages(&mut net);
     net.out.now += Duration::from_secs(1);
     for n in [0, 1] {
         net.at(n, |a, out| a.on_deadline(out));
     }
+
     assert_eq!(net.answer(0).unwrap(), "64");
     let refused = net.answer(1).unwrap();
     assert!(
@@ -101,11 +105,13 @@ fn a_recent_takeover_is_not_repeated() {
     let before = net.allocators[1].ring().clone();
     net.remove(0, "host3");
     net.allocators[1].ring = before;
+
     net.at(1, |a, out| {
         a.remove_peer(out, 8, &peer(2).to_string(), IfReachable::Refuse)
     });
     deliver_takeover_messages(&mut net);
     assert!(net.answer(1).unwrap().contains("has just done so"));
+
     // A cancelled request leaves no timer.
     net.out.now += Duration::from_secs(61);
     net.at(1, |a, out| {
@@ -127,6 +133,7 @@ fn only_valid_takeover_messages_are_forwarded() {
             .unwrap()
             .is_some()
     );
+
     for bad in [&b""[..], b"{}", b"\xff\n", &vec![b'\n'; 1 << 20]] {
         assert!(
             channel
@@ -137,6 +144,7 @@ fn only_valid_takeover_messages_are_forwarded() {
         channel.on_unicast(&mut out, peer(1), bad).unwrap();
     }
     assert_eq!(channel.take_received(), [(peer(1), message.clone())]);
+
     // Two queued messages for the same neighbour are combined.
     let data = |message: &TakeoverMessage| -> GossipData { std::sync::Arc::new(message.encode()) };
     let both = channel.merge(
@@ -146,6 +154,7 @@ fn only_valid_takeover_messages_are_forwarded() {
     let payload = channel.encode(0, &both);
     channel.on_unicast(&mut out, peer(1), &payload).unwrap();
     assert_eq!(channel.take_received().len(), 2);
+
     for _ in 0..10_000 {
         channel.on_unicast(&mut out, peer(1), &bytes).unwrap();
     }

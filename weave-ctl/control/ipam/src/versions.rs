@@ -114,7 +114,9 @@ impl Reconcile for Allocator {
     fn records(&mut self, wanted: &mut Versions, _: usize) -> Vec<u8> {
         let wanted = std::mem::take(wanted);
         let entries = self.gossiped_entries().iter().copied();
-        let entries = Vec::from_iter(entries.filter(|e| wanted.contains_key(&e.token.into())));
+        let entries: Vec<_> = entries
+            .filter(|e| wanted.contains_key(&e.token.into()))
+            .collect();
         encode(&entries, &self.peers.nicknames)
     }
 
@@ -127,6 +129,7 @@ impl Reconcile for Allocator {
         if self.has_host_keys() {
             return Some(BTreeSet::new());
         }
+
         let (entries, nicknames) = match decode(payload) {
             Ok(decoded) => decoded,
             Err(error) => {
@@ -134,6 +137,7 @@ impl Reconcile for Allocator {
                 return Some(BTreeSet::new());
             }
         };
+
         let theirs = Ring {
             range: self.ring.range,
             peer: from,
@@ -144,17 +148,20 @@ impl Reconcile for Allocator {
         if self.try_merge(out, &theirs).is_err() {
             return None;
         }
+
         let before = self.versions();
         self.learn_nicknames(nicknames);
         self.on_ring(out, &theirs);
         self.gossip.initial_sync.mark_synchronised(from);
         self.finish();
+
         let changed = changed_keys(&before, &self.versions());
         for key in &changed {
             if let Some(version) = self.record_version(*key) {
                 self.gossip.announced.0.insert(*key, version);
             }
         }
+
         Some(changed)
     }
 
@@ -173,12 +180,14 @@ impl Reconcile for Allocator {
 fn encode(entries: &[Entry], nicknames: &BTreeMap<PeerName, String>) -> Vec<u8> {
     let owners: BTreeSet<PeerName> = entries.iter().map(|e| e.peer).collect();
     let owners: Vec<PeerName> = owners.into_iter().collect();
+
     let mut out = Writer::default();
     out.uint(owners.len() as u64);
     for owner in &owners {
         out.0.extend(owner.to_bytes());
         out.bytes(nicknames.get(owner).map_or("", String::as_str).as_bytes());
     }
+
     out.uint(entries.len() as u64);
     for entry in entries {
         out.0.extend(entry.token.to_be_bytes());
@@ -186,16 +195,22 @@ fn encode(entries: &[Entry], nicknames: &BTreeMap<PeerName, String>) -> Vec<u8> 
         out.uint(entry.version.into());
         out.uint(entry.free.into());
     }
+
     out.0
 }
 
 /// Entries, and the nicknames of their owners.
 type Decoded = (Vec<Entry>, BTreeMap<PeerName, String>);
 
+fn read_u32(input: &mut Reader<'_>) -> Result<u32, WireError> {
+    u32::try_from(input.uint()?).map_err(|_| WireError::OutOfRange("number"))
+}
+
 fn decode(payload: &[u8]) -> Result<Decoded, WireError> {
     let mut input = Reader(payload);
     let mut owners = Vec::new();
     let mut nicknames = BTreeMap::new();
+
     for _ in 0..input.count(MIN_ITEM_SIZE)? {
         let name = PeerName::from_bytes(input.take(6)?).ok_or(WireError::OutOfRange("owner"))?;
         let nickname = printable(input.bytes()?);
@@ -204,25 +219,27 @@ fn decode(payload: &[u8]) -> Result<Decoded, WireError> {
             nicknames.insert(name, nickname.into_owned());
         }
     }
+
     let count = input.count(MIN_ITEM_SIZE)?;
     if count > MAX_ENTRIES {
         return Err(WireError::OutOfRange("number of entries"));
     }
+
     let mut entries = Vec::with_capacity(count);
     for _ in 0..count {
         let token = u32::from_be_bytes(input.array()?);
         let owner = usize::try_from(input.uint()?)
             .ok()
             .and_then(|n| owners.get(n));
-        let uint = |value: u64| u32::try_from(value).map_err(|_| WireError::OutOfRange("number"));
         entries.push(Entry {
             token,
             peer: *owner.ok_or(WireError::OutOfRange("owner"))?,
-            version: uint(input.uint()?)?,
-            free: uint(input.uint()?)?,
+            version: read_u32(&mut input)?,
+            free: read_u32(&mut input)?,
             lessor: None,
         });
     }
+
     input.end()?;
     Ok((entries, nicknames))
 }

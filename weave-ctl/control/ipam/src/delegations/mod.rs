@@ -147,6 +147,7 @@ impl Delegations {
             news: None,
             has_refused: false,
         };
+
         for (arrival, line) in saved {
             if let Some(by) = Purpose::Addresses.signer(&line)
                 && let Ok(AddressRecord {
@@ -165,6 +166,7 @@ impl Delegations {
                 delegations.records.insert(key_of(digest), stored);
             }
         }
+
         delegations
     }
 
@@ -193,22 +195,28 @@ impl Delegations {
 
     /// Returns the number of delegations that a key has signed.
     pub(crate) fn count_by(&self, key: PublicKey) -> usize {
-        self.records.values().filter(|one| one.by == key).count()
+        self.records
+            .values()
+            .filter(|stored| stored.by == key)
+            .count()
     }
 
     /// Returns the delegations by a key on which the table rests, for its revocation to keep.
     #[must_use]
     pub fn signed_by(&self, key: PublicKey) -> BTreeSet<Digest> {
-        let in_force = Keys::from_iter(self.table.parts().map(|part| part.source));
-        let signed = self.records.iter().filter(|(_, one)| one.by == key);
+        let in_force: Keys = self.table.parts().map(|part| part.source).collect();
+        let signed = self.records.iter().filter(|(_, stored)| stored.by == key);
+
         // An admin's delegation also counts as the start of a chain.
         let is_admin = self
             .members
             .as_ref()
             .is_some_and(|members| members.roster().is_admin(key));
-        let kept = signed
-            .filter(|(key, one)| is_admin || in_force.contains(key) || self.is_passed_on(one));
-        kept.map(|(_, one)| one.digest).collect()
+
+        let kept = signed.filter(|(key, stored)| {
+            is_admin || in_force.contains(key) || self.is_passed_on(stored)
+        });
+        kept.map(|(_, stored)| stored.digest).collect()
     }
 
     /// Returns whether later delegations may rest on this one.
@@ -217,7 +225,7 @@ impl Delegations {
         assignments.any(|old| {
             self.table
                 .within(old.range)
-                .any(|one| one.version > old.version)
+                .any(|assignment| assignment.version > old.version)
         })
     }
 
@@ -270,6 +278,7 @@ impl Delegations {
             self.remove(key);
             return None;
         }
+
         self.unsent.insert(key);
         Some(line)
     }
@@ -279,6 +288,7 @@ impl Delegations {
         if self.used_by(own) == used {
             return;
         }
+
         let last = self.usage.get(&own).map_or(0, |usage| usage.version.number);
         let version = last.saturating_add(1).max(unix_now.unsigned_abs());
         if let Some(line) = self.sign(Content::Usage { version, used }) {
@@ -301,15 +311,19 @@ impl Delegations {
     ) -> Keys {
         let ceiling = highest_timestamp(out.unix_now().unsigned_abs().saturating_mul(1000));
         let lines = str::from_utf8(payload).unwrap_or_default().lines();
-        let mut new =
-            Keys::from_iter(lines.filter_map(|line| self.store(line, ceiling, neighbour)));
+        let mut new: Keys = lines
+            .filter_map(|line| self.store(line, ceiling, neighbour))
+            .collect();
+
         if new.last().is_some_and(|key| key & DELEGATION_BIT != 0) {
             self.evaluate();
             new.retain(|key| self.version(*key).is_some());
         }
+
         if !new.is_empty() {
             self.news.get_or_insert_default().is_changed = true;
         }
+
         new
     }
 
@@ -319,6 +333,7 @@ impl Delegations {
         if self.records.contains_key(&key_of(digest)) {
             return None;
         }
+
         let AddressRecord { of, content } = serde_json::from_str(line).ok()?;
         let by = Purpose::Addresses.signer(line)?;
         let signer = self
@@ -327,6 +342,7 @@ impl Delegations {
             .and_then(|members| signer(members, by, digest));
         self.has_refused |= signer.is_none();
         let signer = signer?;
+
         if of != self.range {
             self.news
                 .get_or_insert_default()
@@ -334,6 +350,7 @@ impl Delegations {
                 .insert(neighbour?, of);
             return None;
         }
+
         self.checksum.take();
         let line = line.to_owned();
         match content {
@@ -352,17 +369,18 @@ impl Delegations {
                 )
             }
             Content::Delegation { assignments } => {
-                let is_valid = |one: &Assignment| {
-                    one.range.size() > 0
-                        && one.range.end <= UNICAST.end.max(of.end)
-                        && one.version <= ceiling
-                };
-                let signed = self.records.values().filter(|one| one.by == by);
-                let size = signed.map(|one| one.line.len()).sum::<usize>() + line.len();
+                let signed = self.records.values().filter(|stored| stored.by == by);
+                let size = signed.map(|stored| stored.line.len()).sum::<usize>() + line.len();
                 let has_room = size <= LIMITS.per_origin || !matches!(signer, Signer::Member(_));
-                if !has_room || !assignments.iter().all(is_valid) {
+                let is_valid = assignments.iter().all(|assignment| {
+                    assignment.range.size() > 0
+                        && assignment.range.end <= UNICAST.end.max(of.end)
+                        && assignment.version <= ceiling
+                });
+                if !has_room || !is_valid {
                     return None;
                 }
+
                 self.last_arrival += 1;
                 let arrival = self.last_arrival;
                 self.unsaved.insert(arrival, Some(line.clone()));
@@ -390,6 +408,7 @@ impl Delegations {
         if !is_newer || usage.line.len() > LIMITS.per_origin {
             return None;
         }
+
         self.usage.insert(host, usage);
         Some(host.as_u64())
     }
@@ -406,42 +425,50 @@ impl Delegations {
         let Some(members) = &self.members else {
             return;
         };
-        let counting = self.records.iter().filter_map(|(key, one)| {
-            Some(Delegation {
-                key: *key,
-                arrival: one.arrival,
-                signer: signer(members, one.by, one.digest)?,
-                assignments: &one.assignments,
-            })
-        });
-        let counting = Vec::from_iter(counting);
-        let mut table = Table::of_admins(&counting);
-        let mut kept = Keys::from_iter(table.parts().map(|part| part.source));
-        for one in counting
+
+        let counting: Vec<_> = self
+            .records
             .iter()
-            .filter(|one| matches!(one.signer, Signer::Member(_)))
-        {
-            if !one
-                .assignments
-                .iter()
-                .all(|assignment| table.supersedes(assignment))
+            .filter_map(|(key, stored)| {
+                Some(Delegation {
+                    key: *key,
+                    arrival: stored.arrival,
+                    signer: signer(members, stored.by, stored.digest)?,
+                    assignments: &stored.assignments,
+                })
+            })
+            .collect();
+        let mut table = Table::of_admins(&counting);
+
+        let mut kept: Keys = table.parts().map(|part| part.source).collect();
+        for delegation in &counting {
+            let is_by_member = matches!(delegation.signer, Signer::Member(_));
+            if is_by_member
+                && !delegation
+                    .assignments
+                    .iter()
+                    .all(|assignment| table.supersedes(assignment))
             {
-                kept.insert(one.key);
+                kept.insert(delegation.key);
             }
         }
+
         table.follow_members(
             &counting,
             |host| members.is_listed(host),
             |host| members.is_admin(host),
         );
-        for key in Vec::from_iter(
-            self.records
-                .keys()
-                .copied()
-                .filter(|key| !kept.contains(key)),
-        ) {
+
+        let obsolete: Vec<_> = self
+            .records
+            .keys()
+            .copied()
+            .filter(|key| !kept.contains(key))
+            .collect();
+        for key in obsolete {
             self.remove(key);
         }
+
         self.table = table;
         self.checksum.take();
         self.news.get_or_insert_default().is_changed = true;
@@ -470,12 +497,12 @@ impl RecordSet for Delegations {
     }
 
     fn sum(&self) -> Checksum {
-        let versions = || {
+        *self.checksum.get_or_init(|| {
             self.keys()
                 .into_iter()
                 .filter_map(|key| Some((key, self.version(key)?)))
-        };
-        *self.checksum.get_or_init(|| versions().collect())
+                .collect()
+        })
     }
 
     fn unannounced(&mut self) -> &mut Keys {
@@ -485,12 +512,14 @@ impl RecordSet for Delegations {
     fn receive(&mut self, out: &mut dyn ChannelContext, payload: &[u8]) -> (Keys, Keys) {
         let neighbour = out.neighbour().map(|neighbour| neighbour.name);
         let new = self.merge(out, payload, neighbour);
+
         // A message with a large delegation may be only a part of what the neighbour has.
         if let Some(neighbour) = neighbour
             && self.table.gaps(self.range).is_empty()
         {
             self.on_agreement(neighbour);
         }
+
         (new.clone(), new)
     }
 
@@ -499,11 +528,12 @@ impl RecordSet for Delegations {
         while lines.len() < MAX_MESSAGE
             && let Some(key) = keys.next()
         {
-            let delegation = self.records.get(&key).map(|one| &one.line);
+            let delegation = self.records.get(&key).map(|stored| &stored.line);
             if let Some(line) = delegation.or_else(|| Some(&self.usage_at(key)?.line)) {
                 lines.extend(line.bytes().chain([b'\n']));
             }
         }
+
         lines
     }
 

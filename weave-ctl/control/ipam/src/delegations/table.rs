@@ -12,7 +12,7 @@ use weave_types::name::PeerName;
 
 use crate::space::span;
 
-/// Number of parts from which a host gets no further one from a member, who could otherwise splinter the table.
+/// Members cannot give further parts to a host that has this many. Otherwise a member could fragment the table.
 pub(crate) const MAX_PARTS_FROM_MEMBERS: usize = 512;
 /// Size of the table from which only admins can split parts.
 pub(crate) const MAX_PARTS: usize = 1 << 15;
@@ -44,13 +44,13 @@ impl From<Fields> for Assignment {
 }
 
 impl From<Assignment> for Fields {
-    fn from(one: Assignment) -> Self {
+    fn from(assignment: Assignment) -> Self {
         (
-            one.range.start,
-            one.range.size(),
-            one.owner,
-            one.version,
-            one.lessor,
+            assignment.range.start,
+            assignment.range.size(),
+            assignment.owner,
+            assignment.version,
+            assignment.lessor,
         )
     }
 }
@@ -93,20 +93,27 @@ impl Table {
     pub(super) fn of_admins(delegations: &[Delegation<'_>]) -> Self {
         let by_admins = delegations
             .iter()
-            .filter(|one| !matches!(one.signer, Signer::Member(_)));
-        let mut all = Vec::from_iter(
-            by_admins.flat_map(|one| one.assignments.iter().map(move |part| (one, part))),
-        );
+            .filter(|delegation| !matches!(delegation.signer, Signer::Member(_)));
+        let mut all: Vec<_> = by_admins
+            .flat_map(|delegation| {
+                delegation
+                    .assignments
+                    .iter()
+                    .map(move |part| (delegation, part))
+            })
+            .collect();
+
         // A longer delegation replaces the shorter ones that it repeats.
-        all.sort_by_key(|(one, part)| {
+        all.sort_by_key(|(delegation, part)| {
             (
                 part.version,
                 part.owner,
-                one.signer,
-                one.assignments.len(),
-                one.key,
+                delegation.signer,
+                delegation.assignments.len(),
+                delegation.key,
             )
         });
+
         let mut table = Self::default();
         for (delegation, assignment) in all {
             table.set(*assignment, delegation);
@@ -124,17 +131,24 @@ impl Table {
     ) {
         let by_members = delegations
             .iter()
-            .filter(|one| matches!(one.signer, Signer::Member(_)));
-        let mut all = Vec::from_iter(
-            by_members.flat_map(|one| one.assignments.iter().map(move |part| (one, part))),
-        );
-        all.sort_by_key(|(one, part)| (part.version, one.arrival));
+            .filter(|delegation| matches!(delegation.signer, Signer::Member(_)));
+        let mut all: Vec<_> = by_members
+            .flat_map(|delegation| {
+                delegation
+                    .assignments
+                    .iter()
+                    .map(move |part| (delegation, part))
+            })
+            .collect();
+        all.sort_by_key(|(delegation, part)| (part.version, delegation.arrival));
+
         let mut counts = BTreeMap::<PeerName, usize>::new();
         if !all.is_empty() {
             for part in self.parts() {
                 *counts.entry(part.assignment.owner).or_default() += 1;
             }
         }
+
         for (delegation, next) in all {
             let count = counts.entry(next.owner).or_default();
             let has_room = self.0.len() < MAX_PARTS
@@ -142,11 +156,15 @@ impl Table {
             if !has_room || !is_listed(next.owner) {
                 continue;
             }
-            let is_predecessor = |part: &Assignment| {
-                Signer::Member(part.owner) == delegation.signer
-                    && part.version.checked_add(1) == Some(next.version)
-            };
-            for part in Vec::from_iter(self.within(next.range).filter(is_predecessor)) {
+
+            let predecessors: Vec<_> = self
+                .within(next.range)
+                .filter(|part| {
+                    Signer::Member(part.owner) == delegation.signer
+                        && part.version.checked_add(1) == Some(next.version)
+                })
+                .collect();
+            for part in predecessors {
                 self.set(
                     Assignment {
                         range: part.range,
@@ -164,6 +182,7 @@ impl Table {
         self.split(start);
         self.split(end);
         self.0.extract_if(start..end, |_, _| true).for_each(drop);
+
         let part = Part {
             assignment,
             source: delegation.key,
@@ -201,13 +220,13 @@ impl Table {
             .range(first..range.end.max(first))
             .map(|(_, part)| part.assignment);
         parts
-            .filter(move |one| one.range.overlaps(range))
-            .map(move |one| Assignment {
+            .filter(move |assignment| assignment.range.overlaps(range))
+            .map(move |assignment| Assignment {
                 range: span(
-                    one.range.start.max(range.start),
-                    one.range.end.min(range.end),
+                    assignment.range.start.max(range.start),
+                    assignment.range.end.min(range.end),
                 ),
-                ..one
+                ..assignment
             })
     }
 
@@ -217,7 +236,7 @@ impl Table {
         let mut start = range.start;
         for part in self
             .within(range)
-            .map(|one| one.range)
+            .map(|assignment| assignment.range)
             .chain([span(range.end, range.end)])
         {
             gaps.extend((start < part.start).then(|| span(start, part.start)));
@@ -229,7 +248,9 @@ impl Table {
     /// Returns whether all addresses of an assignment have reached its version, so that it can never count again.
     pub(super) fn supersedes(&self, old: &Assignment) -> bool {
         self.gaps(old.range).is_empty()
-            && self.within(old.range).all(|one| one.version >= old.version)
+            && self
+                .within(old.range)
+                .all(|assignment| assignment.version >= old.version)
     }
 }
 

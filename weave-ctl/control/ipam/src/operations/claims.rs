@@ -70,14 +70,17 @@ impl Allocator {
         {
             return Some(Err(IpamError::NotSaved));
         }
+
         if !self.manages(claim.cidr.addr) {
             return Some(self.claim_outside_range(claim));
         }
         if !self.is_synchronised(out) {
             return None;
         }
+
         self.start_bootstrap(out);
         self.containers.dead.remove(&claim.id);
+
         let addr = claim.cidr.addr;
         let is_covered = self.ring.range.contains(addr);
         let (true, Some(owner)) = (is_covered, self.ring.owner(addr)) else {
@@ -86,19 +89,24 @@ impl Allocator {
             }
             return None;
         };
+
         if owner == self.config.name {
             if self.is_paused() && self.owned.owner(addr).is_none() {
                 return None;
             }
             return Some(self.claim_local(claim));
         }
-        if let Some(error) = self.limit_error(Cidr {
+
+        let wanted = Cidr {
             addr,
             prefix_len: 32,
-        }) && !claim.options.no_error_on_unknown
+        };
+        if let Some(error) = self.limit_error(wanted)
+            && !claim.options.no_error_on_unknown
         {
             return Some(Err(error));
         }
+
         let reason = self
             .send(out, owner, &Unicast::SpaceRequest(single(addr)))
             .err()?;
@@ -106,6 +114,7 @@ impl Allocator {
             self.answer_claim(claim, Ok(()));
             return None;
         }
+
         (claim.tries > MAX_CLAIM_TRIES)
             .then(|| Err(self.other_peer_error(claim.cidr, owner, Some(&reason.to_string()))))
     }
@@ -117,12 +126,14 @@ impl Allocator {
             self.record(id, claim.options.kind(), cidr);
             return Ok(());
         };
+
         if owner == *id || id == ANONYMOUS {
             return Ok(());
         }
         if !self.containers.dead.contains_key(&owner) {
             return Err(IpamError::InUseBy(cidr, owner));
         }
+
         self.owned.remove(&owner, cidr.addr);
         self.record(id, claim.options.kind(), cidr);
         Ok(())
@@ -136,6 +147,7 @@ impl Allocator {
             self.record(id, claim.options.kind(), cidr);
             return Ok(());
         };
+
         if owner == id || id == ANONYMOUS {
             return Ok(());
         }
@@ -153,6 +165,7 @@ impl Allocator {
         if let Some(reason) = reason {
             details += &format!(" - {reason}");
         }
+
         IpamError::OtherPeer(cidr, owner, details)
     }
 
@@ -162,6 +175,7 @@ impl Allocator {
         if range.size() == 1 && self.ring.owner(range.start) == Some(from) {
             self.on_recovery_refused(now, from, range.start);
         }
+
         for mut claim in std::mem::take(&mut self.pending.claims) {
             let addr = claim.cidr.addr;
             let requested = range.start == addr && range.size() == 1;
