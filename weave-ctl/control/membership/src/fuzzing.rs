@@ -19,29 +19,35 @@ fn applicant(number: u8) -> Applicant {
     }
 }
 
+/// Signs the statement that follows the first byte of a line, with the key that this byte selects.
+fn sign_line(keys: &[SecretKey; 4], line: &str) -> Option<String> {
+    let statement: Statement = serde_json::from_str(line.get(1..)?).ok()?;
+    Some(keys[usize::from(line.as_bytes()[0] % 4)].sign(Purpose::Roster, &statement))
+}
+
 /// Reads lines as records of a roster and as a token. No fuzzer finds a signature, so those that are statements are signed first,
 /// by the key that their first byte selects. The result must not depend on their order.
 pub fn roster(data: &[u8]) {
     static KEYS: std::sync::LazyLock<[SecretKey; 4]> = std::sync::LazyLock::new(keys);
     static CREATED: std::sync::LazyLock<Option<Roster>> =
         std::sync::LazyLock::new(|| Roster::create(&KEYS[0], (KEYS[1].public(), applicant(1))));
+
     let (text, Some(created)) = (String::from_utf8_lossy(data), &*CREATED) else {
         return;
     };
-    let sign = |line: &str| {
-        let statement: Statement = serde_json::from_str(line.get(1..)?).ok()?;
-        Some(KEYS[usize::from(line.as_bytes()[0] % 4)].sign(Purpose::Roster, &statement))
-    };
-    let lines = Vec::from_iter(
-        text.lines()
-            .take(8)
-            .map(|line| sign(line).unwrap_or(line.to_owned())),
-    );
+
+    let lines: Vec<_> = text
+        .lines()
+        .take(8)
+        .map(|line| sign_line(&KEYS, line).unwrap_or(line.to_owned()))
+        .collect();
+
     let next = created.with(lines.iter().map(String::as_str));
     assert_eq!(next, created.with(lines.iter().rev().map(String::as_str)));
     if let Some(next) = next {
         assert_eq!(Roster::try_from(Vec::from(next.clone())), Ok(next));
     }
+
     if let Ok(token) = text.parse::<Token>() {
         assert!(token.encode().parse() == Ok(token));
     }
@@ -74,7 +80,8 @@ pub fn roster_inputs() -> Vec<Vec<u8>> {
         ),
         (2, Statement::Revoke { key: first, keeps }),
     ];
-    let lines = statements.map(|(by, one)| format!("{by}{}\n", serde_json::json!(one)));
+    let lines = statements.map(|(by, statement)| format!("{by}{}\n", serde_json::json!(statement)));
+
     let token = Token {
         cluster: hash,
         issuer: hash,
@@ -86,5 +93,6 @@ pub fn roster_inputs() -> Vec<Vec<u8>> {
         r#"{{"join":["{hash}",{}]}}"#,
         serde_json::json!(applicant(2))
     );
+
     vec![lines.concat().into(), token.encode().into(), hello.into()]
 }

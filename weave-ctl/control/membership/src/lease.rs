@@ -119,15 +119,18 @@ impl Lessee {
         if asked.run != self.run || asked.at > now {
             return None;
         }
+
         self.unanswered_since = None;
         if self.is_leaving {
             return Some(Message::Leave { ticket });
         }
+
         // After a gap, the lessor may have taken addresses that this host still counts as its own.
         if now < self.until || agrees {
             self.until = self.until.max(asked.at + absence - absence / 10);
             self.next_request = asked.at + MAX_RENEWAL_INTERVAL.min(absence / 6);
         }
+
         None
     }
 }
@@ -172,14 +175,16 @@ impl Lessor {
     ) -> Vec<PublicKey> {
         let earlier = std::mem::take(&mut self.0);
         let mut expired = Vec::new();
+
         for (host, absence) in hosts {
             match earlier.get(&host).copied().unwrap_or(Some((now, 0))) {
                 Some((at, ticket)) if now < at + absence => {
-                    drop(self.0.insert(host, Some((at, ticket))))
+                    self.0.insert(host, Some((at, ticket)));
                 }
                 _ => expired.push(host),
             }
         }
+
         expired
     }
 }

@@ -29,6 +29,7 @@ impl Members {
                 keys.entry(host.name).or_default().push(*key);
             }
         }
+
         let evicted = credentials.roster.evicted();
         Self {
             credentials,
@@ -49,7 +50,7 @@ impl Members {
         &self.credentials.roster
     }
 
-    /// Returns the member or admin with this name. Admins that are apart can admit two; the name then has the lesser rights.
+    /// Returns the member or admin with this name. Admins in different partitions can admit two hosts with the same name, in which case the one with fewer rights is returned.
     #[must_use]
     pub fn get(&self, peer: PeerName) -> Option<&Host> {
         let hosts = self
@@ -60,7 +61,7 @@ impl Members {
         hosts.min_by_key(|host| (!host.has_scope(), host.role == Role::Admin))
     }
 
-    /// Returns whether the roster has a host with this name, be it a revoked one. It has no ephemeral hosts that were removed.
+    /// Returns whether the roster has a host with this name, even a revoked one. Ephemeral hosts that were removed are not listed.
     #[must_use]
     pub fn is_listed(&self, peer: PeerName) -> bool {
         self.keys.contains_key(&peer) || self.evicted.contains(&peer)

@@ -146,6 +146,7 @@ fn hmac_sha256(key: &[u8], parts: &[&[u8]]) -> [u8; 32] {
     for part in parts.iter() {
         context.update(part);
     }
+
     context
         .sign()
         .as_ref()

@@ -136,6 +136,7 @@ pub fn client_config(key: &SecretKey, provider: CryptoProvider) -> Result<Client
         .dangerous()
         .with_custom_certificate_verifier(Arc::new(AnyKey))
         .with_client_cert_resolver(Arc::new(AlwaysResolvesClientRawPublicKeys::new(ours)));
+
     config.resumption = Resumption::disabled();
     config.time_provider = Arc::new(NoClock);
     Ok(config)
@@ -151,6 +152,7 @@ pub fn server_config(key: &SecretKey, provider: CryptoProvider) -> Result<Server
         .with_protocol_versions(&[&TLS13])?
         .with_client_cert_verifier(Arc::new(AnyKey))
         .with_cert_resolver(Arc::new(AlwaysResolvesServerRawPublicKeys::new(ours)));
+
     config.send_tls13_tickets = 0;
     config.session_storage = Arc::new(NoServerSessionStorage {});
     config.time_provider = Arc::new(NoClock);

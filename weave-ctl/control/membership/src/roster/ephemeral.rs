@@ -46,6 +46,7 @@ impl SignedStatement {
         else {
             return None;
         };
+
         Some(Lease {
             terms: ephemeral?,
             lessor: self.by,
@@ -72,12 +73,13 @@ struct Expiries<'a>(BTreeMap<PublicKey, &'a SignedStatement>);
 impl<'a> Expiries<'a> {
     fn among(records: impl Iterator<Item = &'a Arc<SignedStatement>>) -> Self {
         let mut latest = BTreeMap::<_, &SignedStatement>::new();
-        for record in records.filter(|one| one.expiry_rank().is_some()) {
+        for record in records.filter(|record| record.expiry_rank().is_some()) {
             let known = latest.entry(record.by).or_insert(record);
             if record.expiry_rank() > known.expiry_rank() {
                 *known = record;
             }
         }
+
         Self(latest)
     }
 
@@ -85,6 +87,7 @@ impl<'a> Expiries<'a> {
         let Some(latest) = self.0.get(&record.by) else {
             return false;
         };
+
         match (&latest.statement, record.lease()) {
             (Statement::Expire { below, except }, Some(Lease { terms, .. })) => {
                 terms.serial < *below && !except.contains(&terms.serial)
@@ -117,10 +120,10 @@ impl Roster {
     /// Returns a number above all that an admin has used.
     #[must_use]
     pub fn next_serial(&self, admin: PublicKey) -> u64 {
-        let signed = self.records.values().filter(|one| one.by == admin);
-        let next = signed.filter_map(|one| match one.statement {
+        let signed = self.records.values().filter(|record| record.by == admin);
+        let next = signed.filter_map(|record| match record.statement {
             Statement::Expire { below, .. } => Some(below),
-            _ => Some(one.lease()?.terms.serial.saturating_add(1)),
+            _ => Some(record.lease()?.terms.serial.saturating_add(1)),
         });
         next.max().unwrap_or_default()
     }
@@ -128,16 +131,11 @@ impl Roster {
     /// Returns the statement by which an admin removes these of its ephemeral hosts.
     #[must_use]
     pub fn expiry(&self, admin: PublicKey, keys: &[PublicKey]) -> Statement {
-        let keys = BTreeSet::from_iter(keys);
-        let stays = |one: &&Arc<SignedStatement>| {
-            one.by == admin
-                && matches!(&one.statement, Statement::Admit { key, .. } if !keys.contains(key))
-        };
-        let leases = self
-            .records
-            .values()
-            .filter(stays)
-            .filter_map(|one| one.lease());
+        let keys: BTreeSet<_> = keys.iter().collect();
+        let leases = self.records.values().filter(|record| {
+record.by == admin && matches!(&record.statement, Statement::Admit { key, .. } if !keys.contains(key))
+}).filter_map(|record| record.lease());
+
         Statement::Expire {
             below: self.next_serial(admin),
             except: leases.map(|lease| lease.terms.serial).collect(),
@@ -153,7 +151,8 @@ impl Roster {
         chain: &[String],
     ) -> Option<(PublicKey, Fingerprint, Applicant)> {
         let expiries = Expiries::among(self.records.values());
-        // A host's own admission comes first, and a stranger must not cause more work.
+
+        // Decode only the first line, which is the host's own admission, to limit the work that a stranger can cause.
         let record = SignedStatement::decode(chain.first()?)?;
         match &record.statement {
             Statement::Admit {

@@ -19,11 +19,13 @@ impl Roster {
         revocations: &Revocations,
     ) -> Vec<&'a Arc<SignedStatement>> {
         let mut by_signer = BTreeMap::<_, Vec<_>>::new();
-        let counts =
-            |one: &&Arc<SignedStatement>| one.by == root || revocations.spare(one.by, one.digest);
-        for record in records.iter().filter(counts) {
+        for record in records
+            .iter()
+            .filter(|record| record.by == root || revocations.spare(record.by, record.digest))
+        {
             by_signer.entry(record.by).or_default().push(record);
         }
+
         let mut found = by_signer.remove(&root).unwrap_or_default();
         let mut next = 0;
         while let Some(admin) = found.get(next).map(|record| record.admits_admin()) {
@@ -32,7 +34,17 @@ impl Roster {
             }
             next += 1;
         }
+
         found
+    }
+
+    /// Returns the revocations that still count if `others` do.
+    fn revocations_left_by(
+        root: PublicKey,
+        records: &[Arc<SignedStatement>],
+        others: &Revocations,
+    ) -> Revocations {
+        Revocations::among(Self::counting(root, records, others))
     }
 
     /// Returns the revocations that surely count, and those that may: they differ if admins have revoked each other. This
@@ -41,35 +53,38 @@ impl Roster {
         root: PublicKey,
         records: &[Arc<SignedStatement>],
     ) -> (Revocations, Revocations) {
-        let left_by =
-            |others: &Revocations| Revocations::among(Self::counting(root, records, others));
         let mut sure = Revocations::default();
         for _ in 0..MAX_ROUNDS {
-            let next = left_by(&left_by(&sure));
-            if std::mem::replace(&mut sure, next) == sure {
+            let possible = Self::revocations_left_by(root, records, &sure);
+            let next = Self::revocations_left_by(root, records, &possible);
+            let is_stable = next == sure;
+            sure = next;
+            if is_stable {
                 break;
             }
         }
-        let possible = left_by(&sure);
+
+        let possible = Self::revocations_left_by(root, records, &sure);
         (sure, possible)
     }
 
     pub(super) fn evaluate(root: PublicKey, records: &[Arc<SignedStatement>]) -> Self {
         let mut rooted = Self::counting(root, records, &Revocations::default());
         ephemeral::drop_obsolete(&mut rooted);
-        let records = rooted
+        let records: BTreeMap<_, _> = rooted
             .into_iter()
-            .filter(|one| one.statement != Statement::Create || one.by == root);
-        let records =
-            BTreeMap::from_iter(records.map(|one| (gossip_key(&one.line), Arc::clone(one))));
-        let sorted = Vec::from_iter(records.values().cloned());
-        // In doubt a key is out.
+            .filter(|record| record.statement != Statement::Create || record.by == root)
+            .map(|record| (gossip_key(&record.line), Arc::clone(record)))
+            .collect();
+        let sorted: Vec<_> = records.values().cloned().collect();
+
+        // Apply every revocation that may count, so that admins who have revoked each other are all excluded.
         let (sure, revocations) = Self::resolve(root, &sorted);
-        let valid = Vec::from_iter(
-            Self::counting(root, &sorted, &revocations)
-                .into_iter()
-                .cloned(),
-        );
+        let valid: Vec<_> = Self::counting(root, &sorted, &revocations)
+            .into_iter()
+            .cloned()
+            .collect();
+
         let mut hosts = BTreeMap::new();
         let mut is_locked = false;
         let mut kept_at_lock = BTreeSet::new();
@@ -123,11 +138,13 @@ impl Roster {
                 | Statement::Seen { .. } => {}
             }
         }
+
         for ((key, ..), change) in changes {
             if let Some(host) = hosts.get_mut(&key) {
                 host.grants.apply(change);
             }
         }
+
         let contested = revocations
             .of
             .keys()
@@ -137,7 +154,10 @@ impl Roster {
             records,
             contested: contested.copied().collect(),
             revocations,
-            admins: valid.iter().filter_map(|one| one.admits_admin()).collect(),
+            admins: valid
+                .iter()
+                .filter_map(|record| record.admits_admin())
+                .collect(),
             valid,
             hosts,
             is_locked,

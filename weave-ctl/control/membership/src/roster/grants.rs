@@ -73,6 +73,7 @@ impl Grants {
             projects,
             ..self.without(remove)
         };
+
         self.networks.extend(add.networks.iter().cloned());
         self.addresses.extend(&add.addresses);
         self.domains.extend(add.domains.iter().cloned());
@@ -133,13 +134,17 @@ impl Roster {
     /// Returns the statement that gives a host this scope and these grants.
     #[must_use]
     pub fn grant(&self, key: PublicKey, new: &Grants) -> Statement {
-        let serials = self.valid.iter().filter_map(|one| match one.statement {
-            Statement::Grant {
-                key: other, serial, ..
-            } if other == key => Some(serial),
-            _ => None,
-        });
+        let serials = self
+            .valid
+            .iter()
+            .filter_map(|record| match record.statement {
+                Statement::Grant {
+                    key: other, serial, ..
+                } if other == key => Some(serial),
+                _ => None,
+            });
         let serial = serials.max().unwrap_or_default().saturating_add(1);
+
         let old = self
             .hosts()
             .get(&key)
@@ -150,6 +155,7 @@ impl Roster {
             add: new.without(&old),
             remove: old.without(new),
         };
+
         Statement::Grant {
             key,
             serial,

@@ -109,6 +109,7 @@ impl Purpose {
             Self::Confirmation => "confirmation",
             Self::Addresses => "addresses",
         };
+
         format!("weave {name}\n{signed}")
     }
 
@@ -123,6 +124,7 @@ impl Purpose {
             .parse()
             .ok()?;
         let signature: Hex<64> = signature.parse().ok()?;
+
         key.verifies(self.message(signed).as_bytes(), &signature.0)
             .then_some(key)
     }

@@ -1,5 +1,7 @@
 //! The roster of a cluster with host keys: the signed records that admit and revoke hosts, and who is a member because of
 //! them (wire.md 13). The result depends on the set of records alone, not on their order or on any clock.
+//!
+//! A `Statement` is the content of one record. `Roster` holds the records and the resulting `Host` of each key, and `Credentials` adds this host's own key and invitations.
 
 mod ephemeral;
 mod evaluation;
@@ -139,23 +141,34 @@ impl SignedStatement {
     fn decode(line: &str) -> Option<Self> {
         let by = Purpose::Roster.signer(line)?;
         let statement: Statement = serde_json::from_str(line).ok()?;
+
         // A field of a later version may be a limit, without which the record would allow more than its signer meant.
         if statement.gives_rights() && !statement.is_all_of(line) {
             return None;
         }
-        let is_unprintable =
-            |text: &str| text.len() > MAX_NICKNAME || text.contains(char::is_control);
+
         if line.contains('\n')
             || matches!(&statement, Statement::Admit { host, .. } if is_unprintable(&host.nickname))
         {
             return None;
         }
+
         Some(Self {
             line: line.to_owned(),
             digest: Hex::hash_of(line.as_bytes()),
             by,
             statement,
         })
+    }
+
+    /// Returns whether this record admits `wanted`, and does so as an admin if `as_admin` is set.
+    fn admits(&self, wanted: PublicKey, as_admin: bool) -> bool {
+        matches!(self.statement, Statement::Admit { key, admin, .. } if key == wanted && (admin || !as_admin))
+    }
+
+    /// Returns whether this is a revocation that lets `line` stay in force.
+    fn keeps(&self, line: Digest) -> bool {
+        matches!(&self.statement, Statement::Revoke { keeps, .. } if keeps.contains(&line))
     }
 
     fn admits_admin(&self) -> Option<PublicKey> {
@@ -168,9 +181,13 @@ impl SignedStatement {
     }
 }
 
+fn is_unprintable(text: &str) -> bool {
+    text.len() > MAX_NICKNAME || text.contains(char::is_control)
+}
+
 /// Returns the length of records, in bytes.
 fn size<'a>(records: impl IntoIterator<Item = &'a Arc<SignedStatement>>) -> usize {
-    records.into_iter().map(|one| one.line.len()).sum()
+    records.into_iter().map(|record| record.line.len()).sum()
 }
 
 /// Returns the key of a line in the gossip channel.
@@ -231,14 +248,15 @@ impl Revocations {
                 _ => {}
             }
         }
+
         all
     }
 
     /// Returns whether a line counts in spite of all revocations of its signer.
     fn spare(&self, signer: PublicKey, line: Digest) -> bool {
-        let keeps = |one: &Arc<SignedStatement>| matches!(&one.statement, Statement::Revoke { keeps, .. } if keeps.contains(&line));
         let mut revocations = self.of.get(&signer).into_iter().flatten();
-        revocations.all(|one| keeps(one) || self.seen.contains(&(one.by, line)))
+        revocations
+            .all(|revocation| revocation.keeps(line) || self.seen.contains(&(revocation.by, line)))
     }
 }
 
@@ -268,7 +286,7 @@ impl From<Roster> for Vec<String> {
         roster
             .records
             .values()
-            .map(|one| one.line.clone())
+            .map(|record| record.line.clone())
             .collect()
     }
 }
@@ -303,11 +321,11 @@ impl Roster {
     ) -> Option<Self> {
         let mut statements = vec![Statement::Create, Statement::admit_admin(key, host)];
         statements.extend(lock);
-        let lines = Vec::from_iter(
-            statements
-                .iter()
-                .map(|one| recovery.sign(Purpose::Roster, one)),
-        );
+        let lines: Vec<_> = statements
+            .iter()
+            .map(|statement| recovery.sign(Purpose::Roster, statement))
+            .collect();
+
         Self::try_from(lines)
             .ok()
             .filter(|roster| roster.is_admin(key))
@@ -315,10 +333,13 @@ impl Roster {
 
     /// Reads all records of a cluster. Returns `None` if its creation record is missing.
     pub fn decode<'a>(lines: impl Iterator<Item = &'a str>) -> Option<Self> {
-        let records = Vec::from_iter(lines.filter_map(SignedStatement::decode).map(Arc::new));
+        let records: Vec<_> = lines
+            .filter_map(SignedStatement::decode)
+            .map(Arc::new)
+            .collect();
         let root = records
             .iter()
-            .find(|one| one.statement == Statement::Create)?
+            .find(|record| record.statement == Statement::Create)?
             .by;
         Some(Self::evaluate(root, &records))
     }
@@ -326,27 +347,37 @@ impl Roster {
     /// Returns the roster with further records; `None` if none of them is new, signed by an admin or a former one, and has
     /// room.
     pub fn with<'a>(&self, lines: impl Iterator<Item = &'a str>) -> Option<Self> {
-        let new = lines.filter(|line| !self.records.contains_key(&gossip_key(line)));
-        let new = Vec::from_iter(new.filter_map(SignedStatement::decode).map(Arc::new));
-        // This check is quick, and the only one that a stranger can cause.
-        let has_known_signer =
-            |one: &Arc<SignedStatement>| one.by == self.root || self.hosts.contains_key(&one.by);
-        if !new.iter().any(has_known_signer) {
+        let new: Vec<_> = lines
+            .filter(|line| !self.records.contains_key(&gossip_key(line)))
+            .filter_map(SignedStatement::decode)
+            .map(Arc::new)
+            .collect();
+
+        // Reject records of unknown signers first, so that a stranger cannot trigger the costly evaluation below.
+        let has_known_signer = new
+            .iter()
+            .any(|record| record.by == self.root || self.hosts.contains_key(&record.by));
+        if !has_known_signer {
             return None;
         }
-        let is_new = |one: &SignedStatement| !self.records.contains_key(&gossip_key(&one.line));
-        let mut all = Vec::from_iter(self.records.values().chain(&new).cloned());
+
+        let mut all: Vec<_> = self.records.values().chain(&new).cloned().collect();
         if size(&all) > ROOM / 4 {
             let (sure, _) = Self::resolve(self.root, &all);
-            let effective =
-                Vec::from_iter(Self::counting(self.root, &all, &sure).into_iter().cloned());
-            // A revocation that makes room by voiding a flood fits.
+            let effective: Vec<_> = Self::counting(self.root, &all, &sure)
+                .into_iter()
+                .cloned()
+                .collect();
+            // Measure only the records that count, so that a revocation which voids a flood of records still fits.
             if size(&effective) > ROOM {
-                all.retain(|one| one.by == self.root || !is_new(one))
+                all.retain(|record| {
+                    record.by == self.root || self.records.contains_key(&gossip_key(&record.line))
+                });
             } else {
                 all = effective;
             }
         }
+
         Some(Self::evaluate(self.root, &all)).filter(|next| {
             next.records
                 .keys()
@@ -365,10 +396,12 @@ impl Roster {
             Some(Role::Revoked) => return Err(Refusal::Revoked),
             Some(Role::Void) | None => {}
         }
-        let is_admission =
-            |line: &&str| matches!(serde_json::from_str(line), Ok(Statement::Admit { .. }));
+
         let presented = chain.iter().take(MAX_CHAIN).map(String::as_str);
-        let next = self.with(presented.filter(is_admission));
+        let next = self.with(
+            presented
+                .filter(|line| matches!(serde_json::from_str(line), Ok(Statement::Admit { .. }))),
+        );
         next.filter(|next| next.member(key).is_some())
             .map(Some)
             .ok_or_else(|| match self.expired_admission(key, chain) {
@@ -381,15 +414,18 @@ impl Roster {
     #[must_use]
     pub fn chain(&self, mut key: PublicKey) -> Vec<String> {
         let mut chain = Vec::new();
-        let admits = |one: &SignedStatement, wanted, as_admin: bool| matches!(one.statement, Statement::Admit { key, admin, .. } if key == wanted && (admin || !as_admin));
-        let all = || self.valid.iter().chain(self.records.values());
         while key != self.root
             && chain.len() < MAX_CHAIN
-            && let Some(record) = all().find(|one| admits(one, key, !chain.is_empty()))
+            && let Some(record) = self
+                .valid
+                .iter()
+                .chain(self.records.values())
+                .find(|record| record.admits(key, !chain.is_empty()))
         {
             chain.push(record.line.clone());
             key = record.by;
         }
+
         chain
     }
 
@@ -397,15 +433,15 @@ impl Roster {
     #[must_use]
     pub fn root_revocations(&self) -> Vec<String> {
         let mut room = MAX_ROOT_REVOCATIONS;
-        let all = self.revocations.of.values().flatten();
-        all.filter(|one| one.by == self.root)
-            .filter(|one| {
-                room.checked_sub(one.line.len())
-                    .map(|rest| room = rest)
-                    .is_some()
-            })
-            .map(|one| one.line.clone())
-            .collect()
+        let mut lines = Vec::new();
+        for record in self.revocations.of.values().flatten() {
+            if record.by == self.root && record.line.len() <= room {
+                room -= record.line.len();
+                lines.push(record.line.clone());
+            }
+        }
+
+        lines
     }
 
     /// Returns the revocation of a key. It keeps what counts of the key's records, and the lines in `keeps`. Of a flood of records
@@ -421,47 +457,62 @@ impl Roster {
             .valid
             .iter()
             .chain(self.revocations.of.values().flatten());
-        let mut signed =
-            Vec::from_iter(counting.filter(|one| one.by == key && !one.is_transient()));
+        let mut signed: Vec<_> = counting
+            .filter(|record| record.by == key && !record.is_transient())
+            .collect();
+
         if size(signed.iter().copied()) > PLENTY {
-            let by_others =
-                BTreeSet::from_iter(self.valid.iter().filter_map(|one| match one.statement {
-                    Statement::Admit { key: admitted, .. } if one.by != key => Some(admitted),
+            let by_others: BTreeSet<_> = self
+                .valid
+                .iter()
+                .filter_map(|record| match record.statement {
+                    Statement::Admit { key: admitted, .. } if record.by != key => Some(admitted),
                     _ => None,
-                }));
+                })
+                .collect();
+
             let mut kept = BTreeSet::new();
-            for one in std::mem::take(&mut signed) {
-                let (Statement::Admit { key, .. } | Statement::Revoke { key, .. }) = &one.statement
+            for record in std::mem::take(&mut signed) {
+                let (Statement::Admit { key, .. } | Statement::Revoke { key, .. }) =
+                    &record.statement
                 else {
                     continue;
                 };
                 let Some(host) = self.hosts.get(key) else {
                     continue;
                 };
+
                 let is_known = by_others.contains(key) || is_met(host.name);
-                if !is_known || one.line.len() >= MAX_ROOT_REVOCATIONS {
+                if !is_known || record.line.len() >= MAX_ROOT_REVOCATIONS {
                     continue;
                 }
-                let is_admission = matches!(one.statement, Statement::Admit { .. });
+
+                let is_admission = matches!(record.statement, Statement::Admit { .. });
                 if kept.insert((host.name, is_admission)) {
-                    signed.push(one);
+                    signed.push(record);
                 }
             }
         }
-        keeps.extend(signed.iter().map(|one| one.digest));
+
+        keeps.extend(signed.iter().map(|record| record.digest));
         Statement::Revoke { key, keeps }
     }
 
     /// Returns an admin's confirmation of the records of other admins that it has not confirmed yet.
     #[must_use]
     pub fn confirmation(&self, admin: PublicKey) -> Option<Statement> {
-        let is_new = |one: &&Arc<SignedStatement>| {
-            ![admin, self.root].contains(&one.by)
-                && !matches!(one.statement, Statement::Seen { .. })
-                && !one.is_transient()
-                && !self.revocations.seen.contains(&(admin, one.digest))
-        };
-        let lines = BTreeSet::from_iter(self.valid.iter().filter(is_new).map(|one| one.digest));
+        let lines: BTreeSet<_> = self
+            .valid
+            .iter()
+            .filter(|record| {
+                ![admin, self.root].contains(&record.by)
+                    && !matches!(record.statement, Statement::Seen { .. })
+                    && !record.is_transient()
+                    && !self.revocations.seen.contains(&(admin, record.digest))
+            })
+            .map(|record| record.digest)
+            .collect();
+
         (self.is_admin(admin) && !lines.is_empty() && size(self.records.values()) < PLENTY)
             .then_some(Statement::Seen { lines })
     }
@@ -470,7 +521,7 @@ impl Roster {
     pub fn admitted_with(&self, id: Fingerprint) -> impl Iterator<Item = (&PublicKey, &Host)> {
         self.records
             .values()
-            .filter_map(move |one| match &one.statement {
+            .filter_map(move |record| match &record.statement {
                 Statement::Admit { key, token, .. } if *token == Some(id) => {
                     self.hosts.get_key_value(key)
                 }
@@ -481,10 +532,13 @@ impl Roster {
     /// Returns the other members that were admitted with the same token as a host.
     #[must_use]
     pub fn sharing_token_with(&self, host: PublicKey) -> BTreeMap<&PublicKey, &Host> {
-        let tokens = self.records.values().filter_map(|one| match one.statement {
-            Statement::Admit { key, token, .. } if key == host => token,
-            _ => None,
-        });
+        let tokens = self
+            .records
+            .values()
+            .filter_map(|record| match record.statement {
+                Statement::Admit { key, token, .. } if key == host => token,
+                _ => None,
+            });
         let all = tokens.flat_map(|id| self.admitted_with(id));
         all.filter(|(key, other)| **key != host && other.is_member())
             .collect()

@@ -42,6 +42,7 @@ impl Proof {
             .decode(encoded.as_bytes())
             .map_err(|_| DamagedProof)?;
         let text = String::from_utf8(bytes).map_err(|_| DamagedProof)?;
+
         let last = text
             .lines()
             .last()
@@ -50,6 +51,7 @@ impl Proof {
         let Statement::Revoke { key, .. } = last.statement else {
             return Err(DamagedProof);
         };
+
         Ok(Self {
             lines: text.lines().map(str::to_owned).collect(),
             key,
@@ -63,7 +65,7 @@ impl Roster {
     #[must_use]
     pub fn proof_of_revocation(&self, key: PublicKey) -> Option<Proof> {
         let all = self.revocations.of.get(&key)?;
-        let record = all.iter().min_by_key(|one| one.by != self.root)?;
+        let record = all.iter().min_by_key(|record| record.by != self.root)?;
         let mut lines = self.chain(record.by);
         lines.push(record.line.clone());
         let digest = record.digest;
@@ -74,6 +76,6 @@ impl Roster {
     #[must_use]
     pub fn enforces(&self, revocation: Digest) -> bool {
         let mut in_force = self.revocations.of.values().flatten();
-        in_force.any(|one| one.digest == revocation)
+        in_force.any(|record| record.digest == revocation)
     }
 }

@@ -58,7 +58,7 @@ impl Setting {
             Self::Range(Some(subnet)) | Self::DefaultSubnet(subnet) => subnet.to_string(),
             Self::Ipv6Prefix(prefix) => prefix.to_string(),
             Self::Domain(domain) => domain.to_string(),
-            Self::TrustedSubnets(subnets) => Vec::from_iter(subnets.texts()).join(","),
+            Self::TrustedSubnets(subnets) => subnets.texts().collect::<Vec<_>>().join(","),
         }
     }
 }

@@ -51,6 +51,24 @@ fn plus(roster: &Roster, lines: &[&String]) -> Roster {
         .unwrap_or(roster.clone())
 }
 
+fn plus_all(roster: &Roster, lines: &[String]) -> Roster {
+    plus(roster, &lines.iter().collect::<Vec<_>>())
+}
+
+/// Returns a revocation by admin 2 that takes much room, because it lists 8000 records to keep.
+fn large_revocation(number: u8) -> String {
+    let keeps = (0..8000_u32)
+        .map(|n| Hex::hash_of(&n.to_be_bytes()))
+        .collect();
+    secret(2).sign(
+        Purpose::Roster,
+        &Statement::Revoke {
+            key: key(number),
+            keeps,
+        },
+    )
+}
+
 /// Returns a cluster with the admins 1 and 2, and the members 3 and 4, which 1 and 2 have admitted.
 fn cluster() -> Roster {
     let created = Roster::create(&secret(ROOT), (key(1), host(1))).unwrap();
@@ -84,7 +102,10 @@ fn a_revoked_admin_stays_listed_but_not_as_an_admin() {
     let roster = plus(&cluster(), &[&revoke(&cluster(), 1, 2)]);
     assert_eq!(roster.hosts()[&key(2)].role, Role::Revoked);
     assert_eq!(
-        Vec::from_iter(roster.admins().map(|admin| &admin.nickname)),
+        roster
+            .admins()
+            .map(|admin| &admin.nickname)
+            .collect::<Vec<_>>(),
         ["host1"]
     );
 }
@@ -139,19 +160,28 @@ fn what_a_revoked_admin_signs_later_or_backdates_is_void() {
         revoke(&before, 2, 3),
         admit(2, 2, true),
     ];
-    let late = Vec::from_iter(&late);
+    let late: Vec<_> = late.iter().collect();
+
     // The order of arrival makes no difference.
     let after = plus(&plus(&before, &late), &[&revocation]);
     assert_eq!(after, plus(&plus(&before, &[&revocation]), &late));
     assert_eq!(members(&after), [1, 3, 4]);
     assert_eq!(
-        Vec::from_iter(after.spared().map(|host| &host.nickname)),
+        after
+            .spared()
+            .map(|host| &host.nickname)
+            .collect::<Vec<_>>(),
         ["host3"]
     );
     assert_eq!(
-        Vec::from_iter(after.evicted().iter().map(|name| name.as_u64())),
+        after
+            .evicted()
+            .iter()
+            .map(|name| name.as_u64())
+            .collect::<Vec<_>>(),
         [2, 8, 9]
     );
+
     // Another admission does not bring the key back either.
     assert_eq!(
         members(&plus(&after, &[&admit(1, 2, false), &admit(ROOT, 2, true)])),
@@ -171,6 +201,7 @@ fn the_recovery_key_makes_an_admin_when_two_have_revoked_each_other() {
     let roster = cluster();
     let roster = plus(&roster, &[&revoke(&roster, 1, 2), &revoke(&roster, 2, 1)]);
     assert_eq!(members(&roster), [3, 4]);
+
     let roster = plus(&roster, &[&admit(ROOT, 3, true), &admit(3, 5, false)]);
     assert!(roster.is_admin(key(3)) && roster.is_locked);
     assert_eq!(members(&roster), [3, 4, 5]);
@@ -184,7 +215,8 @@ fn an_admin_can_answer_its_revocation_unless_the_recovery_key_has_signed_it() {
         revoke(&before, 2, 3),
         admit(2, 9, true),
     ];
-    let revenge = Vec::from_iter(&revenge);
+    let revenge: Vec<_> = revenge.iter().collect();
+
     assert_eq!(
         members(&plus(&plus(&before, &[&revoke(&before, 1, 2)]), &revenge)),
         [4]
@@ -208,16 +240,23 @@ fn a_host_proves_its_membership_to_one_that_has_never_heard_of_it() {
         Err(Refusal::NotMember)
     );
     assert_eq!(old.check(key(6), &new.chain(key(6))), Ok(Some(new.clone())));
+
     // A stranger's revocations are not read, and admissions by a revoked admin do not count.
     let smuggled = [new.chain(key(6)), vec![revoke(&old, 2, 1)]].concat();
     assert_eq!(old.check(key(6), &smuggled), Ok(Some(new.clone())));
+
     let revoked = plus(&old, &[&revoke(&old, 1, 2)]);
     assert_eq!(revoked.check(key(6), &smuggled), Err(Refusal::NotMember));
     assert_eq!(revoked.check(key(2), &smuggled), Err(Refusal::Revoked));
     assert_eq!(
         plus(
             &old,
-            &Vec::from_iter(&revoked.proof_of_revocation(key(2)).unwrap().lines)
+            &revoked
+                .proof_of_revocation(key(2))
+                .unwrap()
+                .lines
+                .iter()
+                .collect::<Vec<_>>()
         ),
         revoked
     );
@@ -228,20 +267,9 @@ fn a_revoked_admin_cannot_fill_the_roster() {
     let roster = cluster();
     let mut roster = plus(&roster, &[&revoke(&roster, 1, 2)]);
     for number in 10..30 {
-        let keeps = (0..8000_u32)
-            .map(|n| Hex::hash_of(&n.to_be_bytes()))
-            .collect();
-        roster = plus(
-            &roster,
-            &[&secret(2).sign(
-                Purpose::Roster,
-                &Statement::Revoke {
-                    key: key(number),
-                    keeps,
-                },
-            )],
-        );
+        roster = plus(&roster, &[&large_revocation(number)]);
     }
+
     assert!(Vec::from(roster.clone()).concat().len() <= ROOM / 4);
     assert_eq!(
         members(&plus(&roster, &[&admit(1, 5, false)])),
@@ -251,26 +279,11 @@ fn a_revoked_admin_cannot_fill_the_roster() {
 
 #[test]
 fn revoking_an_admin_that_has_filled_the_roster_makes_room() {
-    let junk = |number: u8| {
-        let keeps = (0..8000_u32)
-            .map(|n| Hex::hash_of(&n.to_be_bytes()))
-            .collect();
-        [
-            admit(2, number, false),
-            secret(2).sign(
-                Purpose::Roster,
-                &Statement::Revoke {
-                    key: key(number),
-                    keeps,
-                },
-            ),
-        ]
-    };
-    let full = plus(
-        &cluster(),
-        &Vec::from_iter(&Vec::from_iter((10..25).flat_map(junk))),
-    );
-    assert_eq!(plus(&full, &Vec::from_iter(&junk(30))), full);
+    let junk = |number: u8| [admit(2, number, false), large_revocation(number)];
+    let filling: Vec<_> = (10..25).flat_map(junk).collect();
+    let full = plus_all(&cluster(), &filling);
+    assert_eq!(plus_all(&full, &junk(30)), full);
+
     let revocation = full.revocation(key(2), BTreeSet::new(), |name| name.as_u64() == 4);
     let after = plus(&full, &[&secret(1).sign(Purpose::Roster, &revocation)]);
     assert_eq!(members(&after), [1, 3, 4]);
@@ -286,6 +299,7 @@ fn an_admin_that_is_taken_over_cannot_undo_what_it_has_confirmed() {
         &[&secret(2).sign(Purpose::Roster, &roster.confirmation(key(2)).unwrap())],
     );
     assert_eq!(roster.confirmation(key(2)), None);
+
     let erasure = secret(2).sign(
         Purpose::Roster,
         &Statement::Revoke {
@@ -293,6 +307,7 @@ fn an_admin_that_is_taken_over_cannot_undo_what_it_has_confirmed() {
             keeps: BTreeSet::new(),
         },
     );
+
     // Host 3 stays out, and host 5 an admin, whose revocation of host 2 then stands.
     assert_eq!(members(&plus(&roster, &[&erasure])), [2, 4, 5]);
     assert_eq!(
@@ -320,11 +335,13 @@ fn the_roster_counts_the_uses_of_a_token_and_a_revocation_ends_it() {
         admin: false,
         token: Some(id),
     };
+
     let roster = plus(&cluster(), &[&secret(1).sign(Purpose::Roster, &used)]);
     assert_eq!(
         [1, 3].map(|uses| invitation(uses).check(0, &roster)),
         [Err(Refusal::UsedToken), Ok(2)]
     );
+
     let roster = plus(&roster, &[&revoke(&roster, 2, 5)]);
     assert_eq!(invitation(3).check(0, &roster), Err(Refusal::BurntToken));
 }
@@ -355,11 +372,17 @@ fn a_token_is_refused_unless_it_is_complete() {
     let complete = with(all).unwrap();
     assert!(complete.encode().parse() == with(all));
     assert_ne!(complete.proof(), with("port=7001").unwrap().proof());
+
     let settings = complete.settings;
     assert_eq!(
-        Vec::from_iter(settings.iter().map(ToString::to_string)).join(" "),
+        settings
+            .iter()
+            .map(ToString::to_string)
+            .collect::<Vec<_>>()
+            .join(" "),
         all
     );
+
     for forged in [
         "-H=tcp://:1",
         "http-addr=:1",
@@ -384,11 +407,13 @@ fn ended_invitations_make_room_and_valid_ones_do_not() {
     let mut all = Vec::new();
     let roster = cluster();
     assert!((0..1000).all(|_| new(5).add_to(&mut all, 10, &roster)));
+
     let mut added = 0;
     for _ in 0..1000 {
         added += usize::from(new(20).add_to(&mut all, 10, &roster));
     }
     assert_eq!(added, all.len());
+
     assert_eq!(
         (new(5).check(5, &roster), new(5).check(4, &roster)),
         (Err(Refusal::ExpiredToken), Ok(1))
@@ -403,6 +428,7 @@ proptest! {
     fn all_hosts_agree_and_the_revocations_of_a_member_hold(steps in prop::collection::vec((1..7_u8, 1..7_u8, 0..4_u8), 1..24)) {
         let mut views = vec![cluster(); 7];
         let mut revocations = Vec::new();
+
         for (by, other, kind) in steps {
             let view = &views[usize::from(by)];
             let lines = match kind {
@@ -413,11 +439,12 @@ proptest! {
                 }
                 _ => views[usize::from(other)].clone().into(),
             };
-            views[usize::from(by)] = plus(view, &Vec::from_iter(&lines));
+            views[usize::from(by)] = plus_all(view, &lines);
         }
-        let merge = |all: Roster, view: &Roster| plus(&all, &Vec::from_iter(&Vec::from(view.clone())));
+        let merge = |all: Roster, view: &Roster| plus_all(&all, &Vec::from(view.clone()));
         let all = views.iter().fold(cluster(), merge);
         prop_assert_eq!(&all, &views.iter().rev().fold(cluster(), merge));
+
         for (by, other) in revocations {
             prop_assert!(!all.is_admin(key(by)) || all.member(key(other)).is_none());
         }

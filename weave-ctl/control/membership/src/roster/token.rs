@@ -78,14 +78,16 @@ impl Token {
         let (cluster, rest) = body.split_first_chunk()?;
         let (issuer, rest) = rest.split_first_chunk()?;
         let (secret, rest) = rest.split_first_chunk()?;
+
         let mut fields = str::from_utf8(rest).ok()?.split(' ');
-        let addresses = Vec::from_iter(fields.next()?.split(',').map(str::to_owned));
+        let addresses: Vec<_> = fields.next()?.split(',').map(str::to_owned).collect();
         let settings = fields.map(|field| {
             let (name, value) = field.split_once('=')?;
             Setting::parse(name, value)
         });
+
         let is_valid =
-            addresses.len() <= MAX_ADDRESSES && addresses.iter().all(|one| is_address(one));
+            addresses.len() <= MAX_ADDRESSES && addresses.iter().all(|address| is_address(address));
         (is_valid && Hex::hash_of(body).0 == *checksum).then_some(Self {
             cluster: Hex(*cluster),
             issuer: Hex(*issuer),
@@ -96,11 +98,14 @@ impl Token {
     }
 }
 
-/// Returns whether a text can be an address in a token. It becomes an argument of the daemon, so it is no option.
+/// Returns whether a text can be an address in a token. It becomes an argument of the daemon, so it must not look like an option.
 #[must_use]
 pub fn is_address(text: &str) -> bool {
-    let is_allowed = |c: char| c.is_ascii_alphanumeric() || ".:[]-_".contains(c);
-    !text.is_empty() && !text.starts_with('-') && text.chars().all(is_allowed)
+    !text.is_empty()
+        && !text.starts_with('-')
+        && text
+            .chars()
+            .all(|c| c.is_ascii_alphanumeric() || ".:[]-_".contains(c))
 }
 
 impl FromStr for Token {
@@ -135,11 +140,16 @@ impl Invitation {
     /// more than it could ask for.
     #[must_use]
     pub fn may_inherit(&self, roster: &Roster, name: PeerName) -> bool {
-        let earlier = Vec::from_iter(roster.hosts.iter().filter(|(_, host)| host.name == name));
+        let earlier: Vec<_> = roster
+            .hosts
+            .iter()
+            .filter(|(_, host)| host.name == name)
+            .collect();
         if earlier.is_empty() {
             // The name is that of a host which was left out at the lock, or has expired.
             return self.grants.projects.is_empty();
         }
+
         let mut earlier = earlier.into_iter();
         self.is_admin
             || earlier.all(|(key, host)| !roster.admins.contains(key) && host.grants == self.grants)
@@ -151,11 +161,14 @@ impl Invitation {
     /// # Errors
     /// Fails if the token is used up, has expired, or has admitted a host that was revoked since.
     pub fn check(&self, now: i64, roster: &Roster) -> Result<usize, Refusal> {
-        let roles = Vec::from_iter(roster.admitted_with(self.id).map(|(_, host)| host.role));
+        let roles: Vec<_> = roster
+            .admitted_with(self.id)
+            .map(|(_, host)| host.role)
+            .collect();
         match (self.uses as usize).saturating_sub(roles.len()) {
             0 if self.absence.is_none() => Err(Refusal::UsedToken),
             _ if self.expires <= now => Err(Refusal::ExpiredToken),
-            // The revoked host may still have it.
+            // The revoked host may still have the token.
             _ if roles.contains(&Role::Revoked) => Err(Refusal::BurntToken),
             left => Ok(left),
         }
@@ -164,11 +177,15 @@ impl Invitation {
     /// Adds this invitation to a list. Returns `false` if the list is full of valid ones.
     pub fn add_to(self, all: &mut Vec<Self>, now: i64, roster: &Roster) -> bool {
         if all.len() >= MAX_INVITATIONS {
-            let Some(ended) = all.iter().position(|one| one.check(now, roster).is_err()) else {
+            let Some(ended) = all
+                .iter()
+                .position(|invitation| invitation.check(now, roster).is_err())
+            else {
                 return false;
             };
             all.remove(ended);
         }
+
         all.push(self);
         true
     }
