@@ -1,5 +1,7 @@
 //! Address book: last known addresses of peers, dialled while they are unreachable. Without it, a host
 //! through which all others have joined would know no peer after a change of its own address.
+//!
+//! `AddressBook` holds a limited number of `KnownPeer` entries, which are saved across restarts and expire when their peer stays away.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -62,6 +64,29 @@ pub struct KnownPeer {
     pub(crate) met: bool,
     /// Permission to dial the peer.
     pub(crate) standing: DialPermission,
+}
+
+impl KnownPeer {
+    /// Returns how long the peer is remembered while it is absent, in seconds.
+    fn retention(&self) -> i64 {
+        if self.met {
+            RETENTION
+        } else {
+            INDIRECT_RETENTION
+        }
+    }
+
+    /// Returns whether the peer is currently at this address, as far as this host knows.
+    fn is_at(&self, ip: IpAddr) -> bool {
+        // An announcement alone proves nothing: another site may use the same private subnet.
+        let mut current = self
+            .addresses
+            .iter()
+            .filter(|addr| self.announced.contains(addr));
+
+        self.addresses.first().is_some_and(|addr| addr.ip() == ip)
+            || current.any(|addr| addr.ip() == ip)
+    }
 }
 
 /// All remembered peers.
@@ -129,6 +154,7 @@ impl AddressBook {
         unix_now: i64,
     ) {
         self.update(name, nickname, &[addr], Source::Connection, unix_now);
+
         if let Some(peer) = self.peers.get_mut(&name) {
             if peer
                 .dialled
@@ -137,8 +163,9 @@ impl AddressBook {
                 peer.dialled = None;
                 self.changed = true;
             }
+
             let back = peer.standing == DialPermission::Left
-                || requested && peer.standing == DialPermission::Forgotten;
+                || (requested && peer.standing == DialPermission::Forgotten);
             if back {
                 peer.standing = DialPermission::Wanted;
                 self.changed = true;
@@ -221,9 +248,13 @@ impl AddressBook {
         unix_now: i64,
     ) {
         let met = source == Source::Connection;
-        if addrs.is_empty() || !self.peers.contains_key(&name) && !self.make_room(met, unix_now) {
+        if addrs.is_empty() {
             return;
         }
+        if !self.peers.contains_key(&name) && !self.make_room(met, unix_now) {
+            return;
+        }
+
         let peer = self.peers.entry(name).or_insert_with(|| KnownPeer {
             name,
             nickname: String::new(),
@@ -235,6 +266,7 @@ impl AddressBook {
             met,
             standing: DialPermission::Wanted,
         });
+
         let known = if met {
             // Addresses seen on a connection take precedence over those reported by other peers.
             peer.addresses.starts_with(addrs)
@@ -250,7 +282,8 @@ impl AddressBook {
                 .copied()
                 .collect();
         }
-        if !known || peer.nickname != nickname || met && !peer.met {
+
+        if !known || peer.nickname != nickname || (met && !peer.met) {
             nickname.clone_into(&mut peer.nickname);
             peer.met |= met;
             peer.seen = unix_now;
@@ -265,11 +298,13 @@ impl AddressBook {
         if self.peers.len() < MAX_PEERS {
             return true;
         }
+
         let evicted = self.peers.values().min_by_key(|peer| (peer.met, peer.seen));
-        let evicted = evicted.filter(|p| met && !p.met || unix_now.saturating_sub(p.seen) > DAY);
+        let evicted = evicted.filter(|p| (met && !p.met) || unix_now.saturating_sub(p.seen) > DAY);
         let Some(name) = evicted.map(|peer| peer.name) else {
             return false;
         };
+
         self.peers.remove(&name);
         true
     }
@@ -277,15 +312,8 @@ impl AddressBook {
     /// Removes peers that have been absent for too long.
     pub(crate) fn expire(&mut self, unix_now: i64) {
         let before = self.peers.len();
-        let keep = |peer: &KnownPeer| {
-            if peer.met {
-                RETENTION
-            } else {
-                INDIRECT_RETENTION
-            }
-        };
         self.peers
-            .retain(|_, peer| unix_now.saturating_sub(peer.seen) <= keep(peer));
+            .retain(|_, peer| unix_now.saturating_sub(peer.seen) <= peer.retention());
         self.changed |= self.peers.len() < before;
     }
 
@@ -321,7 +349,8 @@ impl AddressBook {
                 .iter()
                 .chain(&peer.announced)
                 .chain(&peer.dialled);
-            let gone = Vec::from_iter(all.filter(|addr| which(peer, addr)).copied());
+            let gone: Vec<_> = all.filter(|addr| which(peer, addr)).copied().collect();
+
             peer.addresses.retain(|addr| !gone.contains(addr));
             peer.announced.retain(|addr| !gone.contains(addr));
             peer.dialled = peer.dialled.filter(|addr| !gone.contains(addr));
@@ -331,24 +360,16 @@ impl AddressBook {
 
     /// Handles `weave connect`: allows dialling all peers that are or were at that address.
     pub(crate) fn allow_dialling(&mut self, ip: IpAddr) {
-        let had_address = |peer: &KnownPeer| peer.addresses.iter().any(|addr| addr.ip() == ip);
-        self.set(DialPermission::Wanted, had_address);
+        self.set(DialPermission::Wanted, |peer| {
+            peer.addresses.iter().any(|addr| addr.ip() == ip)
+        });
     }
 
     /// Handles `weave forget`: no longer dials the peer at that address. Peers that have moved since only
     /// lose the address.
     pub(crate) fn forget(&mut self, ip: IpAddr) {
-        let is_at_address = |peer: &KnownPeer| {
-            // An announcement alone proves nothing: another site may use the same private subnet.
-            let mut current = peer
-                .addresses
-                .iter()
-                .filter(|addr| peer.announced.contains(addr));
-            peer.addresses.first().is_some_and(|addr| addr.ip() == ip)
-                || current.any(|addr| addr.ip() == ip)
-        };
-        self.set(DialPermission::Forgotten, is_at_address);
-        self.drop_address(|peer, addr| addr.ip() == ip && !is_at_address(peer));
+        self.set(DialPermission::Forgotten, |peer| peer.is_at(ip));
+        self.drop_address(|peer, addr| addr.ip() == ip && !peer.is_at(ip));
     }
 
     /// Records that a peer, given by name or nickname, has left for good.

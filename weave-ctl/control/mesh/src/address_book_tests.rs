@@ -73,17 +73,19 @@ fn absent_peers_expire() {
 #[test]
 fn forgotten_peers_are_not_dialled_again() {
     let mut address_book = AddressBook::default();
-    let one = at("10.0.0.1:6783");
-    let two = at("10.0.0.2:6783");
+    let first = at("10.0.0.1:6783");
+    let second = at("10.0.0.2:6783");
     let meet = |address_book: &mut AddressBook, requested| {
-        address_book.record_connection(name(1), "h1", one, requested, 100);
-        address_book.record_connection(name(2), "h2", two, requested, 100);
+        address_book.record_connection(name(1), "h1", first, requested, 100);
+        address_book.record_connection(name(2), "h2", second, requested, 100);
     };
+
     meet(&mut address_book, false);
-    address_book.forget(one.ip());
+    address_book.forget(first.ip());
     address_book.mark_left("h2");
     assert_eq!(dial_addresses(&address_book), [""; 0]);
     assert!(!address_book.may_dial(name(1)) && !address_book.may_dial(name(2)));
+
     let mut address_book = AddressBook::restore(address_book.take_changed().unwrap());
     meet(&mut address_book, false);
     assert_eq!(
@@ -91,23 +93,27 @@ fn forgotten_peers_are_not_dialled_again() {
         ["10.0.0.2:6783"],
         "a peer that has left may return"
     );
+
     meet(&mut address_book, true);
     assert_eq!(
         dial_addresses(&address_book).len(),
         2,
         "a requested connection allows dialling again"
     );
-    address_book.forget(one.ip());
-    address_book.allow_dialling(one.ip());
+
+    address_book.forget(first.ip());
+    address_book.allow_dialling(first.ip());
     assert_eq!(dial_addresses(&address_book).len(), 2);
+
     address_book.record_connection(name(2), "h2", at("10.0.0.9:6783"), false, 100);
-    address_book.forget(two.ip());
+    address_book.forget(second.ip());
     assert_eq!(
         dial_addresses(&address_book),
         ["10.0.0.1:6783", "10.0.0.9:6783"],
         "it has moved"
     );
-    address_book.remove_address(one);
+
+    address_book.remove_address(first);
     assert_eq!(dial_addresses(&address_book), ["10.0.0.9:6783"]);
 }
 
@@ -123,30 +129,37 @@ fn connected_peers_replace_peers_known_from_others() {
         );
     }
     assert_eq!(address_book.peers.len(), MAX_PEERS);
+
     for number in 1..=MAX_PEERS as u64 {
         address_book.record_connection(name(1000 + number), "", at("10.0.0.2:6783"), false, 100);
     }
     assert_eq!(dial_addresses(&address_book), ["10.0.0.2:6783"]);
+
     address_book.record_connection(name(5000), "", at("10.0.0.3:6783"), false, 200);
     assert!(
         !address_book.may_dial(name(5000)),
         "all stored peers were seen recently"
     );
+
     address_book.record_connection(name(5000), "", at("10.0.0.3:6783"), false, 200 + DAY);
     assert!(address_book.may_dial(name(5000)) && address_book.peers.len() == MAX_PEERS);
 }
 
+/// Saves and restores the address book, and returns the time at which peer 1 was lost.
+fn lost_after_restart(address_book: &mut AddressBook) -> Option<i64> {
+    let restored = AddressBook::restore(address_book.take_changed().unwrap());
+    restored.get(name(1)).unwrap().lost
+}
+
 #[test]
 fn only_an_observed_loss_starts_a_downtime() {
-    let after_restart = |address_book: &mut AddressBook| {
-        let restored = AddressBook::restore(address_book.take_changed().unwrap());
-        restored.get(name(1)).unwrap().lost
-    };
     let mut address_book = AddressBook::default();
     address_book.record_connection(name(1), "h1", at("10.0.0.1:6783"), false, 100);
-    assert_eq!(after_restart(&mut address_book), None);
+    assert_eq!(lost_after_restart(&mut address_book), None);
+
     address_book.mark_lost(name(1), 200);
-    assert_eq!(after_restart(&mut address_book), Some(200));
+    assert_eq!(lost_after_restart(&mut address_book), Some(200));
+
     address_book.record_connection(name(1), "h1", at("10.0.0.1:6783"), false, 210);
-    assert_eq!(after_restart(&mut address_book), None);
+    assert_eq!(lost_after_restart(&mut address_book), None);
 }

@@ -1,4 +1,6 @@
 //! Candidate addresses (wire.md 5.1): those that this peer announces, and all that it knows of another.
+//!
+//! Candidates come from the peer's own announcement, from the connections that other peers report, and from the address book. They are filtered for plausibility and ordered for dialling.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -70,12 +72,12 @@ impl Mesh {
     pub fn addresses_of(&self, peer: PeerName) -> Vec<SocketAddr> {
         let ports = self.targets.ports(&self.links());
         let reported = self.reported_addresses_of(peer, &ports);
-        let connection = self
+        let in_use = self
             .connections
             .with_peer(peer)
-            .filter(|(_, c)| !c.is_over_udp);
-        let in_use = connection.map(|(_, c)| self.listen_address(c.remote_addr, c.outbound));
-        let in_use = in_use.filter(|address| is_plausible(address.ip()));
+            .filter(|(_, c)| !c.is_over_udp)
+            .map(|(_, c)| self.listen_address(c.remote_addr, c.outbound))
+            .filter(|address| is_plausible(address.ip()));
         let others = self.candidates(peer, Some(&reported), &ports);
         distinct(in_use.into_iter().chain(others), MAX_CANDIDATES)
     }
@@ -84,12 +86,16 @@ impl Mesh {
     /// choose these freely.
     #[must_use]
     pub fn observed_addresses_of(&self, peer: PeerName) -> Vec<SocketAddr> {
-        let mut all =
-            Vec::from_iter(self.reported_addresses_of(peer, &self.targets.ports(&self.links())));
+        let ports = self.targets.ports(&self.links());
+        let mut all: Vec<_> = self
+            .reported_addresses_of(peer, &ports)
+            .into_iter()
+            .collect();
         if let Some(known) = self.address_book.get(peer) {
             all.extend(known.dialled);
             all.extend(&known.addresses);
         }
+
         distinct(all, MAX_CANDIDATES)
     }
 
@@ -100,21 +106,25 @@ impl Mesh {
         let is_lost = self.peers.get(peer).is_none() && self.address_book.may_dial(peer);
         let is_chosen = !self.peers.is_partial() || self.neighbours.wants(peer);
         self.config.discovery
-            && (is_lost || is_chosen && self.targets.room(self.connections.len()) > 0)
+            && (is_lost || (is_chosen && self.targets.room(self.connections.len()) > 0))
     }
 
     /// Returns the public addresses of this host that are on none of its interfaces: first those at which neighbours have
     /// dialled it, then those at which they see it.
     #[must_use]
     pub fn public_addresses(&self) -> Vec<SocketAddr> {
-        let neighbours = self
+        let dialled = self
             .connections
             .peers()
-            .filter_map(|name| self.peers.get(name));
-        let links = neighbours.filter_map(|peer| peer.connection_with(self.config.name));
-        let dialled = links.filter(|link| link.outbound);
-        let dialled = dialled.filter_map(|link| link.remote_addr.parse().ok());
-        let mut all = Vec::from_iter(dialled.map(canonical).chain(self.translated_addresses()));
+            .filter_map(|name| self.peers.get(name))
+            .filter_map(|peer| peer.connection_with(self.config.name))
+            .filter(|link| link.outbound)
+            .filter_map(|link| link.remote_addr.parse().ok());
+
+        let mut all: Vec<_> = dialled
+            .map(canonical)
+            .chain(self.translated_addresses())
+            .collect();
         all.retain(|address| is_plausible(address.ip()) && !is_private(address.ip()));
         all.retain(|address| !self.own_addresses.interfaces.contains(&address.ip()));
         distinct(all, MAX_TRANSLATED)
@@ -127,10 +137,11 @@ impl Mesh {
 
     /// Announces the addresses of this host, if they have changed.
     pub(super) fn set_own_addresses(&mut self, now: Now, own: OwnAddresses) {
-        // A public address is needed most when the peers that have seen it are gone.
+        // Keep the translated addresses when no peer reports any: they are needed most once the peers that saw them are gone.
         if !own.translated.is_empty() || own.interfaces != self.own_addresses.interfaces {
             self.own_addresses = own;
         }
+
         let mut all = self.address_settings.advertised.clone();
         if self.config.discovery {
             let mut interfaces = self.own_addresses.interfaces.clone();
@@ -143,6 +154,7 @@ impl Mesh {
             );
             all.extend(self.translated_addresses());
         }
+
         let addresses = distinct(all, MAX_ANNOUNCED);
         if self
             .own()
@@ -170,10 +182,16 @@ impl Mesh {
     /// Returns the plausible addresses in a peer's own record.
     fn announced_addresses(&self, peer: &PeerSummary, ports: &BTreeSet<u16>) -> Vec<SocketAddr> {
         let is_authenticated = self.address_settings.is_authenticated;
-        let is_allowed =
-            |port: u16| ports.contains(&port) || is_authenticated && port >= FIRST_USER_PORT;
-        let all = peer.addresses.iter().copied().map(canonical);
-        all.filter(|address| self.may_be_peer(address.ip()) && is_allowed(address.port()))
+
+        peer.addresses
+            .iter()
+            .copied()
+            .map(canonical)
+            .filter(|address| self.may_be_peer(address.ip()))
+            .filter(|address| {
+                ports.contains(&address.port())
+                    || (is_authenticated && address.port() >= FIRST_USER_PORT)
+            })
             .collect()
     }
 
@@ -185,10 +203,16 @@ impl Mesh {
         reported: Option<&BTreeSet<SocketAddr>>,
         ports: &BTreeSet<u16>,
     ) -> Vec<SocketAddr> {
-        let mut all = Vec::from_iter(reported.into_iter().flatten().take(MAX_REPORTED).copied());
+        let mut all: Vec<_> = reported
+            .into_iter()
+            .flatten()
+            .take(MAX_REPORTED)
+            .copied()
+            .collect();
         if let Some(record) = self.peers.get(peer) {
             all.extend(self.announced_addresses(record, ports));
         }
+
         let mut proven = None;
         if let Some(known) = self.address_book.get(peer) {
             proven = known
@@ -197,16 +221,14 @@ impl Mesh {
             all.extend(&known.addresses);
             all.extend(&known.announced);
         }
+
         all.sort_by_key(|address| !self.targets.is_direct(*address));
-        // Another site may use the same private subnet.
-        let is_own = |address: &SocketAddr| {
-            address.port() == self.config.port
-                && self.own_addresses.interfaces.contains(&address.ip())
-        };
-        let all = proven
-            .into_iter()
-            .chain(all)
-            .filter(|address| !is_own(address));
+
+        // Skip this host's own addresses, which a peer can have too if its site uses the same private subnet.
+        let all = proven.into_iter().chain(all).filter(|address| {
+            address.port() != self.config.port
+                || !self.own_addresses.interfaces.contains(&address.ip())
+        });
         distinct(all, MAX_CANDIDATES)
     }
 
@@ -230,19 +252,21 @@ impl Mesh {
     /// Addresses of the peers that are connected to other peers, and should be connected to this one.
     pub(super) fn reported_addresses(&self, ports: &BTreeSet<u16>) -> Reported {
         if self.peers.is_partial() {
-            let is_indirect = |peer: &PeerName| {
-                self.peers.get(*peer).is_some() && !self.has_tcp_connection(*peer)
-            };
-            let wanted = self.neighbours.wanted().filter(is_indirect);
+            let wanted = self
+                .neighbours
+                .wanted()
+                .filter(|peer| self.peers.get(*peer).is_some() && !self.has_tcp_connection(*peer));
             return wanted
                 .map(|peer| (peer, self.reported_addresses_of(peer, ports)))
                 .collect();
         }
+
         let mut reported = Reported::new();
         let over_tcp = self.connections.iter().filter(|(_, c)| !c.is_over_udp);
         if over_tcp.count() + 1 >= self.peers.len() {
             return reported;
         }
+
         for link in self.peers.iter().flat_map(|peer| &peer.connections) {
             let is_indirect = link.name != self.config.name && !self.has_tcp_connection(link.name);
             if is_indirect && self.peers.get(link.name).is_some() {
@@ -250,6 +274,7 @@ impl Mesh {
                 reported.entry(link.name).or_default().extend(address);
             }
         }
+
         reported
     }
 
@@ -262,16 +287,17 @@ impl Mesh {
     ) {
         let is_partial = self.peers.is_partial();
         // A placeholder has no nickname yet.
-        let mut peers = Vec::from_iter(self.peers.iter().filter(|peer| peer.uid != 0));
+        let mut peers: Vec<_> = self.peers.iter().filter(|peer| peer.uid != 0).collect();
         if is_partial {
-            // Each peer remembers other ones, so that no failure takes all that it remembers.
+            // Each host remembers a different pseudo-random subset, so that a single failure is unlikely to take out all peers that it knows.
             let own = self.config.name.as_u64();
-            let is_remembered = |peer: &PeerSummary| self.address_book.get(peer.name).is_some();
             peers.sort_by_cached_key(|peer| {
-                (!is_remembered(peer), mix(mix(own) ^ peer.name.as_u64()))
+                let is_remembered = self.address_book.get(peer.name).is_some();
+                (!is_remembered, mix(mix(own) ^ peer.name.as_u64()))
             });
             peers.truncate(MAX_REMEMBERED);
         }
+
         for peer in peers {
             let is_indirect = peer.name != self.config.name && !self.has_tcp_connection(peer.name);
             let own_list =
@@ -288,12 +314,15 @@ impl Mesh {
     /// Updates the remembered peers from the topology, and removes those that have expired.
     pub(super) fn update_address_book(&mut self, unix_now: i64) {
         let checksum = Some(self.peers.checksum());
-        if std::mem::replace(&mut self.dialling.remembered_topology, checksum) != checksum {
+        if self.dialling.remembered_topology != checksum {
+            self.dialling.remembered_topology = checksum;
             let ports = self.targets.ports(&self.links());
             let reported = self.reported_addresses(&ports);
             self.remember_addresses(&reported, &ports, unix_now);
         }
-        for name in Vec::from_iter(self.address_book.names()) {
+
+        let names: Vec<_> = self.address_book.names().collect();
+        for name in names {
             if self.peers.get(name).is_some() {
                 self.address_book.mark_seen(name, unix_now);
             }

@@ -38,16 +38,19 @@ impl Mesh {
         if limit == 0 || self.connections.len() < limit {
             return Ok(());
         }
+
         if let Some(conn) = self.find_replaceable(call, canonical(handshake.remote).ip()) {
             self.close(call, conn, Refusal::Limit(limit).to_error());
             return Ok(());
         }
+
         let newcomer = handshake.features.name;
         let known_to_others = self.routes.next_hop(newcomer, Edges::All).is_some();
         let has_extra_room = self.connections.len() < limit + extra_connections(limit);
         if known_to_others || !has_extra_room || self.least_needed(newcomer).is_none() {
             return Err(Refusal::Limit(limit));
         }
+
         Ok(())
     }
 
@@ -57,6 +60,7 @@ impl Mesh {
         let Some(remote) = self.connections.get(newcomer).map(|c| c.remote) else {
             return;
         };
+
         if limit > 0 && self.connections.len() > limit {
             let conn = self.least_needed(remote).unwrap_or(newcomer);
             self.close(call, conn, Refusal::Limit(limit).to_error());
@@ -73,6 +77,7 @@ impl Mesh {
             let crowded = count(c.remote_addr.ip()) > count(newcomer) + 1;
             !c.established && (crowded || c.added_at + ESTABLISH_GRACE_PERIOD <= call.now)
         });
+
         // Among equals the first one, which is the oldest.
         let (conn, _) = candidates.min_by_key(|(_, c)| Reverse(count(c.remote_addr.ip())))?;
         Some(conn)
@@ -83,26 +88,49 @@ impl Mesh {
     /// isolated peers. Once they exceed half of the limit, one of them is closed instead: the newest from the address
     /// that has the most.
     fn least_needed(&self, newcomer: PeerName) -> Option<ConnId> {
-        let others = |c: &Connection| self.peers.get(c.remote).map_or(0, |p| p.connections.len());
-        let isolated = |c: &Connection| c.established && c.remote != newcomer && others(c) <= 1;
-        let counts = self.count_by_address(isolated);
+        let counts = self.count_by_address(|c| self.is_isolated(c, newcomer));
         if counts.values().sum::<usize>() > self.config.conn_limit / 2 {
-            let count =
-                |c: &Connection| counts.get(&c.remote_addr.ip()).copied().unwrap_or_default();
-            let candidates = self.connections.iter().filter(|(_, c)| isolated(c));
-            return Some(candidates.max_by_key(|(_, c)| count(c))?.0);
+            let (conn, _) = self
+                .connections
+                .iter()
+                .filter(|(_, c)| self.is_isolated(c, newcomer))
+                .max_by_key(|(_, c)| {
+                    counts.get(&c.remote_addr.ip()).copied().unwrap_or_default()
+                })?;
+            return Some(conn);
         }
+
         let present = self
             .connections
             .iter()
             .filter(|(_, c)| c.established && c.remote != newcomer);
         let parts = self.parts_among(|peer| peer.name != newcomer);
-        let stays_reachable = |c: &Connection| {
+        let spare = present.filter(|(_, c)| {
+            // The neighbour stays reachable if its part of the mesh contains another neighbour.
             let own = parts.get(&c.remote);
             parts.values().filter(|part| Some(*part) == own).count() > 1
-        };
-        let spare = present.filter(|(_, c)| stays_reachable(c));
-        Some(spare.map(|(conn, c)| (others(c), conn)).max()?.1)
+        });
+
+        Some(
+            spare
+                .map(|(conn, c)| (self.remote_degree(c), conn))
+                .max()?
+                .1,
+        )
+    }
+
+    /// Returns the number of connections that the remote peer has.
+    fn remote_degree(&self, connection: &Connection) -> usize {
+        self.peers
+            .get(connection.remote)
+            .map_or(0, |peer| peer.connections.len())
+    }
+
+    /// Returns whether a connection is established, and is the only one of a neighbour other than `newcomer`.
+    fn is_isolated(&self, connection: &Connection, newcomer: PeerName) -> bool {
+        connection.established
+            && connection.remote != newcomer
+            && self.remote_degree(connection) <= 1
     }
 
     fn count_by_address(&self, matches: impl Fn(&Connection) -> bool) -> BTreeMap<IpAddr, usize> {

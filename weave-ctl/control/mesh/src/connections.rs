@@ -72,11 +72,15 @@ impl Refusal {
 }
 
 impl Mesh {
-    /// Returns the feature that tells a peer that its connection with this host is dead. It cannot know that after NAT has given
-    /// this host another address.
+    /// Returns the handshake feature that lists the connections which this host has lost. Without it, a peer cannot tell that its old connection is dead after NAT has given this host another address.
     #[must_use]
     pub fn lost_connections(&self) -> Option<(String, String)> {
-        let uids = Vec::from_iter(self.connections.lost.iter().map(|uid| format!("{uid:x}")));
+        let uids: Vec<_> = self
+            .connections
+            .lost
+            .iter()
+            .map(|uid| format!("{uid:x}"))
+            .collect();
         (!uids.is_empty()).then(|| (FEATURE_LOST.to_owned(), uids.join(" ")))
     }
 
@@ -91,11 +95,13 @@ impl Mesh {
             // TCP may be dialling the same address.
             dialled = None;
         }
+
         let remote = handshake.features.name;
         let remote_uid = handshake.features.uid;
         if self.connections.contains(conn) {
             return;
         }
+
         self.connections.admitting = Some(remote);
         let replaced_uid = match self.connections.with_peer(remote) {
             Some((_, old)) if old.remote_uid == handshake.features.uid => old.replaced_uid,
@@ -103,6 +109,7 @@ impl Mesh {
         };
         let verdict = self.admit(call, &handshake, dialled);
         self.connections.admitting = None;
+
         if let Some(target) = dialled {
             let admission = if verdict.is_ok() {
                 targets::Admission::Admitted
@@ -112,6 +119,7 @@ impl Mesh {
             self.targets
                 .record_answer(call.now, target, remote, admission);
         }
+
         if let Err(refusal) = verdict {
             self.refuse(call.now, conn, dialled, &refusal);
             self.timers.garbage.get_or_insert(call.now + GARBAGE_DELAY);
@@ -119,6 +127,7 @@ impl Mesh {
             tracing::info!(%remote, outbound = handshake.outbound, "connection added");
             self.add_connection(call, handshake, dialled, replaced_uid);
         }
+
         if let Some(target) = dialled {
             self.record_responder(target, remote, remote_uid);
         }
@@ -134,7 +143,7 @@ impl Mesh {
         let theirs = &handshake.features;
         let own = self.config.name;
         let may_be_unknown = !handshake.outbound
-            || handshake.is_over_udp && self.udp.is_saved(theirs.name)
+            || (handshake.is_over_udp && self.udp.is_saved(theirs.name))
             || dialled.is_some_and(|target| self.targets.is_direct(target))
             || self.address_book.may_dial(theirs.name);
         let known = self.peers.get(theirs.name).is_some();
@@ -146,6 +155,7 @@ impl Mesh {
             let remote = targets::canonical(handshake.remote);
             return Err(Refusal::UnknownName(theirs.name, remote));
         }
+
         if theirs.name == own && theirs.uid == self.config.uid {
             return Err(Refusal::Ourself);
         }
@@ -154,6 +164,7 @@ impl Mesh {
             let remote = format!("{}({})", theirs.name, theirs.nickname);
             return Err(Refusal::Collision(self.peers.full_name(own), remote));
         }
+
         let full_name = if known {
             self.peers.full_name(theirs.name)
         } else {
@@ -163,6 +174,7 @@ impl Mesh {
             self.report_collision(call.now, handshake);
             return Err(Refusal::Taken(full_name));
         }
+
         let multiple = Refusal::Multiple(full_name, self.peers.full_name(own));
         let uid = handshake.our_conn_id ^ theirs.conn_id;
         if let Some((old_conn, old)) = self.connections.with_peer(theirs.name) {
@@ -174,6 +186,7 @@ impl Mesh {
                 .flat_map(|uids| uids.split(' '));
             let is_dead = old.remote_uid != theirs.uid
                 || lost.any(|uid| u64::from_str_radix(uid, 16) == Ok(old.uid));
+
             let order = (handshake.is_over_udp, uid).cmp(&(old.is_over_udp, old.uid));
             let loses = order.is_gt() && !is_dead;
             let wins = order.is_lt() || is_dead;
@@ -184,10 +197,12 @@ impl Mesh {
                 return Err(multiple);
             }
         }
+
         self.make_room(call, handshake)?;
         if self.peers.get(theirs.name).is_none() && self.peers.is_full() {
             return Err(Refusal::PeerLimit);
         }
+
         Ok(())
     }
 
@@ -209,24 +224,25 @@ impl Mesh {
     /// `name_claim`). The first one stays connected until then.
     fn report_collision(&mut self, now: Now, handshake: &CompletedHandshake) {
         let theirs = &handshake.features;
-        let full = self.peers.get(theirs.name).map(|p| p.nickname.clone());
+        let nickname = self.peers.get(theirs.name).map(|p| p.nickname.clone());
         let Some((old_conn, old)) = self.connections.with_peer(theirs.name) else {
             return;
         };
-        let name_taken = |holder| Message::NameTaken(Box::new(holder)).encode();
+
         // The claim sent at the start of the connection is out of date: the peer belongs to this cluster by
         // now.
         let held = old.claim.map(|claim| Claim {
             standing: claim.standing.min(Standing::Member(old.since)),
             ..claim
         });
+
         let new = Claim::from_features(theirs);
         let newcomer_yields = new.is_some_and(|new| new.yields_to(held.as_ref()));
         let first = held.map(|claim| NameHolder {
             yields: newcomer_yields,
             alive: old.contested_at.is_some_and(|at| old.last_received > at),
             name: theirs.name,
-            nickname: full.unwrap_or_default(),
+            nickname: nickname.unwrap_or_default(),
             address: Some(self.listen_address(old.remote_addr, old.outbound)),
             claim,
         });
@@ -238,14 +254,15 @@ impl Mesh {
             address: Some(self.listen_address(handshake.remote, handshake.outbound)),
             claim,
         });
+
         if let Some((first, second)) = first.zip(second) {
             let conn = handshake.conn;
-            let body = name_taken(first);
+            let body = Message::NameTaken(Box::new(first)).encode();
             self.out.push(Output::SendAndClose { conn, body });
             if let Some(connection) = self.connections.get_mut(old_conn) {
                 connection.contested_at.get_or_insert(now);
             }
-            self.send(old_conn, name_taken(second));
+            self.send(old_conn, Message::NameTaken(Box::new(second)).encode());
         }
     }
 
@@ -267,10 +284,12 @@ impl Mesh {
             Refusal::Collision(..) if !self.collision_may_end() => AttemptEnd::Permanent,
             _ => AttemptEnd::Failed,
         };
+
         if let Some(target) = dialled {
             self.targets
                 .record_end(now, target, outcome, refusal.to_error(), &mut self.rng);
         }
+
         self.statistics.terminations += u64::from(*refusal != Refusal::Ourself);
         self.timers.dial = Some(now);
         let reason = refusal.to_string();
@@ -292,6 +311,7 @@ impl Mesh {
         let requested = dialled.is_some_and(|target| self.targets.is_direct(target));
         let nickname = &features.nickname;
         let is_over_udp = handshake.is_over_udp;
+
         if is_over_udp {
             // The address is of no use to TCP, but `forget` and `rmpeer` need an entry for the peer.
             self.update_address_book(call.unix_now);
@@ -307,6 +327,7 @@ impl Mesh {
                 self.address_book.record_dialled(remote, target);
             }
         }
+
         let known = self.peers.len();
         // A peer inserted just now has the same UID, but no route leads to it yet.
         let record = PeerSummary::unpublished(remote, nickname, features.uid, features.short_id);
@@ -317,6 +338,7 @@ impl Mesh {
         let near = self.peers.set_neighbour(remote, true);
         self.short_ids_changed(call.now, effect.as_slice());
         self.short_ids_changed(call.now, &[near]);
+
         let restarted = self
             .peers
             .get(remote)
@@ -328,6 +350,7 @@ impl Mesh {
             .extra
             .get(FEATURE)
             .is_some_and(|f| f == FEATURE_VALUE);
+
         let mut connection = Connection {
             remote,
             remote_addr,
@@ -354,6 +377,7 @@ impl Mesh {
         };
         connection.start_heartbeats(call.now);
         self.connections.insert(conn, connection);
+
         let on_demand = self.peers.is_partial() && self.neighbours.needed.contains(&remote);
         self.peers.change_own(|own| {
             own.connections.push(ConnectionSummary {
@@ -370,17 +394,20 @@ impl Mesh {
                 on_demand,
             });
         });
+
         self.out.push(Output::Added {
             conn,
             conn_uid: uid,
             features: Box::new(features),
             outbound,
         });
+
         if reconciles {
             self.begin_reconciling(call, conn, outbound);
         } else if restarted || unreached {
             self.send_full_state(call, conn);
         }
+
         self.topology_changed(call.now);
         self.schedule_update(call.now, Some(remote));
     }
@@ -426,16 +453,19 @@ impl Mesh {
         let Some(connection) = self.connections.get_mut(conn).filter(|c| !c.established) else {
             return;
         };
+
         connection.established = true;
         // Membership begins only now, because a neighbour may still refuse a connection that was added here.
         let unix = u64::try_from(call.unix_now).unwrap_or_default();
         self.lifecycle.member_since.get_or_insert(unix);
+
         let remote = connection.remote;
         self.peers.change_own(|own| {
             if let Some(link) = own.connections.iter_mut().find(|l| l.name == remote) {
                 link.established = true;
             }
         });
+
         let delay = self.routes_delay();
         self.timers.routes.get_or_insert(call.now + delay);
         self.schedule_update(call.now, None);
@@ -462,6 +492,7 @@ impl Mesh {
         let Some(connection) = self.connections.remove(conn) else {
             return;
         };
+
         let remote = connection.remote;
         let is_released = connection.is_released(call.now);
         if is_released {
@@ -472,14 +503,17 @@ impl Mesh {
             self.statistics.terminations += 1;
             self.neighbours.hurry(call.now);
         }
+
         let lost = &mut self.connections.lost;
         lost.extend((connection.established && !connection.is_weave_net).then_some(connection.uid));
         lost.drain(..lost.len().saturating_sub(MAX_LOST));
+
         let indirect = self.peers.set_neighbour(remote, false);
         self.short_ids_changed(call.now, &[indirect]);
         self.peers
             .change_own(|own| own.connections.retain(|l| l.name != remote));
         self.out.push(Output::Removed { conn, remote });
+
         match connection.dialled {
             Some(target) if is_released => self.targets.record_release(call.now, target),
             Some(target) => {
@@ -488,12 +522,14 @@ impl Mesh {
             }
             None => {}
         }
+
         self.collect_garbage(call);
         self.topology_changed(call.now);
         if connection.is_over_udp || is_released {
             // The messages that repair the path need the relay at once, and a release must not interrupt relaying.
             self.timers.routes = Some(call.now);
         }
+
         self.schedule_update(call.now, None);
     }
 
@@ -508,12 +544,14 @@ impl Mesh {
         if connected || self.targets.effort(target) == Effort::Full {
             tracing::info!(%target, %error, "dial failed");
         }
+
         self.statistics.terminations += u64::from(connected);
         let how = if connected {
             AttemptEnd::Failed
         } else {
             AttemptEnd::Unanswered
         };
+
         self.targets
             .record_end(call.now, target, how, error, &mut self.rng);
         self.timers.dial.get_or_insert(call.now);
@@ -525,19 +563,19 @@ impl Mesh {
         for conn in all {
             self.close(call, conn, ConnectionError::other("weave is stopping"));
         }
+
         self.pending_gossip = PendingGossip::default();
     }
 
     pub(super) fn links(&self) -> Vec<OpenConnection> {
-        let link = |c: &Connection| OpenConnection {
-            addr: c.remote_addr,
-            outbound: c.outbound,
-            remote: c.remote,
-        };
         self.connections
             .values()
             .filter(|c| !c.is_over_udp)
-            .map(link)
+            .map(|c| OpenConnection {
+                addr: c.remote_addr,
+                outbound: c.outbound,
+                remote: c.remote,
+            })
             .collect()
     }
 

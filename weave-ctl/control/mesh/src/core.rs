@@ -152,6 +152,11 @@ pub struct Mesh {
     pub(super) out: Vec<Output>,
 }
 
+/// Clears a timer if it has expired, and returns whether it had.
+fn take_if_due(timer: &mut Option<Now>, now: Now) -> bool {
+    timer.take_if(|at| *at <= now).is_some()
+}
+
 impl Mesh {
     /// Creates a mesh that contains only this peer.
     #[must_use]
@@ -233,6 +238,7 @@ impl Mesh {
             self.dispatch(call, input);
             self.run_timers(call);
         }
+
         self.finish(call)
     }
 
@@ -306,7 +312,7 @@ impl Mesh {
             Input::ForgetAddresses(peers) => self.address_book.remove(&peers),
             Input::Keys(keys) => self.set_keys(call, keys),
             Input::Reconcile => {
-                for conn in Vec::from_iter(self.connections.iter().map(|(conn, _)| conn)) {
+                for conn in self.connection_ids() {
                     self.send_full_channels(call, conn);
                 }
             }
@@ -314,17 +320,23 @@ impl Mesh {
         }
     }
 
+    fn connection_ids(&self) -> Vec<ConnId> {
+        self.connections.iter().map(|(conn, _)| conn).collect()
+    }
+
     fn set_keys(&mut self, call: &mut Call<'_>, keys: Arc<dyn Keys>) {
         // Records from before the lock may have lost their signatures on the way through Weave Net.
         let must_sign = self.peers.keys().map(Keys::is_locked) != Some(keys.is_locked());
         self.replays.retain(|peer| keys.is_member(peer));
+
         if self.peers.set_keys(keys) {
-            for conn in Vec::from_iter(self.connections.iter().map(|(conn, _)| conn)) {
+            for conn in self.connection_ids() {
                 self.queue_reconcile(conn, &TOPOLOGY.into(), |pending| {
                     pending.digest = Some(DigestSize::Long)
                 });
             }
         }
+
         if must_sign {
             self.peers.change_own(|_| {});
             self.schedule_update(call.now, None);
@@ -343,6 +355,7 @@ impl Mesh {
             self.address_book
                 .allow_dialling(peer.addr.ip().to_canonical());
         }
+
         let is_explicit = self.peers.is_partial() && peers.len() <= MIN_NEIGHBOURS;
         if is_explicit {
             for peer in &peers {
@@ -350,6 +363,7 @@ impl Mesh {
                     .seek(now, canonical(self.targets.address(peer)));
             }
         }
+
         self.targets.connect(now, peers);
         self.timers.dial = Some(now);
     }
@@ -360,6 +374,7 @@ impl Mesh {
         if self.lifecycle.stopped {
             return None;
         }
+
         let timers = [
             self.timers.update,
             self.timers.garbage,
@@ -380,15 +395,15 @@ impl Mesh {
 
     fn run_timers(&mut self, call: &mut Call<'_>) {
         let now = call.now;
-        let due = |timer: &mut Option<Now>| timer.take_if(|at| *at <= now).is_some();
-        let routes = due(&mut self.timers.routes);
-        let garbage = due(&mut self.timers.garbage);
-        let update = due(&mut self.timers.update);
-        let dial = due(&mut self.timers.dial);
+        let routes = take_if_due(&mut self.timers.routes, now);
+        let garbage = take_if_due(&mut self.timers.garbage, now);
+        let update = take_if_due(&mut self.timers.update, now);
+        let dial = take_if_due(&mut self.timers.dial, now);
+
         if routes {
             self.recalculate(call);
         }
-        if due(&mut self.udp.deadline) && !self.lifecycle.stopped {
+        if take_if_due(&mut self.udp.deadline, now) && !self.lifecycle.stopped {
             self.poll_udp(call);
         }
         if garbage {
@@ -398,28 +413,34 @@ impl Mesh {
         if update {
             self.send_update(call);
         }
+
         if call.now >= self.timers.gossip {
             self.timers.gossip = call.now + GOSSIP_INTERVAL;
             self.update_address_book(call.unix_now);
             self.check_short_id(call.now);
             self.gossip_everything(call);
         }
-        if due(&mut self.timers.prune) {
+
+        if take_if_due(&mut self.timers.prune, now) {
             self.prune(now);
         }
         self.announce_changes(now);
-        if due(&mut self.requests.check) {
+        if take_if_due(&mut self.requests.check, now) {
             self.retry_expired_requests(call);
         }
-        if !(due(&mut self.timers.scan) || dial) {
+
+        let scan = take_if_due(&mut self.timers.scan, now);
+        if !scan && !dial {
             return;
         }
+
         self.send_heartbeats(call);
         let names = self.targets.unresolved.due(now).into_iter();
         self.out.extend(names.map(|name| Output::Resolve { name }));
         if dial || self.next_dial().is_some_and(|at| at <= call.now) {
             self.refresh_targets(call);
         }
+
         let heartbeats = self.connections.values().map(|c| c.heartbeat_at);
         self.timers.scan = heartbeats.chain(self.next_dial()).min();
     }
@@ -474,6 +495,7 @@ impl Mesh {
         if !routes.same_for_data(&self.routes) {
             self.out.push(Output::RoutesChanged);
         }
+
         self.routes = routes;
         self.udp.deadline = Some(call.now);
         self.schedule_pruning(call.now);
@@ -500,12 +522,16 @@ impl Mesh {
         if std::mem::replace(&mut self.lifecycle.has_topology, true) {
             return;
         }
+
         let Some(own) = self.own().and_then(|own| own.short_id) else {
             return;
         };
         let name = self.config.name;
-        let taken = |peer: &PeerSummary| peer.name != name && peer.short_id == Some(own);
-        if self.peers.iter().any(taken) {
+        let is_taken = self
+            .peers
+            .iter()
+            .any(|peer| peer.name != name && peer.short_id == Some(own));
+        if is_taken {
             self.reassign_short_id(now);
             self.timers.update = Some(now);
         }
@@ -515,6 +541,7 @@ impl Mesh {
         let ids = self.peers.short_ids();
         let own = self.own().and_then(|own| own.short_id);
         let kept = own.is_some_and(|id| ids.owner(id) == Some(self.config.name));
+
         // Frames are lost until all peers know the new ID, so other peers must not be able to provoke frequent
         // changes.
         let changed_at = self.lifecycle.short_id_changed_at;
@@ -522,6 +549,7 @@ impl Mesh {
         if kept && (again || ids.is_crowded()) {
             return;
         }
+
         let derived = ids.pick_derived(self.config.name);
         let free = derived.or_else(|| ids.pick_free(&mut self.rng));
         // Without a free ID, a duplicate works too: neighbours prefer the claims of their own neighbours.
@@ -537,6 +565,7 @@ impl Mesh {
             );
             return;
         };
+
         self.lifecycle.short_id_changed_at = Some(now);
         self.peers.change_own_short_id(id);
         self.out
@@ -551,8 +580,10 @@ impl Mesh {
         if gone.is_empty() {
             return;
         }
+
         self.topology_changed(call.now);
         self.short_ids_changed(call.now, &effects);
+
         let names = call.channels.names();
         for peer in gone {
             tracing::info!("Removed unreachable peer {}({})", peer.name, peer.nickname);
@@ -564,6 +595,7 @@ impl Mesh {
                 });
             }
         }
+
         self.check_short_id(call.now);
     }
 

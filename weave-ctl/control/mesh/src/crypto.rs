@@ -113,6 +113,7 @@ impl SessionKey {
             if !raw.was_contributory() {
                 return Err(LowOrderKey);
             }
+
             let shared = salsa20::hsalsa::<U10>(raw.as_bytes().into(), &[0; 16].into());
             let session = Sha256::new()
                 .chain_update(shared.as_slice())
@@ -196,6 +197,7 @@ impl TcpCipher {
                 .encrypt_in_place_detached(&nonce, b"", message)
         })
         .map_err(|_| Exhausted)?;
+
         self.next = number.checked_add(1);
         Ok(tag.into())
     }
@@ -212,6 +214,7 @@ impl TcpCipher {
                 .decrypt_in_place_detached(&nonce, b"", message, tag.into())
         })
         .map_err(|_| Undecryptable)?;
+
         self.next = number.checked_add(1);
         Ok(())
     }

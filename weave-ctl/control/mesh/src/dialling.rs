@@ -102,6 +102,7 @@ impl Mesh {
         self.dialling
             .taken
             .retain(|_, conn| conn.is_none_or(|conn| connections.contains(conn)));
+
         let links = self.links();
         let ports = self.targets.ports(&links);
         self.choose_neighbours(call.now);
@@ -110,10 +111,12 @@ impl Mesh {
         if self.config.discovery && self.targets.room(links.len()) > 0 {
             reported = self.reported_addresses(&ports);
         }
+
         // A large topology is copied only with the periodic gossip, once the book has a first few peers.
         if !self.peers.is_partial() || self.address_book.names().len() < MAX_NEIGHBOURS {
             self.remember_addresses(&reported, &ports, call.unix_now);
         }
+
         let wanted = self.wanted_peers(&links, &reported, &lost, &ports);
         let mut discovered = BTreeSet::new();
         let mut remembered = BTreeSet::new();
@@ -125,6 +128,7 @@ impl Mesh {
             }
         }
         remembered.retain(|address| !discovered.contains(address));
+
         // A partial mesh merely tries the peers that no traffic needs.
         reported
             .retain(|peer, _| !self.peers.is_partial() || self.neighbours.needed.contains(peer));
@@ -132,11 +136,13 @@ impl Mesh {
         self.dialling.reported = reported
             .filter(|address| discovered.contains(address))
             .collect();
+
         self.targets.remember(call.now, remembered, &links);
         let dialled = self
             .targets
             .refresh(call.now, &links, discovered, &mut self.rng);
         self.update_rounds(call.now, wanted, &dialled);
+
         self.out
             .extend(dialled.into_iter().map(|target| Output::Dial { target }));
         self.dial_alternatives(call.now);
@@ -155,23 +161,26 @@ impl Mesh {
         if !self.config.discovery {
             return wanted;
         }
-        let in_use = links
+        let in_use: BTreeSet<_> = links
             .iter()
-            .map(|link| self.listen_address(link.addr, link.outbound));
-        let in_use = BTreeSet::from_iter(in_use);
+            .map(|link| self.listen_address(link.addr, link.outbound))
+            .collect();
+
         for &peer in lost.iter().chain(reported.keys()) {
             let reported = reported.get(&peer);
             let mut addresses = self.candidates(peer, reported, ports);
-            // A neighbour may have had another name before. But peers behind one NAT router do share an address.
-            addresses.retain(|one| {
-                !in_use.contains(one) || reported.is_some_and(|all| all.contains(one))
+            // Skip the addresses of neighbours, which may be the same host under a new name. Keep reported ones, because peers behind one NAT router do share an address.
+            addresses.retain(|address| {
+                !in_use.contains(address) || reported.is_some_and(|all| all.contains(address))
             });
-            addresses.retain(|one| !self.dialling.taken.contains_key(one));
+            addresses.retain(|address| !self.dialling.taken.contains_key(address));
             // Zones are not remembered, as interfaces have other indexes after a reboot.
-            addresses
-                .retain(|one| !is_link_local(one.ip()) && self.targets.has_family_of(*one, links));
+            addresses.retain(|address| {
+                !is_link_local(address.ip()) && self.targets.has_family_of(*address, links)
+            });
             wanted.insert(peer, addresses);
         }
+
         wanted
     }
 
@@ -191,11 +200,12 @@ impl Mesh {
             round
                 .untried
                 .retain(|address| alternatives.contains(address));
+
             let has_news = alternatives
                 .iter()
                 .any(|address| !round.addresses.contains(address));
             let is_dialled = dialled.contains(target);
-            if is_dialled || has_news && self.targets.is_silent(*target) {
+            if is_dialled || (has_news && self.targets.is_silent(*target)) {
                 if round.untried.is_empty() {
                     round.next_at = now + HEAD_START;
                 }
@@ -211,15 +221,17 @@ impl Mesh {
                     round.repeats.wrapping_add(1)
                 };
             }
+
             round.addresses = addresses;
             self.dialling.rounds.insert(peer, round);
         }
     }
 
     fn dial_alternatives(&mut self, now: Now) {
-        let mut rounds = Vec::from_iter(self.dialling.rounds.values_mut());
+        let mut rounds: Vec<_> = self.dialling.rounds.values_mut().collect();
         rounds.retain(|round| !round.untried.is_empty());
         rounds.sort_by_key(|round| round.next_at);
+
         for round in rounds {
             let is_busy = round
                 .addresses
@@ -228,6 +240,7 @@ impl Mesh {
             if is_busy && now < round.next_at {
                 continue;
             }
+
             // A target has a schedule of its own.
             round
                 .untried
@@ -235,10 +248,12 @@ impl Mesh {
             let Some(&target) = round.untried.front() else {
                 continue;
             };
+
             if !self.dialling.alternatives.take(now, ALTERNATIVE_RATE) {
                 self.dialling.paused_until = now + ALTERNATIVE_RATE.every;
                 return;
             }
+
             round.untried.pop_front();
             round.next_at = now + HEAD_START;
             let effort = match round.repeats % FULL_ROUND_EVERY {
@@ -253,18 +268,23 @@ impl Mesh {
     /// Polls the peer that was lost last, and one of the others in turn. Only addresses at which this host has reached a
     /// peer count: each lost connection has one end with such an address, and nobody polls a host behind NAT.
     fn poll_lost_peers(&mut self, now: Now, lost: &[PeerName]) {
-        let dialled = |peer: &PeerName| self.address_book.get(*peer)?.dialled;
-        let mut addresses = Vec::from_iter(lost.iter().filter_map(dialled));
+        let mut addresses: Vec<_> = lost
+            .iter()
+            .filter_map(|peer| self.address_book.get(*peer)?.dialled)
+            .collect();
         addresses.retain(|address| self.targets.may_poll(*address));
         let Some((latest, others)) = addresses.split_first() else {
             self.dialling.poll_at = None;
             return;
         };
-        if now < *self.dialling.poll_at.get_or_insert(now + POLL_INTERVAL) {
+
+        let poll_at = *self.dialling.poll_at.get_or_insert(now + POLL_INTERVAL);
+        if now < poll_at {
             return;
         }
         self.dialling.poll_at = Some(now + POLL_INTERVAL);
         self.dialling.polls = self.dialling.polls.wrapping_add(1);
+
         let other = others.get(self.dialling.polls % others.len().max(1));
         for &target in std::iter::once(latest).chain(other) {
             if !self.targets.is_attempting(target) {

@@ -12,6 +12,7 @@ impl Mesh {
     pub(super) fn neighbours_for_news(&mut self, except: PeerName) -> Vec<PeerName> {
         let mut chosen = self.random_neighbours(except);
         let few = self.fan_out();
+
         for connection in self.connections.values().filter(|c| c.reconciles) {
             let name = connection.remote;
             let has_few = self
@@ -22,6 +23,7 @@ impl Mesh {
                 chosen.push(name);
             }
         }
+
         chosen
     }
 
@@ -33,18 +35,23 @@ impl Mesh {
         channel: &str,
     ) -> Vec<PeerName> {
         let mut chosen = self.random_neighbours(self.config.name);
-        let agrees = |name: PeerName| {
-            let connection = self.connections.with_peer(name);
-            connection.is_some_and(|(_, c)| c.checksum == Some(self.checksum))
-        };
+
         if let Some(records) = call.channels.get(channel).and_then(|c| c.reconcile()) {
-            for name in chosen.extract_if(.., |name| agrees(*name)) {
+            for name in chosen.extract_if(.., |name| self.has_same_checksum(*name)) {
                 records.up_to_date(name);
             }
         } else if channel == TOPOLOGY {
-            chosen.retain(|name| !agrees(*name));
+            chosen.retain(|name| !self.has_same_checksum(*name));
         }
+
         chosen
+    }
+
+    /// Returns whether a neighbour's latest heartbeat had the same checksum as this peer's records.
+    fn has_same_checksum(&self, neighbour: PeerName) -> bool {
+        self.connections
+            .with_peer(neighbour)
+            .is_some_and(|(_, c)| c.checksum == Some(self.checksum))
     }
 
     fn fan_out(&self) -> usize {
@@ -56,6 +63,7 @@ impl Mesh {
     fn random_neighbours(&mut self, except: PeerName) -> Vec<PeerName> {
         let mut left = self.routes.weights().to_vec();
         left.retain(|(name, _)| *name != except);
+
         let wanted = self.fan_out();
         let mut total: u32 = left.iter().map(|(_, weight)| weight).sum();
         let mut chosen = Vec::new();
@@ -67,10 +75,12 @@ impl Mesh {
                 hit
             });
             let Some(drawn) = drawn else { break };
+
             let (name, weight) = left.swap_remove(drawn);
             total -= weight;
             chosen.push(name);
         }
+
         chosen
     }
 }

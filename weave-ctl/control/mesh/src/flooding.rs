@@ -66,13 +66,15 @@ impl Mesh {
         if self.flooding.next_deadline().is_none_or(|at| now < at) {
             return;
         }
+
         self.flooding.paused_until = now + INTERVAL;
-        let conns = Vec::from_iter(
-            self.connections
-                .iter()
-                .filter(|(_, c)| c.reconciles)
-                .map(|(conn, _)| conn),
-        );
+        let conns: Vec<_> = self
+            .connections
+            .iter()
+            .filter(|(_, c)| c.reconciles)
+            .map(|(conn, _)| conn)
+            .collect();
+
         for (channel, keys) in std::mem::take(&mut self.flooding.changes) {
             for &conn in &conns {
                 let news = keys.iter().filter(|(_, from)| **from != Some(conn));

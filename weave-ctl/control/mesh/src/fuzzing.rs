@@ -12,8 +12,8 @@ use super::channel::{Channel, ChannelContext, GossipData, Membership, UnicastErr
 use super::gob::Decoder;
 use super::handshake::Features;
 use super::message::{Envelope, Message};
-use super::reconcile::Version;
 use super::reconcile::wire::{Body, List, Packet};
+use super::reconcile::{Version, Versions};
 use super::summary::{decode_topology, encode_topology};
 
 /// Decodes any gob stream.
@@ -34,10 +34,12 @@ pub fn message(data: &[u8]) {
     let Ok(Some(message)) = Message::decode(data) else {
         return;
     };
+
     assert_eq!(
         Message::decode(&message.encode()),
         Ok(Some(message.clone()))
     );
+
     match message {
         Message::Gossip(envelope) | Message::Broadcast(envelope)
             if envelope.channel == "topology" =>
@@ -78,28 +80,29 @@ pub fn reconcile(data: &[u8]) {
     }
 }
 
+fn sample_versions() -> Versions {
+    [1, 300, u64::MAX]
+        .map(|key| {
+            (
+                key,
+                Version {
+                    number: key,
+                    tag: 7,
+                },
+            )
+        })
+        .into()
+}
+
 /// Returns valid inputs for [`reconcile`].
 #[must_use]
 pub fn reconcile_packets() -> Vec<Vec<u8>> {
-    let versions = || {
-        [1, 300, u64::MAX]
-            .map(|key| {
-                (
-                    key,
-                    Version {
-                        number: key,
-                        tag: 7,
-                    },
-                )
-            })
-            .into()
-    };
     let list = List {
         buckets: 2,
         hashes: Some(vec![1, 2]),
         mask: 3,
         reply: true,
-        versions: versions(),
+        versions: sample_versions(),
     };
     let digest = Body::Digest {
         clock: 1,
@@ -107,21 +110,26 @@ pub fn reconcile_packets() -> Vec<Vec<u8>> {
     };
     let announce = Body::Announce {
         origin: Some(PeerName::MIN),
-        versions: versions(),
+        versions: sample_versions(),
     };
+
     let bodies = [
         digest,
         Body::List(list),
-        Body::Request(versions()),
+        Body::Request(sample_versions()),
         announce,
         Body::Records(vec![1]),
     ];
-    let packet = |body| Packet {
-        channel: "topology".to_owned(),
-        scope: 0,
-        body,
-    };
-    bodies.map(|body| packet(body).encode()).into()
+    bodies
+        .map(|body| {
+            Packet {
+                channel: "topology".to_owned(),
+                scope: 0,
+                body,
+            }
+            .encode()
+        })
+        .into()
 }
 
 /// Passes `data` to a channel in each way in which a peer can, and lets it write what it then knows.
@@ -131,6 +139,7 @@ pub fn channel(channel: &mut dyn Channel, data: &[u8]) {
     let _ = channel.on_gossip(out, data);
     let _ = channel.on_broadcast(out, from, data);
     let _ = channel.on_unicast(out, from, data);
+
     if let Some(records) = channel.reconcile() {
         records.apply(out, from, data);
         records.records(&mut records.versions(), usize::MAX);

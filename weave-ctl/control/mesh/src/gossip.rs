@@ -1,4 +1,6 @@
 //! Gossip: applies received messages and forwards new data (wire.md 4).
+//!
+//! The topology channel is handled here. Messages for a local channel go to its `Channel`, and those for an unknown channel are relayed unread. While routes are being recalculated, gossip waits in `PendingGossip`.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -88,38 +90,49 @@ impl ChannelContext for MeshContext<'_> {
     fn now(&self) -> Now {
         self.now
     }
+
     fn unix_now(&self) -> i64 {
         self.unix_now
     }
+
     fn is_known(&self, peer: PeerName) -> bool {
         self.mesh.peers.get(peer).is_some()
     }
+
     fn is_weave_net(&self, peer: PeerName) -> bool {
         self.mesh.is_weave_net(peer)
     }
+
     fn nickname(&self, peer: PeerName) -> Option<String> {
         self.mesh.peers.get(peer).map(|p| p.nickname.clone())
     }
+
     fn active_targets(&self) -> usize {
         self.mesh.targets.active()
     }
+
     fn membership(&self) -> Membership {
         self.mesh.membership(self.now)
     }
+
     fn neighbour(&self) -> Option<Neighbour> {
         self.mesh.neighbour(self.sender?)
     }
+
     fn keys(&self) -> Option<&dyn Keys> {
         self.mesh.peers.keys()
     }
+
     fn unicast(&mut self, to: PeerName, payload: Vec<u8>) -> Result<(), UnicastError> {
         let conn = self.mesh.unicast_connection(to)?;
         self.sent.unicasts.push((conn, to, payload));
         Ok(())
     }
+
     fn broadcast(&mut self, data: GossipData) {
         self.sent.broadcasts.push(data);
     }
+
     fn gossip(&mut self, data: GossipData) {
         self.sent.gossip.push(data);
     }
@@ -139,6 +152,7 @@ impl Mesh {
         let mut context = self.context(now, unix_now, None);
         let result = act(channels, &mut context);
         let sent = context.sent;
+
         let call = &mut Call::new(now, unix_now, channels);
         self.send_for(call, channel, sent);
         (result, self.finish(call))
@@ -183,6 +197,7 @@ impl Mesh {
             }
             self.send(conn, body);
         }
+
         let ours = self.config.name;
         for data in sent.broadcasts {
             self.relay_data(call, channel, Relay::Broadcast { origin: ours }, data);
@@ -203,8 +218,11 @@ impl Mesh {
         if let Some(conn) = self.connections.id_of(to) {
             return Ok(conn);
         }
-        let hop = self.routes.next_hop(to, Edges::All);
-        let hop = hop.ok_or(UnicastError::NoRoute(to))?;
+
+        let hop = self
+            .routes
+            .next_hop(to, Edges::All)
+            .ok_or(UnicastError::NoRoute(to))?;
         self.connections
             .id_of(hop)
             .ok_or(UnicastError::NotConnected(hop))
@@ -221,10 +239,12 @@ impl Mesh {
         let Some(connection) = self.connections.get_mut(conn) else {
             return;
         };
+
         connection.last_received = call.now;
         let from = connection.remote;
         call.sender = Some(conn);
         self.statistics.traffic.count_received(&message);
+
         let verdict = match message {
             // The driver handles the proofs of neighbours.
             Message::Heartbeat | Message::Password(_) | Message::Key(_) => Ok(()),
@@ -275,6 +295,7 @@ impl Mesh {
                 Ok(())
             }
         };
+
         call.sender = None;
         if let Err(Rejected(reason)) = verdict {
             self.to_close.push((conn, reason));
@@ -292,6 +313,7 @@ impl Mesh {
             channel, payload, ..
         } = envelope;
         let relay = Relay::Gossip { except: from };
+
         if channel == TOPOLOGY {
             let (changed, _) = self.apply_topology(call, &payload);
             if !changed.is_empty() {
@@ -299,6 +321,7 @@ impl Mesh {
             }
             return Ok(());
         }
+
         let handled =
             self.with_channel(call, &channel, |c, context| c.on_gossip(context, &payload));
         if let Some(handled) = handled {
@@ -314,6 +337,7 @@ impl Mesh {
         {
             self.relay(call, name, relay, Item::Relayed(VecDeque::from([payload])));
         }
+
         Ok(())
     }
 
@@ -332,6 +356,7 @@ impl Mesh {
             self.statistics.counters.loops_cut += 1;
             return Ok(());
         }
+
         let relay = Relay::Broadcast { origin: source };
         if channel == TOPOLOGY {
             let (_, mentioned) = self.apply_topology(call, &payload);
@@ -340,6 +365,7 @@ impl Mesh {
             }
             return Ok(());
         }
+
         let handled = self.with_channel(call, &channel, |c, context| {
             c.on_broadcast(context, source, &payload)
         });
@@ -359,6 +385,7 @@ impl Mesh {
                 Item::Relayed(VecDeque::from([payload.into()])),
             );
         }
+
         Ok(())
     }
 
@@ -374,6 +401,7 @@ impl Mesh {
             self.statistics.counters.loops_cut += 1;
             return Ok(());
         }
+
         if to != self.config.name {
             if !self.may_relay_unicast(call.now, from, &envelope.channel) {
                 return Ok(());
@@ -381,6 +409,7 @@ impl Mesh {
             self.forward(from, to, raw.unwrap_or_else(|| envelope.encode_unicast(to)));
             return Ok(());
         }
+
         let Envelope {
             channel,
             source,
@@ -391,6 +420,7 @@ impl Mesh {
             self.statistics.counters.unicasts_refused += 1;
             return Ok(());
         }
+
         if channel == TOPOLOGY {
             // No peer sends topology unicasts, and the neighbour that relayed this one is not to blame.
             self.skip_topology(format_args!(
@@ -399,6 +429,7 @@ impl Mesh {
             ));
             return Ok(());
         }
+
         self.with_channel(call, &channel, |c, context| {
             c.on_unicast(context, source, &payload)
         })
@@ -426,6 +457,7 @@ impl Mesh {
         if channel != PATHS_CHANNEL {
             return self.may_relay(now, from);
         }
+
         let Some(connection) = self.connections.get_mut(from) else {
             return false;
         };
@@ -479,6 +511,7 @@ impl Mesh {
                 return (BTreeSet::new(), BTreeSet::new());
             }
         };
+
         self.statistics.counters.topology_entries_skipped += skipped;
         let applied = self.merge_topology(call.now, update);
         (applied.changed, applied.mentioned)
@@ -494,6 +527,7 @@ impl Mesh {
         self.statistics.counters.topology_entries_refused += applied.refused as u64;
         self.short_ids_changed(now, &applied.short_ids);
         self.on_topology_received(now);
+
         if let Some((version, uid)) = applied.foreign_record {
             tracing::info!(
                 version,
@@ -506,6 +540,7 @@ impl Mesh {
                 self.on_foreign_record(now, uid);
             }
         }
+
         self.timers.garbage.get_or_insert(now + GARBAGE_DELAY);
         if !applied.changed.is_empty() {
             self.topology_changed(now);
@@ -532,15 +567,16 @@ impl Mesh {
             .connections
             .values()
             .all(|c| c.checksum == Some(self.checksum));
+
         let relay = Relay::Periodic;
         self.relay(call, TOPOLOGY.into(), relay, Item::AllPeers);
         for name in call.channels.names() {
-            // Collecting the full state would read all records.
+            // If all neighbours agree, skip collecting the full state, which would read all records.
             if all_agree && let Some(records) = call.channels.get(name).and_then(|c| c.reconcile())
             {
-                self.connections
-                    .peers()
-                    .for_each(|peer| records.up_to_date(peer));
+                for peer in self.connections.peers() {
+                    records.up_to_date(peer);
+                }
             } else if let Some(data) = self.full_state(call, name) {
                 self.relay(call, name.into(), relay, Item::Data(data));
             }
@@ -575,6 +611,7 @@ impl Mesh {
             self.relay_now(call, &channel, relay, item);
             return;
         }
+
         // After a peer has joined, news of the topology comes from all neighbours. It goes on to one choice of neighbours,
         // and not to another choice for each sender.
         let relay = match relay {
@@ -585,6 +622,7 @@ impl Mesh {
             }
             relay => relay,
         };
+
         let is_full = self
             .pending_gossip
             .add((channel, relay), item, call.channels);
@@ -609,6 +647,7 @@ impl Mesh {
                 Slot::Broadcast(origin),
             ),
         };
+
         for hop in hops {
             if let Some(conn) = self.connections.id_of(hop) {
                 self.put(call, conn, (Arc::clone(channel), slot), item.clone());

@@ -106,6 +106,7 @@ pub fn check_header(theirs: [u8; 7], ours: RangeInclusive<u8>) -> Result<u8, Hea
     if !HEADER.starts_with(&name) {
         return Err(HeaderError::NotRecognised(name));
     }
+
     let version = ours.clone().rfind(|version| (min..=max).contains(version));
     version.ok_or(HeaderError::Incompatible {
         theirs: min..=max,
@@ -239,6 +240,7 @@ impl Features {
             (CONN_ID, self.conn_id.to_string()),
             (TRUSTED, self.trusted.to_string()),
         ];
+
         map.extend(self.short_id.map(|id| (SHORT_ID, id.get().to_string())));
         map.extend(
             self.overlays
@@ -250,6 +252,7 @@ impl Features {
             .iter()
             .filter(|(key, _)| !KNOWN.contains(&key.as_str()));
         map.extend(unknown.map(|(key, value)| (key.as_str(), value.clone())));
+
         encode_strings(&map)
     }
 
@@ -261,22 +264,27 @@ impl Features {
     pub fn decode(body: &[u8]) -> Result<Self, FeaturesError> {
         let value = Decoder::new(body).require("features")?;
         let map = value.as_strings("features")?;
+
         let required = |key| map.get(key).copied().ok_or(FeaturesError::Missing(key));
         let flavour = required(FLAVOUR)?;
         let name = required(NAME)?;
         let nickname = required(NICKNAME)?;
         let uid = required(UID)?;
         let conn_id = required(CONN_ID)?;
+
         if flavour != FLAVOUR_MAC {
             return Err(FeaturesError::Flavour(flavour.to_owned()));
         }
-        let out_of_range = |text: &str| FeaturesError::OutOfRange(text.to_owned());
+
         Ok(Self {
             name: name.parse()?,
             nickname: nickname.to_owned(),
             short_id: match map.get(SHORT_ID) {
                 None => None,
-                Some(text) => Some(ShortId::new(decimal(text)?).ok_or_else(|| out_of_range(text))?),
+                Some(text) => Some(
+                    ShortId::new(decimal(text)?)
+                        .ok_or_else(|| FeaturesError::OutOfRange((*text).to_owned()))?,
+                ),
             },
             trusted: map.get(TRUSTED).map_or(Ok(false), |text| boolean(text))?,
             uid: decimal(uid)?,

@@ -42,11 +42,13 @@ impl Mesh {
                 connection.heartbeat_at = now + interval;
                 connection.queue.push_heartbeat();
                 needs_checksum |= connection.reconciles;
+
                 if !std::mem::replace(&mut connection.queue.announced, true) {
                     self.out.push(Output::Ready { conn });
                 }
             }
         }
+
         if needs_checksum {
             self.update_checksum(call.channels);
         }
@@ -63,12 +65,14 @@ impl Mesh {
         let Some(connection) = self.connections.get_mut(conn).filter(|c| c.reconciles) else {
             return;
         };
+
         connection.checksum = Some(checksum);
         if !connection.sets_pace() {
             let at = connection.heartbeat_at.min(call.now + TURN);
             connection.heartbeat_at = at;
             self.timers.scan = Some(self.timers.scan.map_or(at, |scan| scan.min(at)));
         }
+
         let from = connection.remote;
         for name in call.channels.names() {
             if let Some(records) = call.channels.get(name).and_then(|c| c.reconcile()) {

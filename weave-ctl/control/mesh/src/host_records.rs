@@ -63,6 +63,7 @@ pub fn encode(
 ) -> String {
     let mut line = serde_json::to_string(record).unwrap_or_default();
     let Some(keys) = keys else { return line };
+
     line.pop();
     let signature = keys.sign(subject, line.as_bytes());
     format!("{line}{SIGNATURE}{}\"}}", HEXLOWER.encode(&signature.0))
@@ -95,6 +96,7 @@ impl<T: Content> Stored<T> {
             number: record.version,
             tag,
         };
+
         Self {
             record,
             line,
@@ -117,10 +119,10 @@ impl<T: Content> Stored<T> {
     }
 
     fn is_genuine(&self, keys: &dyn signing::Keys) -> bool {
-        let is_valid = |(signed, signature): (&str, Signature)| {
-            keys.is_signed_by(self.record.peer, T::SUBJECT, signed.as_bytes(), &signature)
-        };
-        self.is_fallback || split(&self.line).is_some_and(is_valid)
+        self.is_fallback
+            || split(&self.line).is_some_and(|(signed, signature)| {
+                keys.is_signed_by(self.record.peer, T::SUBJECT, signed.as_bytes(), &signature)
+            })
     }
 
     fn beats(&self, old: &Self) -> bool {
@@ -161,17 +163,19 @@ impl<T: Content> HostRecords<T> {
             must_repeat: false,
             overtaken: None,
         };
+
         for stored in saved.iter().filter_map(|line| Stored::parse(line)) {
             all.store(stored);
         }
         all.changed.clear();
+
         if let Some(earlier) = all.get(name) {
             all.own = earlier.clone();
         }
         all
     }
 
-    /// Returns what this host says.
+    /// Returns the content of this host's record, whether or not it is published.
     pub fn own(&self) -> &T {
         &self.own
     }
@@ -206,7 +210,7 @@ impl<T: Content> HostRecords<T> {
         self.overtaken.take()
     }
 
-    /// Publishes what this host says, unless its record already does so with all that others need to believe it.
+    /// Sets the content of this host's record. Publishes it if it has changed, or if the published record lacks a signature.
     pub fn set_own(&mut self, out: &mut dyn ChannelContext, content: T) {
         let is_new = content != *self.get(self.name).unwrap_or(&self.own);
         self.own = content;
@@ -236,8 +240,10 @@ impl<T: Content> HostRecords<T> {
 
     /// Returns whether this host has got its key since it has published its record.
     fn lacks_signature(&self, out: &dyn ChannelContext) -> bool {
-        let is_unsigned = |own: &Stored<T>| !own.is_fallback && split(&own.line).is_none();
-        out.keys().is_some() && self.stored(self.name).is_some_and(is_unsigned)
+        out.keys().is_some()
+            && self
+                .stored(self.name)
+                .is_some_and(|own| !own.is_fallback && split(&own.line).is_none())
     }
 
     fn publish_next(&mut self, out: &mut dyn ChannelContext) {
@@ -254,6 +260,7 @@ impl<T: Content> HostRecords<T> {
             version,
             content: self.own.clone(),
         };
+
         self.store(Stored::of(record, out.keys()));
         self.must_repeat = true;
         self.broadcast_own(out);
@@ -288,10 +295,12 @@ impl<T: Content> HostRecords<T> {
             self.correct(out, new);
             return false;
         }
+
         let old = self.stored(peer);
         if old.is_some_and(|old| !new.beats(old)) {
             return false;
         }
+
         let growth = new.size().saturating_sub(old.map_or(0, Stored::size));
         if self.shares.admits(peer, growth, Provenance::Relayed) {
             self.store(new);
@@ -306,6 +315,7 @@ impl<T: Content> HostRecords<T> {
         } else {
             return false;
         }
+
         true
     }
 
@@ -327,6 +337,7 @@ impl<T: Content> HostRecords<T> {
             }
             None => Some(version.wrapping_add(1)),
         };
+
         if let Some(next) = next {
             self.overtaken = Some(received.record.content);
             self.publish(out, next);
@@ -363,12 +374,14 @@ impl<C: HostChannel> RecordSet for C {
         let lines = payload
             .split(|byte| *byte == b'\n')
             .flat_map(str::from_utf8);
+
         for received in lines.filter_map(Stored::parse) {
             let peer = received.record.peer;
             let counts = out.is_known(peer) || self.outlives_peer(peer);
             if !counts || valid.contains(&peer.as_u64()) {
                 continue;
             }
+
             let is_verified = self.hosts().line(peer) == Some(&received.line);
             if !is_verified
                 && out
@@ -377,11 +390,13 @@ impl<C: HostChannel> RecordSet for C {
             {
                 continue;
             }
+
             valid.insert(peer.as_u64());
             if self.hosts_mut().merge(out, received) {
                 new.insert(peer.as_u64());
             }
         }
+
         (valid, new)
     }
 

@@ -100,6 +100,7 @@ impl Message {
         let Some((tag, payload)) = body.split_first() else {
             return Ok(None);
         };
+
         Ok(match *tag {
             HEARTBEAT => Some(decode_checksum(payload).unwrap_or(Self::Heartbeat)),
             GOSSIP => decode_envelope(payload, *tag)?.map(|(_, envelope)| Self::Gossip(envelope)),
@@ -175,6 +176,7 @@ fn decode_envelope(payload: &[u8], tag: u8) -> Result<Option<(PeerName, Envelope
         source
     };
     let payload = decoder.require("payload")?.as_bytes("payload")?.to_vec();
+
     let names = PeerName::from_u64(to).zip(PeerName::from_u64(source));
     Ok(names.map(|(to, source)| {
         let envelope = Envelope {
@@ -195,6 +197,7 @@ fn encode_envelope(tag: u8, to: Option<PeerName>, envelope: &Envelope) -> Vec<u8
         encoder.encode_with(&Type::Uint, |out| put_uint(out, peer.as_u64()));
     }
     encoder.encode_with(&Type::Bytes, |out| put_bytes(out, &envelope.payload));
+
     let mut body = encoder.finish();
     body.insert(0, tag);
     body

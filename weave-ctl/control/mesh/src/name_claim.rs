@@ -2,6 +2,7 @@
 //! to the same result (wire.md 2.7, 12.24).
 
 use std::cmp::Reverse;
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
 use weave_types::name::PeerName;
@@ -92,8 +93,8 @@ impl Claim {
     /// Reads the claim from the remote's features; `None` for Weave Net.
     #[must_use]
     pub(crate) fn from_features(features: &Features) -> Option<Self> {
-        let get = |key| features.extra.get(key).map(String::as_str);
-        Self::parse(features.uid, KEYS.map(get))
+        let values = KEYS.map(|key| features.extra.get(key).map(String::as_str));
+        Self::parse(features.uid, values)
     }
 
     /// Parses the values of [`KEYS`].
@@ -128,25 +129,20 @@ impl Claim {
     /// one yields, unless administrators chose both names. `other` is `None` for a Weave Net peer, which cannot yield.
     #[must_use]
     pub(crate) fn yields_to(&self, other: Option<&Self>) -> bool {
-        let order = |claim: &Self| {
-            let chosen = claim.stake == Stake::Chosen;
-            let Self {
-                standing,
-                stake,
-                since,
-                instance,
-                uid,
-            } = *claim;
-            (
-                Reverse(chosen),
-                standing,
-                Reverse(stake),
-                since,
-                instance,
-                uid,
-            )
-        };
-        self.stake != Stake::Chosen && other.is_none_or(|other| order(self) > order(other))
+        self.stake != Stake::Chosen && other.is_none_or(|other| self.rank() > other.rank())
+    }
+
+    /// Returns the key by which claims are compared. The lowest one keeps the name.
+    fn rank(&self) -> impl Ord + use<> {
+        let is_chosen = self.stake == Stake::Chosen;
+        (
+            Reverse(is_chosen),
+            self.standing,
+            Reverse(self.stake),
+            self.since,
+            self.instance,
+            self.uid,
+        )
     }
 }
 
@@ -186,6 +182,7 @@ impl NameHolder {
         ];
         map.extend(self.address.map(|at| (ADDRESS.to_owned(), at.to_string())));
         map.extend(self.claim.features());
+
         encode_strings(&map)
     }
 
@@ -193,19 +190,24 @@ impl NameHolder {
     pub(crate) fn decode(payload: &[u8]) -> Result<Option<Self>, GobError> {
         let value = Decoder::new(payload).require("holder")?;
         let map = value.as_strings("holder")?;
-        let get = |key: &str| map.get(key).copied();
-        let parse = || {
-            let nickname = get(NICKNAME).filter(|nickname| nickname.len() <= MAX_NICKNAME);
-            Some(Self {
-                name: get(NAME)?.parse().ok()?,
-                nickname: nickname.unwrap_or_default().to_owned(),
-                address: get(ADDRESS).and_then(|address| address.parse().ok()),
-                claim: Claim::parse(get(UID)?.parse().ok()?, KEYS.map(get))?,
-                yields: get(YIELDS) == Some("true"),
-                alive: get(ALIVE) == Some("true"),
-            })
-        };
-        Ok(parse())
+        Ok(Self::from_map(&map))
+    }
+
+    fn from_map(map: &BTreeMap<&str, &str>) -> Option<Self> {
+        let nickname = map
+            .get(NICKNAME)
+            .copied()
+            .filter(|nickname| nickname.len() <= MAX_NICKNAME);
+        let claim_values = KEYS.map(|key| map.get(key).copied());
+
+        Some(Self {
+            name: map.get(NAME)?.parse().ok()?,
+            nickname: nickname.unwrap_or_default().to_owned(),
+            address: map.get(ADDRESS).and_then(|address| address.parse().ok()),
+            claim: Claim::parse(map.get(UID)?.parse().ok()?, claim_values)?,
+            yields: map.get(YIELDS).copied() == Some("true"),
+            alive: map.get(ALIVE).copied() == Some("true"),
+        })
     }
 }
 

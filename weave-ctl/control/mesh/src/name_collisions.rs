@@ -176,6 +176,7 @@ impl Mesh {
         rival.last = now;
         rival.times = rival.times.saturating_add(1);
         self.name_conflict.rival = Some(rival);
+
         let is_alive =
             rival.times >= RIVAL_RECORDS && now.saturating_sub(rival.first) >= CONFIRMED_AFTER;
         if is_alive {
@@ -188,6 +189,7 @@ impl Mesh {
             } else {
                 Outcome::TheyYield
             };
+
             let detection = Detection {
                 nickname: String::new(),
                 address: None,
@@ -214,6 +216,7 @@ impl Mesh {
     pub(super) fn on_collision(&mut self, now: Now, handshake: &CompletedHandshake) {
         let claim = Claim::from_features(&handshake.features);
         let address = self.listen_address(handshake.remote, handshake.outbound);
+
         // The remote answers, so it is not an earlier process, unless it has the same instance.
         let both = self.name_conflict.ours.zip(claim);
         let is_same_instance = both.is_some_and(|(ours, theirs)| ours.instance == theirs.instance);
@@ -221,6 +224,7 @@ impl Mesh {
         let yields = self
             .our_claim()
             .is_some_and(|ours| ours.yields_to(claim.as_ref()));
+
         let detection = Detection {
             nickname: handshake.features.nickname.clone(),
             address: Some(address),
@@ -237,12 +241,14 @@ impl Mesh {
         if holder.name != self.config.name || holder.claim.uid == self.config.uid {
             return;
         }
+
         let yields = holder.yields && !self.is_name_fixed() && !self.name_conflict.is_bound;
         if self.name_conflict.is_bound && self.name_conflict.probe_at <= now {
             self.name_conflict.probe_at = now + PROBE_INTERVAL;
             self.out
                 .extend(holder.address.map(|target| Output::Dial { target }));
         }
+
         let detection = Detection {
             outcome: self.outcome(yields, Some(&holder.claim)),
             nickname: holder.nickname,
@@ -269,22 +275,27 @@ impl Mesh {
         } else {
             detection.outcome
         };
+
         let seen = &mut self.name_conflict.seen;
         let ip = address.map(|address| address.ip());
-        let recent = |c: &&Collision| now.saturating_sub(c.last) < FORGOTTEN_AFTER;
-        let first = seen.get(&ip).filter(recent).map_or(now, |c| c.first);
+        let first = seen
+            .get(&ip)
+            .filter(|c| now.saturating_sub(c.last) < FORGOTTEN_AFTER)
+            .map_or(now, |c| c.first);
         if seen.len() >= MAX_COLLISIONS && !seen.contains_key(&ip) {
             let oldest = seen.iter().min_by_key(|(_, c)| c.last).map(|(ip, _)| *ip);
             if let Some(ip) = oldest {
                 seen.remove(&ip);
             }
         }
+
         let place = address.map_or_else(String::new, |address| format!(" at {address}"));
         let why = format!(
             "host {nickname}{place} had the same name {}",
             self.config.name
         );
         tracing::warn!(error = %why, %outcome, "duplicate peer name");
+
         let collision = Collision {
             nickname,
             address,
@@ -293,6 +304,7 @@ impl Mesh {
             outcome,
         };
         seen.insert(ip, collision);
+
         if detection.yields && (detection.confirmed || now.saturating_sub(first) >= CONFIRMED_AFTER)
         {
             self.out.push(Output::NameTaken(why));

@@ -115,6 +115,7 @@ fn clones_without_common_neighbours_are_detected() {
                 "{at} s: it may be an earlier process"
             );
         }
+
         assert_eq!(gives_up(&outputs), yields);
         assert_eq!(ours.collisions(seconds(15)).count(), 1);
     }
@@ -136,6 +137,7 @@ fn deliver(mesh: &mut Mesh, at: u64, message: &Message) -> Vec<Output> {
         }
         mesh.handle(seconds(at), 0, input, &mut NoChannels);
     }
+
     let input = Input::Received {
         conn: ConnId(1),
         message: message.clone(),
@@ -164,10 +166,12 @@ fn one_of_two_colliding_peers_yields_and_both_retry() {
             replace: false,
         };
         mesh.handle(Now::ZERO, 0, connect, &mut NoChannels);
+
         let met = handshake(1, theirs.uid, Some(theirs), true);
         let outputs = mesh.handle(Now::ZERO, 0, met, &mut NoChannels);
         assert_eq!(gives_up(&outputs), yields);
         assert!(!added(&outputs));
+
         let status = &mesh.connections_status(Now::ZERO)[0];
         assert!(
             status
@@ -182,6 +186,7 @@ fn one_of_two_colliding_peers_yields_and_both_retry() {
             "{:?}",
             status.retry
         );
+
         let seen: Vec<_> = mesh.collisions(seconds(599)).collect();
         assert_eq!(seen.len(), 1);
         assert_eq!(seen[0].nickname, format!("host{}", theirs.uid));
@@ -200,6 +205,7 @@ fn weave_net_and_chosen_names_never_yield() {
         weave_net(),
         &mut NoChannels
     )));
+
     let mut ours = mesh(SHARED, claim(Stake::Chosen, 5, 1, 21));
     for at in [0, 20, 40] {
         assert!(!gives_up(&ours.handle(
@@ -225,6 +231,7 @@ fn a_copied_data_directory_must_be_confirmed() {
             "{at} s"
         );
     }
+
     let mut ours = mesh(SHARED, yields);
     for at in [0, 100, 200] {
         let outputs = accept_peer(&mut ours, at, at + 1, keeps);
@@ -239,14 +246,13 @@ fn a_common_neighbour_informs_both_peers() {
     for (resident, newcomer) in [(first, second), (second, first)] {
         let mut third = third();
         assert!(added(&accept_peer(&mut third, 0, 1, resident)));
+
         let outputs = accept_peer(&mut third, 1, 2, newcomer);
-        let closed = |o: &Output| matches!(o, Output::Close { conn: ConnId(2), reason } if reason.contains("names collision"));
-        assert!(
-            !added(&outputs) && outputs.iter().any(closed),
-            "{outputs:?}"
-        );
+        let is_closed = outputs.iter().any(|output| matches!(output, Output::Close { conn: ConnId(2), reason } if reason.contains("names collision")));
+        assert!(!added(&outputs) && is_closed, "{outputs:?}");
         let resident_stays = third.connection_to(PeerName::from_u64(SHARED).unwrap());
         assert_eq!(resident_stays, Some(ConnId(1)), "nobody is kicked out");
+
         let to_newcomer = final_message(&outputs).unwrap();
         let to_resident = sent_collision_report(&mut third, 1).unwrap();
         for (claim, message) in [(newcomer, to_newcomer), (resident, to_resident)] {
@@ -255,6 +261,7 @@ fn a_common_neighbour_informs_both_peers() {
                 !gives_up(&deliver(&mut peer, 1, &message)),
                 "one report is not enough"
             );
+
             let outputs = deliver(&mut peer, 12, &message);
             assert_eq!(
                 gives_up(&outputs),
@@ -277,6 +284,7 @@ fn a_newcomer_yields_at_once_to_a_live_peer() {
         let mut third = third();
         accept_peer(&mut third, 0, 1, resident);
         accept_peer(&mut third, 1, 2, newcomer);
+
         if sent_heartbeat {
             let conn = 1;
             let message = Message::Heartbeat;
@@ -290,6 +298,7 @@ fn a_newcomer_yields_at_once_to_a_live_peer() {
                 &mut NoChannels,
             );
         }
+
         let message = final_message(&accept_peer(&mut third, 3, 3, newcomer)).unwrap();
         let mut peer = mesh(SHARED, newcomer);
         assert_eq!(gives_up(&deliver(&mut peer, 3, &message)), sent_heartbeat);
@@ -310,6 +319,7 @@ fn unrelated_reports_are_ignored() {
             alive: false,
         }))
     };
+
     let other = claim(Stake::Space, 1, 9, 22);
     for at in [0, 11, 22] {
         assert!(!gives_up(&deliver(
@@ -322,6 +332,7 @@ fn unrelated_reports_are_ignored() {
             "ourselves"
         );
     }
+
     assert_eq!(mesh.collisions(seconds(22)).count(), 0);
 }
 
@@ -332,6 +343,7 @@ fn a_restart_is_not_a_collision() {
     let mut third = third();
     assert!(added(&accept_peer(&mut third, 0, 1, before)));
     assert!(added(&accept_peer(&mut third, 1, 2, after)), "restarted");
+
     // The same process connects a second time; this must not hide the earlier process.
     accept_peer(&mut third, 2, 0, after);
     let again = accept_peer(&mut third, 3, 4, before);

@@ -64,15 +64,15 @@ impl PendingLookups {
 
     /// Returns the names to look up now; each is answered by [`PendingLookups::failed`] or [`PendingLookups::remove`].
     pub(crate) fn due(&mut self, now: Now) -> Vec<String> {
-        let due = self
-            .0
-            .iter_mut()
-            .filter(|l| l.try_at.is_some_and(|at| at <= now));
-        due.map(|lookup| {
-            lookup.try_at = None;
-            lookup.text.clone()
-        })
-        .collect()
+        let mut due = Vec::new();
+        for lookup in &mut self.0 {
+            if lookup.try_at.is_some_and(|at| at <= now) {
+                lookup.try_at = None;
+                due.push(lookup.text.clone());
+            }
+        }
+
+        due
     }
 
     /// Time of the next lookup.

@@ -13,7 +13,6 @@ use rand::seq::{IteratorRandom, SliceRandom};
 use weave_types::Now;
 use weave_types::name::PeerName;
 
-use super::connection_table::Connection;
 use super::core::{Mesh, Output};
 use super::peers::MAX_PEERS;
 use super::pruning::SETTLED_AFTER;
@@ -52,12 +51,14 @@ impl Sample {
             self.peers.clear();
             self.direct.clear();
         }
+
         if is_due {
             let interval = FIRST_INTERVAL.saturating_mul(2_u32.saturating_pow(self.draws));
             self.next_at = Some(now + interval.min(longest));
             self.expires = now + SAMPLE_LIFETIME;
             self.draws = self.draws.wrapping_add(1);
         }
+
         is_due
     }
 
@@ -147,6 +148,7 @@ impl Mesh {
         } else {
             needed.remove(&peer)
         };
+
         if has_changed && self.peers.is_partial() {
             self.timers.dial = Some(now);
         }
@@ -155,39 +157,47 @@ impl Mesh {
     /// Chooses peers to dial if a partial mesh has too few neighbours.
     pub(super) fn choose_neighbours(&mut self, now: Now) {
         let count = self.connections.len();
-        // Many hosts join through the same one, which can release only those that have enough others.
-        let is_entry = |c: &Connection| {
+
+        // Many hosts join through the same entry host, which can release only those that have enough other neighbours. So look for one more while a connection to a direct peer is new.
+        let has_entry = self.connections.values().any(|c| {
             now < c.added_at + SETTLED_AFTER
                 && c.dialled
                     .is_some_and(|target| self.targets.is_direct(target))
-        };
-        let entries = usize::from(self.connections.values().any(is_entry));
+        });
+        let entries = usize::from(has_entry);
         let lacking = (MIN_NEIGHBOURS + entries).saturating_sub(count);
         let lacking = lacking.min(self.targets.room(count));
         if lacking == 0 || !self.peers.is_partial() || !self.config.discovery {
             self.neighbours.chosen = Sample::default();
             return;
         }
+
         let earlier = self.neighbours.chosen.peers.clone();
         if self
             .neighbours
             .chosen
             .advance(now, LONGEST_NEIGHBOUR_INTERVAL)
         {
-            let is_candidate = |peer: &&PeerSummary| {
-                peer.name != self.config.name && self.connections.id_of(peer.name).is_none()
-            };
-            let mut candidates = Vec::from_iter(self.peers.iter().filter(is_candidate));
+            let mut candidates: Vec<_> = self
+                .peers
+                .iter()
+                .filter(|peer| {
+                    peer.name != self.config.name && self.connections.id_of(peer.name).is_none()
+                })
+                .collect();
             candidates.shuffle(&mut self.rng);
+
             // Most peers may be behind NAT, so every other sample is of those that are known to accept connections.
             if self.neighbours.chosen.draws.is_multiple_of(2) {
                 candidates.sort_by_cached_key(|peer| Reverse(accepted(peer).min(MAX_NEIGHBOURS)));
             } else {
                 candidates.sort_by_key(|peer| peer.connections.len() >= MAX_NEIGHBOURS);
             }
+
             let names = candidates.iter().map(|peer| peer.name);
             self.neighbours.chosen.peers = names.take(lacking).collect();
         }
+
         // The first sample is left to TCP, which mostly succeeds.
         if self.neighbours.chosen.draws > 1 && self.neighbours.chosen.peers != earlier {
             self.out.push(Output::WantedChanged);
@@ -201,41 +211,53 @@ impl Mesh {
     /// loses those that are present: a single peer that restarts is then not dialled by the whole cluster.
     pub(super) fn choose_absent(&mut self, now: Now) -> Vec<PeerName> {
         let is_present = |name: PeerName| self.peers.get(name).is_some();
-        let mut lost = Vec::from_iter(self.address_book.absent(is_present));
+        let mut lost: Vec<_> = self.address_book.absent(is_present).collect();
         lost.sort_by_key(|peer| Reverse((peer.lost.is_none(), peer.seen)));
+
         let limit = self.peers.full_mesh_limit();
         let is_large = self.peers.len() + lost.len() > limit;
         let has_many_direct =
             self.config.discovery && self.targets.direct_addresses().count() > limit;
+
         let sought = &mut self.neighbours.sought;
-        if !is_large || lost.is_empty() && !has_many_direct {
+        if !is_large || (lost.is_empty() && !has_many_direct) {
             *sought = Sample::default();
         } else if sought.advance(now, LONGEST_SEARCH_INTERVAL) {
-            sought.peers = BTreeSet::from_iter(
-                self.address_book
-                    .names()
-                    .sample(&mut self.rng, MIN_NEIGHBOURS),
-            );
+            sought.peers = self
+                .address_book
+                .names()
+                .sample(&mut self.rng, MIN_NEIGHBOURS)
+                .into_iter()
+                .collect();
             let direct = self.targets.direct_addresses();
-            sought.direct = BTreeSet::from_iter(direct.sample(&mut self.rng, MIN_NEIGHBOURS));
+            sought.direct = direct
+                .sample(&mut self.rng, MIN_NEIGHBOURS)
+                .into_iter()
+                .collect();
             for address in self.peers.iter().flat_map(|peer| &peer.addresses) {
                 sought.direct.remove(address);
             }
         }
+
         if is_large {
             let dialled = lost.iter().filter(|peer| peer.dialled.is_some());
-            let latest = Vec::from_iter(dialled.map(|peer| peer.name).take(MIN_NEIGHBOURS));
+            let latest: Vec<_> = dialled.map(|peer| peer.name).take(MIN_NEIGHBOURS).collect();
             lost.retain(|peer| latest.contains(&peer.name) || sought.peers.contains(&peer.name));
         }
+
         self.targets.is_pacing_direct = has_many_direct;
         self.targets.resting.clear();
         if self.config.discovery && self.peers.is_partial() {
-            let rests = |address: &SocketAddr| {
-                self.targets.answered_at(*address).is_some_and(is_present)
-                    || has_many_direct && !sought.direct.contains(address)
-            };
-            self.targets.resting = self.targets.direct_addresses().filter(rests).collect();
+            self.targets.resting = self
+                .targets
+                .direct_addresses()
+                .filter(|address| {
+                    self.targets.answered_at(*address).is_some_and(is_present)
+                        || (has_many_direct && !sought.direct.contains(address))
+                })
+                .collect();
         }
+
         lost.iter().map(|peer| peer.name).collect()
     }
 }

@@ -37,6 +37,7 @@ impl Mesh {
         let Some(connection) = self.connections.get_mut(conn) else {
             return;
         };
+
         if let Err(overflow) = connection.queue.push(body) {
             self.to_close.push((conn, overflow.to_string()));
         }
@@ -48,12 +49,14 @@ impl Mesh {
         if self.connections.get(conn).is_some_and(|c| c.reconciles) {
             item = self.translate(call, &key.0, key.1, item);
         }
+
         match item {
             Item::PendingMessages(work) if work.is_empty() => return,
             Item::PendingMessages(_) => key.1 = Slot::Reconcile,
             Item::Changes(data, _) => item = Item::Data(data),
             _ => {}
         }
+
         let channel = match item {
             Item::Data(_) => call.channels.get(&key.0),
             _ => None,
@@ -72,6 +75,7 @@ impl Mesh {
         let Some(connection) = self.connections.get_mut(conn) else {
             return;
         };
+
         match connection.queue.put(key, item, channel) {
             Ok(taken) => self.statistics.counters.relays_dropped += u64::from(!taken),
             Err(overflow) => self.to_close.push((conn, overflow.to_string())),
@@ -102,6 +106,7 @@ impl Mesh {
                 connection.queue.announced = false;
                 return None;
             };
+
             let body = match next {
                 Next::Heartbeat if connection.reconciles => {
                     let heartbeat = Message::Checksum {
@@ -114,6 +119,7 @@ impl Mesh {
                 Next::Body(body) => Some(body),
                 Next::Slot(key, item) => self.encode(conn, unix_now, channels, key, item),
             };
+
             if let Some(body) = body.filter(|body| self.fits_frame(conn, body)) {
                 return Some(body);
             }
@@ -158,6 +164,7 @@ impl Mesh {
             }
             Item::Changes(..) => return None,
         };
+
         let channel = key.0.to_string();
         let slot = key.1;
         self.statistics.traffic.full(&channel, payload.len());
@@ -166,6 +173,7 @@ impl Mesh {
             Slot::Gossip => (Message::Gossip, self.config.name),
             Slot::Broadcast(origin) => (Message::Broadcast, origin),
         };
+
         let envelope = Envelope {
             channel,
             source,
@@ -182,23 +190,25 @@ impl Mesh {
         mut names: BTreeSet<PeerName>,
     ) -> Option<Vec<u8>> {
         let mut size = 0;
-        let mut now: Vec<&PeerSummary> = Vec::new();
+        let mut included: Vec<&PeerSummary> = Vec::new();
         while size < TOPOLOGY_CHUNK
             && let Some(name) = names.pop_first()
         {
             if let Some(peer) = self.peers.get(name) {
                 let links = peer.connections.iter().map(|c| 32 + c.remote_addr.len());
                 size += 64 + peer.nickname.len() + links.sum::<usize>();
-                now.push(peer);
+                included.push(peer);
             }
         }
-        let payload = (!now.is_empty()).then(|| encode_topology(now));
+
+        let payload = (!included.is_empty()).then(|| encode_topology(included));
         if !names.is_empty()
             && let Some(connection) = self.connections.get_mut(conn)
         {
             // The slot was emptied just now, so the queue has room.
             let _ = connection.queue.put(key.clone(), Item::Peers(names), None);
         }
+
         payload
     }
 }

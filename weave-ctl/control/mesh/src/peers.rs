@@ -1,4 +1,6 @@
 //! Topology table: all known peers with their connections (wire.md 4.2).
+//!
+//! `Peers` holds one record for each peer, including the local one. It merges received records within fixed limits, keeps the short-ID table and the checksum up to date, and removes peers that have become unreachable.
 
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
@@ -98,8 +100,10 @@ impl Peers {
         if let Some(id) = own.short_id {
             short_ids.claim(id, own.name);
         }
+
         let mut totals = Totals::default();
         totals.add(&own);
+
         Self {
             own: own.name,
             history: BTreeMap::from([(own.name, History::new(&own))]),
@@ -134,7 +138,7 @@ impl Peers {
         let is_member = self
             .keys()
             .is_none_or(|keys| !keys.is_locked() || keys.is_member(name));
-        name == self.own || is_member && !self.excluded.contains(&name)
+        name == self.own || (is_member && !self.excluded.contains(&name))
     }
 
     /// Returns whether a received record is, or need not be, signed by its peer.
@@ -142,6 +146,7 @@ impl Peers {
         let Some(keys) = self.keys().filter(|keys| keys.is_locked()) else {
             return true;
         };
+
         let signature = summary.signature.as_ref();
         keys.accepts(
             summary.name,
@@ -234,8 +239,10 @@ impl Peers {
             change(own);
             own.connections.sort_by_key(|c| c.name);
             own.version = own.version.wrapping_add(1);
+
             let keys = self.keys.as_ref();
             own.signature = keys.map(|keys| keys.sign(Subject::Topology, &signed_bytes(own)));
+
             self.totals.remove(&before);
             self.totals.add(own);
             if let Some(history) = self.history.get_mut(&self.own) {
@@ -258,6 +265,7 @@ impl Peers {
         if self.is_full() || self.table.contains_key(&peer.name) {
             return None;
         }
+
         truncate_text(&mut peer.nickname, MAX_NICKNAME);
         let effect = peer.short_id.map(|id| self.short_ids.claim(id, peer.name));
         self.totals.add(&peer);
@@ -279,6 +287,7 @@ impl Peers {
         update.retain(|summary| self.is_genuine(summary));
         applied.refused = received - update.len();
         self.has_refused |= applied.refused > 0;
+
         let mut new = BTreeSet::new();
         for summary in &update {
             if self.table.contains_key(&summary.name) || !self.is_welcome(summary.name) {
@@ -291,19 +300,23 @@ impl Peers {
             self.table.insert(summary.name, placeholder(summary.name));
             new.insert(summary.name);
         }
+
         for summary in update {
             let name = summary.name;
             let Some(known) = self.table.get(&name) else {
                 continue;
             };
+
             applied.mentioned.insert(name);
             if name == self.own {
                 let differs = summary.uid != known.uid;
                 let foreign =
                     records::correction(known.version, summary.version, differs, u64::MAX)
                         .is_some();
-                let later = |(version, _)| order(summary.version, version).is_gt();
-                if foreign && applied.foreign_record.is_none_or(later) {
+                let is_latest = applied
+                    .foreign_record
+                    .is_none_or(|(version, _)| order(summary.version, version).is_gt());
+                if foreign && is_latest {
                     applied.foreign_record = Some((summary.version, summary.uid));
                 }
             } else if new.remove(&name) || is_newer(&summary, known) {
@@ -311,6 +324,7 @@ impl Peers {
                 applied.changed.insert(name);
             }
         }
+
         applied
     }
 
@@ -321,19 +335,24 @@ impl Peers {
         if let Some(old) = old.filter(|old| old.uid == summary.uid && summary.signature.is_none()) {
             summary.restore_from(old);
         }
+
         if old_id != summary.short_id {
             let released = old_id.map(|id| self.short_ids.release(id, name));
             let claimed = summary.short_id.map(|id| self.short_ids.claim(id, name));
             // A newcomer's ID matters only once it has a route. A large mesh would otherwise compute its tables twice.
-            let can_wait = |claimed: &Effect| old_id.is_none() && claimed.displaced.is_none();
-            let claimed = claimed.filter(|claimed| !(self.is_partial() && can_wait(claimed)));
+            let claimed = claimed.filter(|claimed| {
+                let can_wait = self.is_partial() && old_id.is_none() && claimed.displaced.is_none();
+                !can_wait
+            });
             applied
                 .short_ids
                 .extend(released.into_iter().chain(claimed));
         }
+
         truncate_text(&mut summary.nickname, MAX_NICKNAME);
         let links = std::mem::take(&mut summary.connections);
         summary.connections = self.admit_links(name, links, old_links, applied);
+
         self.totals.add(&summary);
         let history = self.history.entry(name);
         match self.table.get(&name) {
@@ -357,6 +376,7 @@ impl Peers {
         let given = links.len();
         links.sort_by_key(|l| l.name);
         links.dedup_by_key(|l| l.name);
+
         let room = (MAX_LINKS + freed).saturating_sub(self.totals.links);
         let mut kept = Vec::with_capacity(links.len().min(room));
         for mut link in links {
@@ -374,6 +394,7 @@ impl Peers {
             }
             kept.push(link);
         }
+
         applied.refused += given - kept.len();
         kept
     }
@@ -384,7 +405,10 @@ impl Peers {
         &mut self,
         connecting: Option<PeerName>,
     ) -> (Vec<PeerSummary>, Vec<Effect>) {
-        let mut worklist = Vec::from_iter(connecting.filter(|n| self.table.contains_key(n)));
+        let mut worklist: Vec<_> = connecting
+            .filter(|name| self.table.contains_key(name))
+            .into_iter()
+            .collect();
         worklist.push(self.own);
         let mut reached: BTreeSet<PeerName> = worklist.iter().copied().collect();
         while reached.len() < self.table.len()
@@ -397,6 +421,7 @@ impl Peers {
                 }
             }
         }
+
         let gone = self.table.extract_if(.., |name, _| !reached.contains(name));
         let removed: Vec<PeerSummary> = gone.map(|(_, peer)| peer).collect();
         let mut effects = Vec::new();
@@ -408,6 +433,7 @@ impl Peers {
                     .map(|id| self.short_ids.release(id, peer.name)),
             );
         }
+
         (removed, effects)
     }
 }
@@ -424,8 +450,8 @@ fn is_newer(received: &PeerSummary, known: &PeerSummary) -> bool {
     match order(received.version, known.version).then(received.uid.cmp(&known.uid)) {
         Ordering::Greater => true,
         Ordering::Equal => {
-            received.short_id.is_some() && known.short_id.is_none()
-                || received.full_mesh_limit.is_some() && known.full_mesh_limit.is_none()
+            (received.short_id.is_some() && known.short_id.is_none())
+                || (received.full_mesh_limit.is_some() && known.full_mesh_limit.is_none())
         }
         Ordering::Less => false,
     }

@@ -35,6 +35,10 @@ const ANSWER_TIME: Duration = Duration::from_secs(10);
 pub const NOT_NEEDED: &str = "neither host needs the connection";
 
 impl Connection {
+    fn is_settled(&self, now: Now) -> bool {
+        self.added_at + SETTLED_AFTER <= now
+    }
+
     /// Returns whether a connection that ends now does so by agreement.
     pub(super) fn is_released(&self, now: Now) -> bool {
         self.released_at.is_some_and(|at| now < at + ANSWER_TIME)
@@ -68,26 +72,32 @@ impl Mesh {
 
     /// Returns whether either end has opened the connection with a neighbour for its traffic.
     fn is_on_demand(&self, neighbour: PeerName) -> bool {
-        let reports = |from, to| {
-            let link = self
-                .peers
-                .get(from)
-                .and_then(|peer| peer.connection_with(to));
-            link.is_some_and(|link| link.on_demand)
-        };
-        reports(self.config.name, neighbour) || reports(neighbour, self.config.name)
+        let own = self.config.name;
+        self.reports_on_demand(own, neighbour) || self.reports_on_demand(neighbour, own)
+    }
+
+    /// Returns whether the record of `from` marks its connection with `to` as opened for traffic.
+    fn reports_on_demand(&self, from: PeerName, to: PeerName) -> bool {
+        self.peers
+            .get(from)
+            .and_then(|peer| peer.connection_with(to))
+            .is_some_and(|link| link.on_demand)
     }
 
     /// Releases the connections beyond [`MAX_NEIGHBOURS`] that the mesh can do without.
     pub(super) fn prune(&mut self, now: Now) {
         self.schedule_pruning(now);
-        let is_settled = |c: &Connection| c.added_at + SETTLED_AFTER <= now;
-        let spare = self.spare_connections(now).filter(|(_, c)| is_settled(c));
-        let mut spare = Vec::from_iter(spare.map(|(conn, c)| (conn, c.remote)));
+
+        let mut spare: Vec<_> = self
+            .spare_connections(now)
+            .filter(|(_, c)| c.is_settled(now))
+            .map(|(conn, c)| (conn, c.remote))
+            .collect();
         let surplus = spare.len().saturating_sub(MAX_NEIGHBOURS);
         if surplus == 0 || !self.may_prune() {
             return;
         }
+
         // Connections that came with traffic must not displace those on which the tree of floods rests.
         let lasting = spare.iter().filter(|(_, name)| !self.is_on_demand(*name));
         if lasting.count() <= MAX_NEIGHBOURS {
@@ -101,8 +111,9 @@ impl Mesh {
         if spare.is_empty() {
             return;
         }
+
         spare.shuffle(&mut self.rng);
-        // Floods are lost until all peers know the new tree.
+        // Release connections of the flooding tree last, because floods are lost until all peers know the new tree.
         spare.sort_by_key(|(_, name)| {
             (
                 self.routes.is_in_shared_tree(*name),
@@ -110,10 +121,11 @@ impl Mesh {
             )
         });
 
-        // No peer counts fewer connections of this one, so none that this one relies on relies on it in turn.
-        let settled = self.connections.values().filter(|c| is_settled(c));
+        // Rank this peer by its settled connections only. Every other peer counts at least as many for it, so two peers never both rely on each other.
+        let settled = self.connections.values().filter(|c| c.is_settled(now));
         let rank = (settled.count(), self.config.name);
         let parts = self.parts_among(|peer| (peer.connections.len(), peer.name) < rank);
+
         let mut links: BTreeMap<PeerName, usize> = BTreeMap::new();
         let staying = self
             .connections
@@ -122,12 +134,18 @@ impl Mesh {
         for part in staying.filter_map(|c| parts.get(&c.remote)) {
             *links.entry(*part).or_default() += 1;
         }
+
         spare.retain(|(_, name)| {
-            let left = parts.get(name).and_then(|part| links.get_mut(part));
-            left.filter(|left| **left > 1)
-                .map(|left| *left -= 1)
-                .is_some()
+            // Keep at least one connection into each part.
+            match parts.get(name).and_then(|part| links.get_mut(part)) {
+                Some(left) if *left > 1 => {
+                    *left -= 1;
+                    true
+                }
+                _ => false,
+            }
         });
+
         for (conn, _) in spare.into_iter().take(surplus) {
             self.mark_released(now, conn);
             self.send(conn, Message::Release.encode());
@@ -145,14 +163,20 @@ impl Mesh {
                 .get(name)
                 .filter(|p| p.name != self.config.name && passes(p))
         };
+
         let mut reached = BTreeSet::new();
         let mut parts = BTreeMap::new();
         for first in self.connections.peers().filter_map(member) {
-            let mut worklist = Vec::from_iter(reached.insert(first.name).then_some(first));
+            if !reached.insert(first.name) {
+                continue;
+            }
+
+            let mut worklist = vec![first];
             while let Some(peer) = worklist.pop() {
                 if self.connections.id_of(peer.name).is_some() {
                     parts.insert(peer.name, first.name);
                 }
+
                 let established = peer.connections.iter().filter(|link| link.established);
                 let others = established.filter_map(|link| member(link.name));
                 worklist.extend(
@@ -160,6 +184,7 @@ impl Mesh {
                 );
             }
         }
+
         parts
     }
 
@@ -171,7 +196,10 @@ impl Mesh {
 
     /// Closes a connection that the other end has released, unless this end needs it or has too few others.
     pub(super) fn on_release(&mut self, call: &mut Call<'_>, conn: ConnId) {
-        let spare = Vec::from_iter(self.spare_connections(call.now).map(|(conn, _)| conn));
+        let spare: Vec<_> = self
+            .spare_connections(call.now)
+            .map(|(conn, _)| conn)
+            .collect();
         if self.may_prune() && spare.contains(&conn) && spare.len() > MIN_NEIGHBOURS {
             self.mark_released(call.now, conn);
             let reason = NOT_NEEDED.to_owned();

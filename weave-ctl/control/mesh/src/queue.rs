@@ -138,6 +138,7 @@ impl Queue {
         if self.messages.len() >= MAX_MESSAGES || self.bytes + body.len() > MAX_BYTES {
             return Err(self.overflow());
         }
+
         self.bytes += body.len();
         self.messages.push_back(body);
         Ok(())
@@ -172,6 +173,7 @@ impl Queue {
         {
             return Ok(false);
         }
+
         let item = match self.slots.remove(&key) {
             Some(old) => old.merge(item, channel),
             None if self.slots.len() >= MAX_SLOTS => {
@@ -183,6 +185,7 @@ impl Queue {
             }
             None => item,
         };
+
         self.relayed = (self.relayed.0 + payloads, self.relayed.1 + bytes);
         self.slots.insert(key, item);
         Ok(true)
@@ -193,12 +196,14 @@ impl Queue {
         if std::mem::take(&mut self.heartbeat) {
             return Some(Next::Heartbeat);
         }
+
         if !self.messages.is_empty() && (self.slots.is_empty() || !self.slots_next) {
             let body = self.messages.pop_front()?;
             self.bytes -= body.len();
             self.slots_next = true;
             return Some(Next::Body(body));
         }
+
         self.slots_next = false;
         let after = self.served.take().map_or(Bound::Unbounded, Bound::Excluded);
         let mut turns = self
@@ -207,6 +212,7 @@ impl Queue {
             .chain(&self.slots);
         let key = turns.next()?.0.clone();
         let mut item = self.slots.remove(&key)?;
+
         if let Item::Relayed(list) = &mut item
             && let Some(payload) = list.pop_front()
         {
@@ -216,6 +222,7 @@ impl Queue {
             }
             item = Item::Relayed(VecDeque::from([payload]));
         }
+
         self.served = Some(key.clone());
         Some(Next::Slot(key, item))
     }

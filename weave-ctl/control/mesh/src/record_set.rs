@@ -23,8 +23,9 @@ pub trait RecordSet {
     fn version(&self, key: u64) -> Option<Version>;
     /// Checksum of all versions; see [`Reconcile::checksum`].
     fn sum(&self) -> Checksum {
-        let keys = self.keys().into_iter();
-        keys.filter_map(|key| Some((key, self.version(key)?)))
+        self.keys()
+            .into_iter()
+            .filter_map(|key| Some((key, self.version(key)?)))
             .collect()
     }
     /// Keys of the records that have changed and have not been announced to neighbours that reconcile.
@@ -37,7 +38,7 @@ pub trait RecordSet {
     fn goes_first(&self, _key: u64) -> bool {
         false
     }
-    /// Returns whether neighbours are told nothing when the full state is due.
+    /// Returns whether the channel skips sending its full state to neighbours.
     fn is_silent(&self) -> bool {
         self.keys().is_empty()
     }
@@ -144,8 +145,9 @@ impl<T: RecordSet> Reconcile for T {
     }
 
     fn versions(&self) -> Versions {
-        let keys = self.keys().into_iter();
-        keys.filter_map(|key| Some((key, self.version(key)?)))
+        self.keys()
+            .into_iter()
+            .filter_map(|key| Some((key, self.version(key)?)))
             .collect()
     }
 

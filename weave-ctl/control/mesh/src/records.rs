@@ -4,7 +4,7 @@
 //! - No version is final. The owner of a record overtakes a forged one ([`correction`]); versions wrap around
 //!   ([`serial`]), or have a ceiling that rises with time ([`highest_timestamp`]).
 //! - No origin takes the room of the others. Each channel declares its [`Limits`], and keeps its account in [`Shares`].
-//! - Records of a peer that is here count for more than those of one that is not ([`Standing`]).
+//! - Records of a peer in the topology take precedence over those of an absent peer ([`Standing`]).
 
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
@@ -51,7 +51,7 @@ pub struct Limits {
     pub message: usize,
     /// Room for the records of one origin.
     pub per_origin: usize,
-    /// Room for the records of all other peers that are present. Those that are not have as much again.
+    /// Room for the records of all other peers that are present. Absent peers share a second pool of the same size.
     pub total: usize,
     /// Further room for records that come from their origin itself, which records forged in its name cannot take.
     pub reserve: usize,
@@ -86,7 +86,7 @@ pub struct Shares {
     origins: BTreeMap<PeerName, (usize, Standing)>,
     /// Room taken by the other peers that are present.
     present: usize,
-    /// Room taken by those that are not.
+    /// Room taken by the peers that are not present.
     away: usize,
 }
 
@@ -118,13 +118,16 @@ impl Shares {
             Provenance::FirstHand => self.limits.reserve,
             Provenance::Relayed => 0,
         };
+
         let fits_total = match standing {
             _ if origin == self.own => true,
             Standing::Present => self.present + more <= self.limits.total + reserve,
             // The channel removes the excess, so that a record can displace less important ones.
             _ => self.away + more <= self.limits.total + self.limits.reserve,
         };
-        more == 0 || fits_total && used + more <= self.limits.per_origin + reserve
+
+        let fits_origin = used + more <= self.limits.per_origin + reserve;
+        more == 0 || (fits_total && fits_origin)
     }
 
     /// Returns the room that the channel must free, by removing records of origins that are not present.
@@ -168,12 +171,15 @@ impl Shares {
     /// Updates the standing of all other peers. Returns whether any has changed.
     pub fn review(&mut self, standing: impl Fn(PeerName) -> Standing) -> bool {
         self.origins.retain(|_, (used, _)| *used > 0);
-        let others = self
+
+        let changed: Vec<PeerName> = self
             .origins
             .iter()
-            .filter(|(origin, _)| **origin != self.own);
-        let changed = others.filter(|(origin, (_, known))| standing(**origin) != *known);
-        let changed: Vec<PeerName> = changed.map(|(origin, _)| *origin).collect();
+            .filter(|(origin, _)| **origin != self.own)
+            .filter(|(origin, (_, known))| standing(**origin) != *known)
+            .map(|(origin, _)| *origin)
+            .collect();
+
         for origin in &changed {
             self.set_standing(*origin, standing(*origin));
         }

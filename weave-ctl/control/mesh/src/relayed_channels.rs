@@ -35,11 +35,13 @@ impl RelayedChannels {
             self.channels.insert(Arc::clone(&name), now);
             return Some(name);
         }
+
         self.channels
             .retain(|_, used| now.saturating_sub(*used) <= RETENTION);
         if self.channels.len() >= MAX_CHANNELS || name.len() > MAX_NAME {
             return None;
         }
+
         let name: Arc<str> = name.into();
         self.channels.insert(Arc::clone(&name), now);
         Some(name)
@@ -56,6 +58,7 @@ impl RelayedChannels {
         if self.seen.contains(&seen) {
             return None;
         }
+
         while let Some((at, _)) = self.order.front() {
             let full = self.order.len() >= MAX_REMEMBERED
                 || self.bytes + payload.len() > MAX_REMEMBERED_BYTES;
@@ -67,6 +70,7 @@ impl RelayedChannels {
                 self.seen.remove(&oldest);
             }
         }
+
         self.bytes += payload.len();
         self.seen.insert(seen.clone());
         self.order.push_back((now, seen.clone()));

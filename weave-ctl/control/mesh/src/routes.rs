@@ -1,4 +1,7 @@
 //! Routing tables, computed from the topology (wire.md 4.4).
+//!
+//! `Routes` holds the next hop towards each peer and this peer's position in each broadcast tree. Gossip and data frames
+//! have separate tables, because data frames use only connections that are established at both ends.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
@@ -104,6 +107,7 @@ impl Routes {
     #[must_use]
     pub(crate) fn compute(peers: &Peers, own: PeerName) -> Self {
         let names: Vec<PeerName> = peers.iter().map(|p| p.name).collect();
+
         let [mut all, mut claimed, mut on_demand] = <[Graph; 3]>::default();
         for peer in peers.iter() {
             let mut at = 0;
@@ -122,20 +126,23 @@ impl Routes {
                     }
                 }
             }
+
             all.close();
             claimed.close();
             on_demand.close();
         }
+
         let established = claimed.filtered(|from, to| claimed.has_edge(to, from));
         let own = names.binary_search(&own).ok().map(|i| i as u32);
         if peers.is_locked() {
             // A member could otherwise attract all unicasts, by reporting connections to everybody.
-            let is_placeholder = Vec::from_iter(peers.iter().map(|peer| peer.uid == 0));
+            let is_placeholder: Vec<bool> = peers.iter().map(|peer| peer.uid == 0).collect();
             all = all.filtered(|from, to| {
                 let is_mutual = all.has_edge(to, from);
                 is_mutual || Some(from) == own || is_placeholder[to as usize]
             });
         }
+
         let mut routes = Self {
             names,
             uids: peers.iter().map(|p| p.uid).collect(),
@@ -150,6 +157,7 @@ impl Routes {
             routes.weights = routes.weigh();
             routes.shared_tree = peers.is_partial().then(|| routes.span(own, &on_demand));
         }
+
         routes
     }
 
@@ -163,14 +171,15 @@ impl Routes {
             .position(Option::is_some)
             .unwrap_or_default();
         let parents = search_avoiding(&self.established, root as u32, on_demand);
-        let parent = |peer: u32| parents.get(peer as usize).copied().flatten();
-        let tree = self
-            .established
-            .filtered(|from, to| parent(from) == Some(to) || parent(to) == Some(from));
-        let neighbours = tree.neighbours(own).iter();
+        let tree = self.established.filtered(|from, to| {
+            lookup(&parents, from) == Some(to) || lookup(&parents, to) == Some(from)
+        });
+
         SharedTree {
             hops: search(&tree, own, None).hops,
-            neighbours: neighbours
+            neighbours: tree
+                .neighbours(own)
+                .iter()
                 .filter_map(|hop| self.name_of_hop(*hop))
                 .collect(),
         }
@@ -196,8 +205,10 @@ impl Routes {
             .shared_tree
             .as_ref()
             .map_or(&self.unicast, |tree| &tree.hops);
-        let hops = self.names.iter().zip(hops);
-        hops.filter_map(|(to, hop)| Some((*to, self.name_of_hop((*hop)?)?)))
+        self.names
+            .iter()
+            .zip(hops)
+            .filter_map(|(to, hop)| Some((*to, self.name_of_hop((*hop)?)?)))
     }
 
     /// Returns the tree along which the data frames that a peer broadcasts travel.
@@ -205,6 +216,7 @@ impl Routes {
         let Some(shared) = &self.shared_tree else {
             return self.tree(origin, Edges::Established).cloned();
         };
+
         let hop = (*shared.hops.get(self.names.binary_search(&origin).ok()?)?)?;
         let from = self.name_of_hop(hop);
         let to = shared.neighbours.iter().filter(|name| Some(**name) != from);
@@ -224,16 +236,18 @@ impl Routes {
     }
 
     fn reachable_uids(&self) -> impl Iterator<Item = u64> {
-        let peers = self.uids.iter().zip(&self.unicast);
-        peers.filter(|(_, hop)| hop.is_some()).map(|(uid, _)| *uid)
+        self.uids
+            .iter()
+            .zip(&self.unicast)
+            .filter(|(_, hop)| hop.is_some())
+            .map(|(uid, _)| *uid)
     }
 
     fn data_edges(&self) -> impl Iterator<Item = (Option<&PeerName>, Option<&PeerName>)> {
-        let ends = move |(number, from)| {
+        (0..).zip(&self.names).flat_map(move |(number, from)| {
             let to = self.established.neighbours(number).iter();
             to.map(move |to| (Some(from), self.names.get(*to as usize)))
-        };
-        (0..).zip(&self.names).flat_map(ends)
+        })
     }
 
     /// Next hop towards a peer; `None` without a route, and for the local peer.
@@ -247,15 +261,17 @@ impl Routes {
         self.name_of_hop((*hops.get(to)?)?)
     }
 
-    /// Returns `None` for this peer.
+    /// Returns the name of the peer with this number, or `None` for the local peer.
     fn name_of_hop(&self, hop: u32) -> Option<PeerName> {
         (Some(hop) != self.own).then_some(*self.names.get(hop as usize)?)
     }
 
     /// Unicast table for data frames: destination and next hop (`None` for the local peer).
     pub(crate) fn unicast(&self) -> impl Iterator<Item = (PeerName, Option<PeerName>)> {
-        let hops = self.names.iter().zip(&self.unicast);
-        hops.filter_map(|(to, hop)| Some((*to, self.name_of_hop((*hop)?))))
+        self.names
+            .iter()
+            .zip(&self.unicast)
+            .filter_map(|(to, hop)| Some((*to, self.name_of_hop((*hop)?))))
     }
 
     /// Neighbours to which broadcasts of this originator are forwarded.
@@ -268,30 +284,29 @@ impl Routes {
         let known = self.names.binary_search(&origin).ok().zip(self.own);
         // The cache holds known origins only, so it cannot grow beyond the table of peers.
         let (origin_number, own) = known?;
+
         let graph = match edges {
             Edges::All => &self.all,
             Edges::Established => &self.established,
         };
+
         let names = &self.names;
         let tree = self.cache.entry((origin, edges)).or_insert_with(|| {
             let found = search(graph, origin_number as u32, Some(own));
-            let unreached = |q: &&u32| found.hops.get(**q as usize).is_some_and(Option::is_none);
             let is_reached = found.hops.get(own as usize).is_some_and(Option::is_some);
             let list = if is_reached {
                 graph.neighbours(own)
             } else {
                 &[]
             };
-            let name = |q: u32| names.get(q as usize).copied();
+
             Tree {
-                from: found
-                    .parents
-                    .get(own as usize)
-                    .and_then(|parent| name((*parent)?)),
+                from: lookup(&found.parents, own)
+                    .and_then(|parent| names.get(parent as usize).copied()),
                 to: list
                     .iter()
-                    .filter(unreached)
-                    .filter_map(|q| name(*q))
+                    .filter(|peer| found.hops.get(**peer as usize).is_some_and(Option::is_none))
+                    .filter_map(|peer| names.get(*peer as usize).copied())
                     .collect(),
             }
         });
@@ -329,6 +344,11 @@ impl Routes {
     }
 }
 
+/// Returns the entry of a peer in a table of first hops or of predecessors.
+fn lookup(table: &[Option<u32>], peer: u32) -> Option<u32> {
+    table.get(peer as usize).copied().flatten()
+}
+
 /// Result of [`search`].
 struct SearchResult {
     hops: Hops,
@@ -342,9 +362,11 @@ fn search(graph: &Graph, from: u32, stop: Option<u32>) -> SearchResult {
     if let Some(start) = hops.get_mut(from as usize) {
         *start = Some(from);
     }
+
     let mut level = vec![from];
     let mut reached = 1;
     let mut parents = vec![None; graph.len()];
+
     // In a full mesh, all peers are reached after the first level.
     'levels: while !level.is_empty() && reached < graph.len() {
         level.sort_unstable();
@@ -352,7 +374,8 @@ fn search(graph: &Graph, from: u32, stop: Option<u32>) -> SearchResult {
             if stop == Some(peer) {
                 break 'levels;
             }
-            let via = hops.get(peer as usize).copied().flatten();
+
+            let via = lookup(&hops, peer);
             for neighbour in graph.neighbours(peer) {
                 if let Some(hop @ None) = hops.get_mut(*neighbour as usize) {
                     *hop = if peer == from { Some(*neighbour) } else { via };
@@ -365,6 +388,7 @@ fn search(graph: &Graph, from: u32, stop: Option<u32>) -> SearchResult {
             }
         }
     }
+
     SearchResult { hops, parents }
 }
 
@@ -374,6 +398,7 @@ fn search_avoiding(graph: &Graph, root: u32, avoided: &Graph) -> Vec<Option<u32>
     let mut parents = vec![None; graph.len()];
     let mut costs = vec![(u32::MAX, u32::MAX); graph.len()];
     costs[root as usize] = (0, 0);
+
     let mut frontier = BTreeSet::from([((0, 0), root)]);
     while let Some(((penalty, hops), peer)) = frontier.pop_first() {
         for &next in graph.neighbours(peer) {
@@ -386,6 +411,7 @@ fn search_avoiding(graph: &Graph, root: u32, avoided: &Graph) -> Vec<Option<u32>
             }
         }
     }
+
     parents
 }
 

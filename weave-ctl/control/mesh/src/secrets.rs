@@ -71,11 +71,12 @@ pub fn with_wiped_tls_stack<T>(operation: impl FnOnce() -> T) -> T {
 }
 
 fn wiping<const BYTES: usize, T>(operation: impl FnOnce() -> T) -> T {
-    // Only frames below that of the caller can be wiped.
+    // Only stack frames below the caller's can be wiped, so the operation must not be inlined.
     #[inline(never)]
     fn call<T>(operation: impl FnOnce() -> T) -> T {
         operation()
     }
+
     let result = call(operation);
     zeroize::zeroize_stack::<BYTES>();
     result

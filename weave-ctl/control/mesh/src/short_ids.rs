@@ -30,7 +30,7 @@ pub(crate) struct Effect {
 /// table prefers the local peer and its neighbours: traffic continues to reach them, however many peers an
 /// attacker invents.
 ///
-/// With host keys, a peer that has derived its ID from its name comes before all that. A member cannot change its name, so it
+/// With host keys, a peer that has derived its ID from its name takes precedence over both rules. A member cannot change its name, so it
 /// can displace another one only once.
 #[derive(Debug, Clone)]
 pub(crate) struct ShortIds {
@@ -44,7 +44,7 @@ pub(crate) struct ShortIds {
 /// Number of short IDs that are derived from each name.
 const DERIVED_IDS: u64 = 16;
 
-/// Returns the short IDs that follow from a name (wire.md 13.10).
+/// Returns the short IDs that are derived from a peer's name (wire.md 13.10).
 fn derived(peer: PeerName) -> impl Iterator<Item = ShortId> {
     let first = u64::from(ShortId::PREFERRED.start);
     let count = ShortId::PREFERRED.len() as u64;
@@ -90,18 +90,21 @@ impl ShortIds {
         // An owner that keeps the ID here may lose it on other hosts.
         let displaced = owner
             .filter(|owner| changed || self.common_rank(id, peer) < self.common_rank(id, *owner));
+
         if owner == Some(peer) {
             return Effect::default();
         }
         let Some(slot) = self.slots.get_mut(usize::from(id.get())) else {
             return Effect::default();
         };
+
         if changed {
             slot.others.remove(&peer);
             slot.others.extend(slot.owner.replace(peer));
         } else {
             slot.others.insert(peer);
         }
+
         Effect { changed, displaced }
     }
 
@@ -122,10 +125,12 @@ impl ShortIds {
             slot.others.remove(&peer);
             return Effect::default();
         }
+
         slot.owner = next;
         if let Some(owner) = slot.owner {
             slot.others.remove(&owner);
         }
+
         Effect {
             changed: true,
             displaced: None,
@@ -145,12 +150,14 @@ impl ShortIds {
         let Some(id) = id else {
             return Effect::default();
         };
+
         let before = self.owner(id);
         // Re-inserts the owner, so that the new order applies.
         if let Some(owner) = before {
             self.release(id, owner);
             self.claim(id, owner);
         }
+
         let changed = self.owner(id) != before;
         Effect {
             changed,
@@ -180,13 +187,13 @@ impl ShortIds {
 
     /// Picks a random short ID that no neighbour owns, for use when none is free.
     pub(crate) fn pick_indirect(&self, rng: &mut SmallRng) -> Option<ShortId> {
-        let indirect = |slot: &Slot| slot.owner.is_none_or(|owner| !self.near.contains(&owner));
-        let all = self
+        let all: Vec<usize> = self
             .slots
             .iter()
             .enumerate()
-            .filter(|(_, slot)| indirect(slot));
-        let all: Vec<usize> = all.map(|(number, _)| number).collect();
+            .filter(|(_, slot)| slot.owner.is_none_or(|owner| !self.near.contains(&owner)))
+            .map(|(number, _)| number)
+            .collect();
         ShortId::new(*all.choose(rng)? as u64)
     }
 
@@ -197,12 +204,16 @@ impl ShortIds {
 
     /// Picks a random free short ID, if possible of [`ShortId::PREFERRED`]; `None` if all are taken.
     pub(crate) fn pick_free(&self, rng: &mut SmallRng) -> Option<ShortId> {
-        let mut pick = |range: std::ops::Range<u16>| {
-            let ids = range.filter_map(|number| ShortId::new(number.into()));
-            let free: Vec<ShortId> = ids.filter(|id| self.owner(*id).is_none()).collect();
-            free.choose(rng).copied()
-        };
-        pick(ShortId::PREFERRED).or_else(|| pick(0..ShortId::PREFERRED.start))
+        self.pick_free_in(ShortId::PREFERRED, rng)
+            .or_else(|| self.pick_free_in(0..ShortId::PREFERRED.start, rng))
+    }
+
+    fn pick_free_in(&self, range: std::ops::Range<u16>, rng: &mut SmallRng) -> Option<ShortId> {
+        let free: Vec<ShortId> = range
+            .filter_map(|number| ShortId::new(number.into()))
+            .filter(|id| self.owner(*id).is_none())
+            .collect();
+        free.choose(rng).copied()
     }
 }
 

@@ -12,7 +12,7 @@ use weave_types::name::PeerName;
 use crate::core::Mesh;
 use crate::signing::{Signature, Subject};
 
-/// Number of later unicasts of its source that may overtake one.
+/// Size of the replay window: the number of later unicasts from the same source that may overtake a unicast.
 const WINDOW: usize = 64;
 /// Number of processes of each source whose unicasts are remembered.
 const PROCESSES: usize = 4;
@@ -41,6 +41,7 @@ impl Replays {
             processes.push_back((uid, BTreeSet::from([number])));
             return true;
         };
+
         let is_inserted = numbers.insert(number);
         let oldest = if numbers.len() > WINDOW {
             numbers.pop_first()
@@ -57,6 +58,7 @@ impl Mesh {
         let Some(keys) = self.peers.keys().filter(|keys| keys.is_locked()) else {
             return;
         };
+
         self.replays.last_sent += 1;
         let their_uid = self.peers.get(to).map_or(0, |peer| peer.uid);
         for number in [self.config.uid, their_uid, self.replays.last_sent] {
@@ -65,7 +67,7 @@ impl Mesh {
         body.extend(keys.sign(Subject::Unicast, body).0);
     }
 
-    /// Returns whether a relayed unicast for this process counts as one of `source`.
+    /// Returns whether a relayed unicast for this process is signed by `source` and is not a replay. Always true while the cluster is not locked.
     pub(crate) fn is_authentic(&mut self, source: PeerName, body: &[u8]) -> bool {
         let Some(keys) = self.peers.keys().filter(|keys| keys.is_locked()) else {
             return true;
@@ -76,6 +78,7 @@ impl Mesh {
         let (_, [.., their_uid, our_uid, number]) = signed.as_rchunks() else {
             return false;
         };
+
         u64::from_be_bytes(*our_uid) == self.config.uid
             && keys.is_signed_by(source, Subject::Unicast, signed, &Signature(*signature))
             && self.replays.is_new(

@@ -26,8 +26,7 @@ impl<'de> Deserialize<'de> for Signature {
         let text = String::deserialize(deserializer)?;
         let bytes = data_encoding::HEXLOWER
             .decode(text.as_bytes())
-            .unwrap_or_default();
-        let bytes = bytes
+            .unwrap_or_default()
             .try_into()
             .map_err(|_| serde::de::Error::custom("not a signature"))?;
         Ok(Self(bytes))
@@ -68,7 +67,7 @@ pub trait Keys: Debug + Send + Sync {
         signature: &Signature,
     ) -> bool;
 
-    /// Returns whether bytes count as those of a peer: before the lock always, and then only with its signature.
+    /// Returns whether bytes are accepted as coming from a peer. Once the cluster is locked, that requires the peer's signature.
     fn accepts(
         &self,
         peer: PeerName,

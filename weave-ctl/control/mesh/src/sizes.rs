@@ -27,6 +27,7 @@ impl Mesh {
     pub fn sizes(&self) -> Sizes {
         let queued = self.connections.values().map(|c| c.queue.overflow());
         let (messages, slots) = queued.fold((0, 0), |(m, s), q| (m + q.messages, s + q.slots));
+
         Sizes {
             peers: self.peers.len(),
             links: self.peers.iter().map(|p| p.connections.len()).sum(),

@@ -1,4 +1,7 @@
 //! Queries about the state of the mesh: peers, routes, short IDs, connections.
+//!
+//! These methods of `Mesh` are how the rest of the daemon reads the topology and the routing tables. `ConnectionStatus` describes
+//! a connection or a dial target for `weave status connections`.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -109,7 +112,6 @@ impl Mesh {
     /// Peers that are reachable now.
     #[must_use]
     pub fn membership(&self, now: Now) -> Membership {
-        let recent = |at: Now| now.saturating_sub(at) < CONVERGENCE_TIME;
         Membership {
             peers: self.peers.iter().map(|peer| peer.name).collect(),
             neighbours: self.connections.peers().collect(),
@@ -117,17 +119,19 @@ impl Mesh {
             missing: self.targets.has_unreached_direct_peer(),
             absent: !self.absent_addresses().is_empty(),
             growing: !self.timers.changed_peers.is_empty()
-                || self.lifecycle.grew_at.is_some_and(recent),
+                || self
+                    .lifecycle
+                    .grew_at
+                    .is_some_and(|at| now.saturating_sub(at) < CONVERGENCE_TIME),
         }
     }
 
     /// Returns whether a peer is a neighbour that runs Weave Net.
     #[must_use]
     pub fn is_weave_net(&self, peer: PeerName) -> bool {
-        let neighbour = self
-            .connection_to(peer)
-            .and_then(|conn| self.neighbour(conn));
-        neighbour.is_some_and(|neighbour| neighbour.is_weave_net)
+        self.connection_to(peer)
+            .and_then(|conn| self.neighbour(conn))
+            .is_some_and(|neighbour| neighbour.is_weave_net)
     }
 
     /// Returns whether a peer has left the cluster for good, or was removed from it.
@@ -179,8 +183,10 @@ impl Mesh {
 
     /// Direct peers whose names are not resolved, with the error of the latest lookup.
     pub fn unresolved(&self) -> impl Iterator<Item = (&str, Option<&str>)> {
-        let lookups = self.targets.unresolved.iter();
-        lookups.map(|lookup| (lookup.text.as_str(), lookup.error.as_deref()))
+        self.targets
+            .unresolved
+            .iter()
+            .map(|lookup| (lookup.text.as_str(), lookup.error.as_deref()))
     }
 
     /// Names, as given by the user, of the direct peers at this address.
@@ -192,23 +198,27 @@ impl Mesh {
     /// `include_indirect`, peers known only from others.
     pub fn peer_addresses(&self, include_indirect: bool) -> impl Iterator<Item = IpAddr> {
         let neighbours = self.connections.values().filter(|c| c.established);
-        // One neighbour of each peer is enough to learn the peer's address.
-        let seen_by_neighbour = |peer: &PeerSummary| {
-            let mut links = peer.connections.iter();
-            let over_tcp = links.find(|link| link.remote_addr != crate::udp::TOPOLOGY_ADDRESS)?;
-            let neighbour = self.peers.get(over_tcp.name)?;
-            let link = neighbour.connection_with(peer.name)?;
-            Some(link.remote_addr.parse::<SocketAddr>().ok()?.ip())
-        };
         let others = include_indirect
             .then(|| self.peers.iter())
             .into_iter()
             .flatten();
         let direct = self.target_addresses().map(|address| address.ip());
+
         direct
             .chain(self.address_book.peer_addresses(include_indirect))
             .chain(neighbours.map(|c| c.remote_addr.ip()))
-            .chain(others.filter_map(seen_by_neighbour))
+            .chain(others.filter_map(move |peer| self.address_seen_by_neighbour(peer)))
+    }
+
+    /// Returns a peer's address as its first TCP neighbour reports it. One neighbour is enough to learn the address.
+    fn address_seen_by_neighbour(&self, peer: &PeerSummary) -> Option<IpAddr> {
+        let over_tcp = peer
+            .connections
+            .iter()
+            .find(|link| link.remote_addr != crate::udp::TOPOLOGY_ADDRESS)?;
+        let neighbour = self.peers.get(over_tcp.name)?;
+        let link = neighbour.connection_with(peer.name)?;
+        Some(link.remote_addr.parse::<SocketAddr>().ok()?.ip())
     }
 
     /// Number of connections that ended, except those to this peer itself.
@@ -240,15 +250,11 @@ impl Mesh {
             conn: Some(conn),
             is_over_udp: c.is_over_udp,
         });
+
         // Remembered and announced addresses are guesses, and listed only while this host has no connection at all.
-        let is_guess = |address: SocketAddr| {
-            !self.targets.is_direct(address) && !self.dialling.reported.contains(&address)
-        };
-        let is_hidden = |address| !self.connections.is_empty() && is_guess(address);
-        let targets = self
-            .targets
-            .iter()
-            .filter(|(address, _)| !is_hidden(*address));
+        let targets = self.targets.iter().filter(|(address, _)| {
+            self.connections.is_empty() || !self.is_guessed_address(*address)
+        });
         let targets = targets.filter_map(|(address, target)| {
             let state = match (target.state, &target.error) {
                 (State::Waiting, Some(_)) => ConnectionState::Failed,
@@ -256,6 +262,7 @@ impl Mesh {
                 (State::Attempting | State::Waiting, None) => ConnectionState::Connecting,
                 (State::Connected | State::Suspended, _) => return None,
             };
+
             let next = target
                 .try_at
                 .map_or(Retry::Never, |at| Retry::In(at.saturating_sub(now)));
@@ -270,6 +277,12 @@ impl Mesh {
                 is_over_udp: false,
             })
         });
+
         connections.chain(targets).collect()
+    }
+
+    /// Returns whether a dial target is neither a direct peer nor an address at which other peers are connected.
+    fn is_guessed_address(&self, address: SocketAddr) -> bool {
+        !self.targets.is_direct(address) && !self.dialling.reported.contains(&address)
     }
 }

@@ -50,7 +50,7 @@ impl PeerSummary {
         }
     }
 
-    /// Takes from an earlier version what the record has lost if it has passed through Weave Net.
+    /// Restores from an earlier version the fields that a record loses when a Weave Net peer relays it.
     pub(crate) fn restore_from(&mut self, earlier: &Self) {
         if self.addresses.is_empty() {
             self.addresses.clone_from(&earlier.addresses);
@@ -131,6 +131,7 @@ pub fn encode_topology<'a>(peers: impl IntoIterator<Item = &'a PeerSummary>) -> 
                 .bool(peer.short_id.is_some())
                 .end();
         });
+
         encoder.encode_with(&CONNECTIONS, |out| {
             put_uint(out, peer.connections.len() as u64);
             for connection in &peer.connections {
@@ -145,6 +146,7 @@ pub fn encode_topology<'a>(peers: impl IntoIterator<Item = &'a PeerSummary>) -> 
             }
         });
     }
+
     encoder.finish()
 }
 
@@ -163,11 +165,12 @@ pub(crate) fn decode_topology(
         && let Some(list) = decoder.next_value()?
     {
         let list = list.as_slice("connections")?;
-        let connections = list
+        let connections: Vec<_> = list
             .iter()
-            .filter_map(|connection| decode_connection(connection).transpose());
-        let connections: Vec<_> = connections.collect::<Result<_, _>>()?;
+            .filter_map(|connection| decode_connection(connection).transpose())
+            .collect::<Result<_, _>>()?;
         *skipped += (list.len() - connections.len()) as u64;
+
         let Some(name) = PeerName::from_bytes(peer.bytes("NameByte")?) else {
             *skipped += 1;
             continue;
@@ -189,6 +192,7 @@ pub(crate) fn decode_topology(
             signature: None,
         });
     }
+
     Ok(peers)
 }
 
@@ -197,6 +201,7 @@ fn decode_connection(value: &Value<'_>) -> Result<Option<ConnectionSummary>, Gob
     let Some(name) = PeerName::from_bytes(value.bytes("NameByte")?) else {
         return Ok(None);
     };
+
     let text = value.str("RemoteTCPAddr")?;
     let outbound = value.bool("Outbound")?;
     let ipv6 = if outbound {
@@ -205,6 +210,7 @@ fn decode_connection(value: &Value<'_>) -> Result<Option<ConnectionSummary>, Gob
         ipv6_address::decode(text)
     };
     let (remote_addr, outbound) = ipv6.unwrap_or_else(|| (text.to_owned(), outbound));
+
     Ok(Some(ConnectionSummary {
         name,
         remote_addr,

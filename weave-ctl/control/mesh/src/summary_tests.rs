@@ -32,6 +32,7 @@ fn encode_by_values<'a>(peers: impl IntoIterator<Item = &'a PeerSummary>) -> Vec
                 ("HasShortID", Value::Bool(peer.short_id.is_some())),
             ]),
         );
+
         let connections = peer.connections.iter().map(|connection| {
             Value::Struct(vec![
                 ("NameByte", name_value(connection.name)),
@@ -45,6 +46,7 @@ fn encode_by_values<'a>(peers: impl IntoIterator<Item = &'a PeerSummary>) -> Vec
         });
         encoder.encode(&CONNECTIONS, &Value::Slice(connections.collect()));
     }
+
     encoder.finish()
 }
 
@@ -89,6 +91,7 @@ fn worked_example() {
         full_mesh_limit: None,
         signature: None,
     };
+
     assert_eq!(
         decode_topology(&vector("topology-one"), &mut 0).unwrap(),
         [host1()]
@@ -97,6 +100,7 @@ fn worked_example() {
         decode_topology(&vector("topology-two"), &mut 0).unwrap(),
         [host1(), host2.clone()]
     );
+
     let ours = encode_topology([&host1(), &host2]);
     assert_eq!(decode_topology(&ours, &mut 0).unwrap(), [host1(), host2]);
     assert_eq!(decode_topology(&[], &mut 0).unwrap(), []);
@@ -174,6 +178,7 @@ fn the_number_of_connections_is_bounded() {
                 out.extend([3, 1, 0]);
             }
         });
+
         let payload = encoder.finish();
         assert_eq!(
             decode_topology(&payload, &mut 0).is_ok(),
@@ -197,6 +202,7 @@ fn three_hundred_peers_in_full_mesh_fit_a_message() {
             ..host1()
         })
         .collect();
+
     let payload = encode_topology(&peers);
     assert!(payload.len() < MAX_BODY);
     assert_eq!(payload, encode_by_values(&peers));
@@ -208,6 +214,7 @@ fn three_hundred_peers_in_full_mesh_fit_a_message() {
 fn captured_topologies() {
     let mut seen = BTreeSet::new();
     let mut established = 0;
+
     for pcap in [capture::PLAIN, capture::IPAM] {
         for stream in capture::streams(pcap).values() {
             let (header, flag, bodies) = capture::parts(stream);
@@ -220,6 +227,7 @@ fn captured_topologies() {
                 if envelope.channel != "topology" {
                     continue;
                 }
+
                 let mut skipped = 0;
                 let peers = decode_topology(&envelope.payload, &mut skipped).unwrap();
                 assert_eq!(skipped, 0);
@@ -227,6 +235,7 @@ fn captured_topologies() {
                     decode_topology(&encode_topology(&peers), &mut 0).unwrap(),
                     peers
                 );
+
                 for peer in peers {
                     assert_eq!(peer.nickname, format!("host{}", peer.name.to_bytes()[5]));
                     assert!(peer.uid != 0 && peer.short_id.is_some());
@@ -236,6 +245,7 @@ fn captured_topologies() {
             }
         }
     }
+
     assert!(established > 0);
     let names = [
         "7a:00:00:00:00:01",
@@ -290,6 +300,7 @@ fn foreign_struct(rng: &mut SmallRng, fields: &[(&'static str, Type)]) -> Type {
         PEER,
         CONNECTIONS,
     ];
+
     let mut fields = fields.to_vec();
     fields.push(("NameByte2", OTHERS[rng.random_range(0..OTHERS.len())]));
     for _ in 0..rng.random_range(0..4) {
@@ -301,6 +312,7 @@ fn foreign_struct(rng: &mut SmallRng, fields: &[(&'static str, Type)]) -> Type {
             _ => fields.swap(0, at),
         }
     }
+
     Type::Struct("", fields.leak())
 }
 
@@ -350,6 +362,7 @@ fn foreign_and_damaged_streams_decode_or_fail() {
     let mut outcomes = BTreeSet::new();
     let mut peers_found = 0;
     let mut skips = 0;
+
     for _ in 0..3000 {
         let mut encoder = Encoder::new();
         for _ in 0..rng.random_range(1..4) {
@@ -370,6 +383,7 @@ fn foreign_and_damaged_streams_decode_or_fail() {
                 }
             }
         }
+
         let mut stream = encoder.finish();
         for _ in 0..4 {
             let found = decode_topology(&stream, &mut skips);
@@ -378,10 +392,12 @@ fn foreign_and_damaged_streams_decode_or_fail() {
             damage(&mut stream, &mut rng);
         }
     }
+
     assert!(
         peers_found > 1000 && skips > 1000,
         "{peers_found} peers, {skips} skipped"
     );
+
     for expected in [
         None,
         Some(GobError::Truncated),

@@ -137,6 +137,26 @@ impl Target {
         }
     }
 
+    /// Returns whether the target is neither being dialled nor connected.
+    fn is_idle(&self) -> bool {
+        matches!(self.state, State::Waiting | State::Suspended)
+    }
+
+    /// Returns whether the time of the next attempt has come.
+    fn is_due(&self, now: Now) -> bool {
+        self.is_idle() && self.try_at.is_some_and(|at| at <= now)
+    }
+
+    /// Returns whether the first attempt has had no outcome yet.
+    fn is_untried(&self) -> bool {
+        self.answered.is_none() && self.error.is_none() && self.state != State::Suspended
+    }
+
+    /// Returns whether the target is still being tried and has never answered.
+    fn is_unreached(&self) -> bool {
+        self.answered.is_none() && self.state != State::Suspended && self.try_at.is_some()
+    }
+
     fn retry_now(&mut self, now: Now) {
         self.try_at = Some(now);
         self.interval = FIRST_INTERVAL;
@@ -191,7 +211,7 @@ pub(crate) struct Targets {
     retried_at: Option<Now>,
     /// Address families of this host. Direct peers are dialled in any case, so that the user sees the error.
     pub(super) families: Families,
-    /// Direct peers that a partial mesh does not dial for being direct.
+    /// Direct peers that a partial mesh dials only if they are also discovered or remembered.
     pub(super) resting: BTreeSet<SocketAddr>,
     /// Whether direct peers are dialled a few at a time, because there are too many for a full mesh.
     pub(super) is_pacing_direct: bool,
@@ -241,36 +261,31 @@ impl Targets {
     /// Number of direct peers that may still be tried.
     #[must_use]
     pub(crate) fn active(&self) -> usize {
-        let failed_permanently =
-            |addr: &_| self.targets.get(addr).is_some_and(|t| t.try_at.is_none());
         let active = self
             .direct_addresses()
-            .filter(|addr| !failed_permanently(addr));
+            .filter(|addr| self.targets.get(addr).is_none_or(|t| t.try_at.is_some()));
         active.count() + self.unresolved.iter().count()
     }
 
     /// Returns whether the first attempt to some direct or remembered peer is still pending.
     #[must_use]
     pub(crate) fn has_pending_first_attempt(&self) -> bool {
-        let untried =
-            |t: &Target| t.answered.is_none() && t.error.is_none() && t.state != State::Suspended;
         let mut known = self
             .direct_addresses()
             .chain(self.remembered.iter().copied());
-        known.any(|addr| self.targets.get(&addr).is_some_and(untried))
+        known.any(|addr| self.targets.get(&addr).is_some_and(Target::is_untried))
             || self.unresolved.iter().any(|lookup| lookup.error.is_none())
     }
 
     /// Returns whether some direct peer is still tried and has never answered.
     #[must_use]
     pub(crate) fn has_unreached_direct_peer(&self) -> bool {
-        let silent =
-            |t: &Target| t.answered.is_none() && t.state != State::Suspended && t.try_at.is_some();
         let mut direct = self
             .direct
             .iter()
             .map(|d| self.targets.get(&self.address(d)));
-        direct.any(|target| target.is_some_and(silent)) || self.unresolved.iter().next().is_some()
+        direct.any(|target| target.is_some_and(Target::is_unreached))
+            || self.unresolved.iter().next().is_some()
     }
 
     /// Returns whether this is the address of a direct peer. Any peer may answer there, even an unknown one.
@@ -341,6 +356,7 @@ impl Targets {
                 LONGEST_INTERVAL
             };
         }
+
         self.remembered = remembered;
         self.is_alone = alone;
     }
@@ -362,6 +378,7 @@ impl Targets {
         {
             return;
         }
+
         self.retried_at = Some(now);
         for target in self
             .targets
@@ -378,8 +395,10 @@ impl Targets {
 
     /// Names, as given by the user, of the direct peers at this address.
     pub(crate) fn direct_at(&self, addr: SocketAddr) -> impl Iterator<Item = &str> {
-        let here = self.direct.iter().filter(move |d| self.address(d) == addr);
-        here.map(|d| d.text.as_str())
+        self.direct
+            .iter()
+            .filter(move |d| self.address(d) == addr)
+            .map(|d| d.text.as_str())
     }
 
     /// Updates the address of a direct peer; ignored if the peer was removed.
@@ -410,7 +429,7 @@ impl Targets {
             if target.answered.replace(by).is_none() {
                 self.dials.give_back(DIAL_RATE);
             }
-            // A poll comes before the scheduled time, from which the age of a connection counts.
+            // A connection's age counts from the scheduled time. A poll happens earlier than that, so the schedule is reset.
             if target.effort == Effort::Brief {
                 target.retry_now(now);
             }
@@ -445,14 +464,16 @@ impl Targets {
         let Some(target) = self.targets.get_mut(&addr) else {
             return;
         };
+
         target.state = State::Waiting;
         target.ended = Some(how);
         let effort = std::mem::replace(&mut target.effort, Effort::Full);
         if effort == Effort::Brief && how == AttemptEnd::Unanswered {
-            // The schedule stands, and so does the error of an attempt that has waited long enough.
+            // An unanswered poll changes neither the schedule nor the error of an earlier attempt with the full timeout.
             target.error.get_or_insert(error);
             return;
         }
+
         target.error = Some(error);
         match how {
             AttemptEnd::Permanent => {
@@ -492,6 +513,7 @@ impl Targets {
             BTreeSet::new()
         };
         valid.extend(&self.remembered);
+
         let mut direct = BTreeSet::new();
         for peer in &self.direct {
             let addr = self.address(peer);
@@ -501,16 +523,60 @@ impl Targets {
             }
         }
         valid.retain(|addr| !connected.contains(addr));
+
         for addr in &valid {
-            let room = self.targets.len() < MAX_DISCOVERED || direct.contains(addr);
-            if room && !self.targets.contains_key(addr) {
+            let has_room = self.targets.len() < MAX_DISCOVERED || direct.contains(addr);
+            if has_room && !self.targets.contains_key(addr) {
                 self.targets.insert(*addr, Target::new(now));
             }
         }
-        let due = |t: &Target| {
-            matches!(t.state, State::Waiting | State::Suspended)
-                && t.try_at.is_some_and(|at| at <= now)
-        };
+
+        let chosen = self.choose_due_targets(now, room, &valid, &direct, rng);
+        self.targets.retain(|addr, target| {
+            !target.is_idle() || valid.contains(addr) || direct.contains(addr)
+        });
+
+        let mut dial = Vec::new();
+        for (addr, target) in &mut self.targets {
+            if !target.is_idle() {
+                continue;
+            }
+            if !valid.contains(addr) {
+                target.state = State::Suspended;
+                continue;
+            }
+
+            target.state = State::Waiting;
+            if target.is_due(now) {
+                // A lost peer is dialled even at the limit, or a partition would last. Admission makes room for it.
+                if self.limit > 0 && links.len() >= self.limit && !self.remembered.contains(addr) {
+                    target.error = Some(limit_reached(self.limit));
+                    target.back_off(now, rng);
+                } else if !chosen.contains(addr)
+                    || (!direct.contains(addr)
+                        && target.answered.is_none()
+                        && !self.dials.take(now, DIAL_RATE))
+                {
+                    target.try_at = Some(now + FIRST_INTERVAL);
+                } else {
+                    target.state = State::Attempting;
+                    dial.push(*addr);
+                }
+            }
+        }
+
+        dial
+    }
+
+    /// Chooses which of the `valid` targets that are due to dial now, within the limit on simultaneous attempts.
+    fn choose_due_targets(
+        &self,
+        now: Now,
+        room: usize,
+        valid: &BTreeSet<SocketAddr>,
+        direct: &BTreeSet<SocketAddr>,
+        rng: &mut SmallRng,
+    ) -> BTreeSet<SocketAddr> {
         let attempts = self
             .targets
             .values()
@@ -521,52 +587,23 @@ impl Targets {
             _ => MAX_ATTEMPTS.min(room.div_ceil(2)),
         };
         let max_dials = max_attempts.saturating_sub(attempts.count());
-        let due_targets = self
+
+        let (due_direct, others): (Vec<_>, Vec<_>) = self
             .targets
             .iter()
-            .filter(|(addr, t)| due(t) && valid.contains(addr));
-        let (due_direct, others): (Vec<_>, Vec<_>) = due_targets
+            .filter(|(addr, t)| t.is_due(now) && valid.contains(addr))
             .map(|(addr, _)| *addr)
             .partition(|addr| direct.contains(addr));
-        // A random sample, so that not all peers dial the same addresses.
-        let mut chosen = BTreeSet::from_iter(others.into_iter().sample(rng, max_dials));
+
+        // The sample is random, so that not all peers dial the same addresses.
+        let sample = others.into_iter().sample(rng, max_dials);
+        let mut chosen: BTreeSet<_> = sample.into_iter().collect();
         if self.is_pacing_direct {
             chosen.extend(due_direct.into_iter().sample(rng, MIN_NEIGHBOURS));
         } else {
             chosen.extend(due_direct);
         }
-        let mut dial = Vec::new();
-        let is_idle = |target: &Target| matches!(target.state, State::Waiting | State::Suspended);
-        self.targets.retain(|addr, target| {
-            !is_idle(target) || valid.contains(addr) || direct.contains(addr)
-        });
-        for (addr, target) in &mut self.targets {
-            if !is_idle(target) {
-                continue;
-            }
-            if !valid.contains(addr) {
-                target.state = State::Suspended;
-                continue;
-            }
-            target.state = State::Waiting;
-            if due(target) {
-                // A lost peer is dialled even at the limit, or a partition would last. Admission makes room for it.
-                if self.limit > 0 && links.len() >= self.limit && !self.remembered.contains(addr) {
-                    target.error = Some(limit_reached(self.limit));
-                    target.back_off(now, rng);
-                } else if !chosen.contains(addr)
-                    || !direct.contains(addr)
-                        && target.answered.is_none()
-                        && !self.dials.take(now, DIAL_RATE)
-                {
-                    target.try_at = Some(now + FIRST_INTERVAL);
-                } else {
-                    target.state = State::Attempting;
-                    dial.push(*addr);
-                }
-            }
-        }
-        dial
+        chosen
     }
 
     /// Number of further connections to discovered addresses that are wanted.
@@ -581,9 +618,12 @@ impl Targets {
     /// Time at which [`Self::refresh`] is due at the latest, if nothing else happens.
     #[must_use]
     pub(crate) fn next_try(&self) -> Option<Now> {
-        let waiting = self.targets.values().filter(|t| t.state == State::Waiting);
-        let tries = waiting.filter_map(|t| t.try_at);
-        tries.chain(self.unresolved.next()).min()
+        self.targets
+            .values()
+            .filter(|t| t.state == State::Waiting)
+            .filter_map(|t| t.try_at)
+            .chain(self.unresolved.next())
+            .min()
     }
 
     /// Address at which a direct peer is dialled, with the local port if the user gave none.
@@ -602,14 +642,16 @@ impl Targets {
         links: &[OpenConnection],
     ) -> bool {
         let answered = self.targets.get(&addr).and_then(|t| t.answered);
-        // Beyond the rule of Weave Net: a peer that has dialled this one is not dialled in turn, which would
-        // only repeat the tie-break of wire.md 2.8 for ever.
-        // Behind NAT, the one that has dialled may be another peer than the one that answers.
-        let same_peer =
-            |link: &OpenConnection| answered.map_or(!peer.port_given, |name| name == link.remote);
-        // The same for a peer that is connected at another of its addresses.
-        !links.iter().any(|l| {
-            !l.outbound && l.addr.ip() == addr.ip() && same_peer(l) || answered == Some(l.remote)
+
+        !links.iter().any(|link| {
+            // Unlike in Weave Net, a peer that has dialled this one is not dialled in turn, which would
+            // only repeat the tie-break between duplicate connections for ever (wire.md 2.8).
+            // Behind NAT, the peer that has dialled may differ from the one that answers at the address.
+            let is_same_peer = answered.map_or(!peer.port_given, |name| name == link.remote);
+            let has_dialled_us = !link.outbound && link.addr.ip() == addr.ip() && is_same_peer;
+
+            // Nor is a peer dialled that is already connected at another of its addresses.
+            has_dialled_us || answered == Some(link.remote)
         })
     }
 
@@ -651,12 +693,12 @@ pub(crate) fn dialable_address(
 pub(crate) fn is_plausible(address: IpAddr) -> bool {
     match address {
         IpAddr::V4(ip) => {
-            let here = ip.is_loopback() || ip.is_link_local();
-            !here && ip.octets()[0] != 0 && !ip.is_broadcast() && !ip.is_multicast()
+            let is_host_local = ip.is_loopback() || ip.is_link_local();
+            !is_host_local && ip.octets()[0] != 0 && !ip.is_broadcast() && !ip.is_multicast()
         }
         IpAddr::V6(ip) => {
-            let here = ip.is_loopback() || ip.is_unicast_link_local();
-            !here && !ip.is_unspecified() && !ip.is_multicast()
+            let is_host_local = ip.is_loopback() || ip.is_unicast_link_local();
+            !is_host_local && !ip.is_unspecified() && !ip.is_multicast()
         }
     }
 }

@@ -62,13 +62,16 @@ impl World {
             found: Vec::new(),
         }
     }
+
     fn connect(&mut self, seconds: u64, texts: &[&str]) {
         self.targets
             .connect(at(seconds), texts.iter().map(|t| direct(t)).collect());
     }
+
     fn dials(&mut self, seconds: u64) -> Vec<String> {
         self.dials_at(at(seconds))
     }
+
     fn dials_at(&mut self, now: Now) -> Vec<String> {
         let found = self.found.iter().map(|t| addr(t)).collect();
         self.targets
@@ -77,6 +80,7 @@ impl World {
             .map(ToString::to_string)
             .collect()
     }
+
     fn fails(&mut self, now: Now, text: &str, how: AttemptEnd) {
         self.targets.record_end(
             now,
@@ -86,6 +90,7 @@ impl World {
             &mut self.rng,
         );
     }
+
     fn state(&self, text: &str) -> Option<State> {
         self.targets.targets.get(&addr(text)).map(|t| t.state)
     }
@@ -93,74 +98,88 @@ impl World {
 
 #[test]
 fn a_direct_peer_without_a_port_uses_the_local_port() {
-    let mut w = World::new(0);
-    w.connect(0, &["10.0.0.1", "10.0.0.2:7000", "::1"]);
-    assert_eq!(w.dials(0), ["10.0.0.1:6783", "10.0.0.2:7000", "[::1]:6783"]);
-    assert_eq!(w.dials(0), [""; 0], "they are being attempted");
-    assert!(w.targets.is_direct(addr("10.0.0.1:6783")));
-    assert!(!w.targets.is_direct(addr("10.0.0.2:6783")));
+    let mut world = World::new(0);
+    world.connect(0, &["10.0.0.1", "10.0.0.2:7000", "::1"]);
     assert_eq!(
-        w.targets.direct().collect::<Vec<_>>(),
+        world.dials(0),
+        ["10.0.0.1:6783", "10.0.0.2:7000", "[::1]:6783"]
+    );
+    assert_eq!(world.dials(0), [""; 0], "they are being attempted");
+    assert!(world.targets.is_direct(addr("10.0.0.1:6783")));
+    assert!(!world.targets.is_direct(addr("10.0.0.2:6783")));
+    assert_eq!(
+        world.targets.direct().collect::<Vec<_>>(),
         ["10.0.0.1", "10.0.0.2:7000", "::1"]
     );
 }
 
 #[test]
 fn an_inbound_connection_satisfies_a_direct_peer_without_a_port() {
-    let mut w = World::new(0);
-    w.links.push(link("10.0.0.1:40000", false, 1));
-    w.connect(0, &["10.0.0.1", "10.0.0.1:6784"]);
+    let mut world = World::new(0);
+    world.links.push(link("10.0.0.1:40000", false, 1));
+    world.connect(0, &["10.0.0.1", "10.0.0.1:6784"]);
     assert_eq!(
-        w.dials(0),
+        world.dials(0),
         ["10.0.0.1:6784"],
         "with a port it may be another peer"
     );
-    w.targets
+
+    world
+        .targets
         .record_answer(at(0), addr("10.0.0.1:6784"), peer(1), Admission::Refused);
-    w.fails(at(1), "10.0.0.1:6784", AttemptEnd::Failed);
-    assert_eq!(w.dials(100), [""; 0], "it was the same peer");
-    assert_eq!(w.state("10.0.0.1:6784"), Some(State::Suspended));
-    w.links.clear();
-    assert_eq!(w.dials(100), ["10.0.0.1:6783", "10.0.0.1:6784"]);
+    world.fails(at(1), "10.0.0.1:6784", AttemptEnd::Failed);
+    assert_eq!(world.dials(100), [""; 0], "it was the same peer");
+    assert_eq!(world.state("10.0.0.1:6784"), Some(State::Suspended));
+
+    world.links.clear();
+    assert_eq!(world.dials(100), ["10.0.0.1:6783", "10.0.0.1:6784"]);
 }
 
 #[test]
 fn discovered_addresses_are_added_and_removed() {
-    let mut w = World::new(0);
-    w.found = vec!["10.0.0.1:6783", "10.0.0.2:6783"];
-    w.links.push(link("10.0.0.2:6783", true, 2));
-    assert_eq!(w.dials(0), ["10.0.0.1:6783"]);
-    w.fails(at(0), "10.0.0.1:6783", AttemptEnd::Failed);
-    assert_eq!(w.state("10.0.0.1:6783"), Some(State::Waiting));
-    w.found.clear();
-    w.dials(0);
-    assert_eq!(w.state("10.0.0.1:6783"), None, "forgotten with its error");
+    let mut world = World::new(0);
+    world.found = vec!["10.0.0.1:6783", "10.0.0.2:6783"];
+    world.links.push(link("10.0.0.2:6783", true, 2));
+    assert_eq!(world.dials(0), ["10.0.0.1:6783"]);
+
+    world.fails(at(0), "10.0.0.1:6783", AttemptEnd::Failed);
+    assert_eq!(world.state("10.0.0.1:6783"), Some(State::Waiting));
+
+    world.found.clear();
+    world.dials(0);
+    assert_eq!(
+        world.state("10.0.0.1:6783"),
+        None,
+        "forgotten with its error"
+    );
 }
 
 #[test]
 fn retry_intervals_grow() {
-    let mut w = World::new(0);
-    w.connect(0, &["10.0.0.1"]);
+    let mut world = World::new(0);
+    world.connect(0, &["10.0.0.1"]);
     let mut now = at(0);
     let mut interval = FIRST_INTERVAL;
+
     for _ in 0..30 {
-        assert_eq!(w.dials_at(now), ["10.0.0.1:6783"]);
-        assert_eq!(w.targets.next_try(), None);
-        w.fails(now, "10.0.0.1:6783", AttemptEnd::Failed);
-        let next = w.targets.next_try().unwrap();
+        assert_eq!(world.dials_at(now), ["10.0.0.1:6783"]);
+        assert_eq!(world.targets.next_try(), None);
+        world.fails(now, "10.0.0.1:6783", AttemptEnd::Failed);
+        let next = world.targets.next_try().unwrap();
         assert!(
             (interval / 2..interval * 3 / 2).contains(&(next - now)),
             "{:?} of {interval:?}",
             next - now
         );
-        assert_eq!(w.dials_at(next - Duration::from_millis(1)), [""; 0]);
+        assert_eq!(world.dials_at(next - Duration::from_millis(1)), [""; 0]);
         now = next;
         interval = (interval * 3 / 2).min(LONGEST_INTERVAL);
     }
     assert_eq!(interval, LONGEST_INTERVAL);
-    w.connect(5, &["10.0.0.1"]);
+
+    world.connect(5, &["10.0.0.1"]);
     assert_eq!(
-        w.dials(5),
+        world.dials(5),
         ["10.0.0.1:6783"],
         "adding it again resets the back-off"
     );
@@ -168,66 +187,77 @@ fn retry_intervals_grow() {
 
 #[test]
 fn only_a_stable_connection_resets_the_backoff() {
-    let mut w = World::new(0);
-    w.connect(0, &["10.0.0.1"]);
-    w.dials(0);
-    w.targets
+    let mut world = World::new(0);
+    world.connect(0, &["10.0.0.1"]);
+    world.dials(0);
+    world
+        .targets
         .record_answer(at(0), addr("10.0.0.1:6783"), peer(1), Admission::Admitted);
-    assert_eq!(w.state("10.0.0.1:6783"), Some(State::Connected));
-    w.fails(at(5), "10.0.0.1:6783", AttemptEnd::Lost);
-    assert_ne!(w.targets.next_try(), Some(at(5)), "not more than 5 s");
-    let tried = w.targets.next_try().unwrap();
-    assert_eq!(w.dials_at(tried), ["10.0.0.1:6783"]);
-    w.targets
+    assert_eq!(world.state("10.0.0.1:6783"), Some(State::Connected));
+
+    world.fails(at(5), "10.0.0.1:6783", AttemptEnd::Lost);
+    assert_ne!(world.targets.next_try(), Some(at(5)), "not more than 5 s");
+
+    let tried = world.targets.next_try().unwrap();
+    assert_eq!(world.dials_at(tried), ["10.0.0.1:6783"]);
+    world
+        .targets
         .record_answer(at(0), addr("10.0.0.1:6783"), peer(1), Admission::Admitted);
-    w.fails(tried + at(61), "10.0.0.1:6783", AttemptEnd::Lost);
-    assert_eq!(w.dials_at(tried + at(61)), ["10.0.0.1:6783"]);
+    world.fails(tried + at(61), "10.0.0.1:6783", AttemptEnd::Lost);
+    assert_eq!(world.dials_at(tried + at(61)), ["10.0.0.1:6783"]);
 }
 
 #[test]
 fn hopeless_targets_are_not_retried_until_added_again() {
-    let mut w = World::new(0);
-    w.connect(0, &["10.0.0.1", "10.0.0.2"]);
-    w.dials(0);
-    w.fails(at(0), "10.0.0.1:6783", AttemptEnd::Permanent);
-    assert_eq!((w.dials(100_000), w.targets.next_try()), (Vec::new(), None));
-    assert_eq!(w.targets.active(), 1);
-    w.connect(100_000, &["10.0.0.1"]);
-    assert_eq!(w.dials(100_000), ["10.0.0.1:6783"]);
-    assert_eq!(w.targets.active(), 2);
+    let mut world = World::new(0);
+    world.connect(0, &["10.0.0.1", "10.0.0.2"]);
+    world.dials(0);
+    world.fails(at(0), "10.0.0.1:6783", AttemptEnd::Permanent);
+    assert_eq!(
+        (world.dials(100_000), world.targets.next_try()),
+        (Vec::new(), None)
+    );
+    assert_eq!(world.targets.active(), 1);
+
+    world.connect(100_000, &["10.0.0.1"]);
+    assert_eq!(world.dials(100_000), ["10.0.0.1:6783"]);
+    assert_eq!(world.targets.active(), 2);
 }
 
 #[test]
 fn forget_and_replace() {
-    let mut w = World::new(0);
-    w.connect(0, &["10.0.0.1", "10.0.0.2"]);
-    w.dials(0);
-    w.targets.forget(&[
+    let mut world = World::new(0);
+    world.connect(0, &["10.0.0.1", "10.0.0.2"]);
+    world.dials(0);
+
+    world.targets.forget(&[
         "10.0.0.1:6783".to_owned(),
         "10.0.0.2".to_owned(),
         "x".to_owned(),
     ]);
     assert_eq!(
-        w.targets.direct().collect::<Vec<_>>(),
+        world.targets.direct().collect::<Vec<_>>(),
         ["10.0.0.1"],
         "the text counts, not the address"
     );
-    w.fails(at(0), "10.0.0.2:6783", AttemptEnd::Failed);
-    w.dials(0);
-    assert_eq!(w.state("10.0.0.2:6783"), None);
-    w.targets.forget_all();
-    w.targets.connect(at(1), vec![direct("10.0.0.3")]);
-    assert_eq!(w.targets.direct().collect::<Vec<_>>(), ["10.0.0.3"]);
+
+    world.fails(at(0), "10.0.0.2:6783", AttemptEnd::Failed);
+    world.dials(0);
+    assert_eq!(world.state("10.0.0.2:6783"), None);
+
+    world.targets.forget_all();
+    world.targets.connect(at(1), vec![direct("10.0.0.3")]);
+    assert_eq!(world.targets.direct().collect::<Vec<_>>(), ["10.0.0.3"]);
 }
 
 #[test]
 fn the_limit_is_checked_before_dialling() {
-    let mut w = World::new(1);
-    w.links.push(link("10.0.0.9:6783", true, 9));
-    w.connect(0, &["10.0.0.1"]);
-    assert_eq!(w.dials(0), [""; 0]);
-    assert!(w.targets.next_try().unwrap() >= at(1));
-    let (_, target) = w.targets.iter().next().unwrap();
+    let mut world = World::new(1);
+    world.links.push(link("10.0.0.9:6783", true, 9));
+    world.connect(0, &["10.0.0.1"]);
+    assert_eq!(world.dials(0), [""; 0]);
+    assert!(world.targets.next_try().unwrap() >= at(1));
+    let (_, target) = world.targets.iter().next().unwrap();
     assert_eq!(
         target.error.as_ref().unwrap().to_string(),
         "Connection limit reached (1)"
@@ -236,16 +266,24 @@ fn the_limit_is_checked_before_dialling() {
 
 #[test]
 fn the_number_of_discovered_targets_is_limited() {
-    let mut w = World::new(0);
+    let mut world = World::new(0);
     let found: BTreeSet<SocketAddr> = (0..10_000_u32)
         .map(|n| SocketAddr::from(((n + (10 << 24)).to_be_bytes(), 1)))
         .collect();
-    w.connect(0, &["192.0.2.1"]);
-    let dials = w.targets.refresh(at(0), &[], found.clone(), &mut w.rng);
+
+    world.connect(0, &["192.0.2.1"]);
+    let dials = world
+        .targets
+        .refresh(at(0), &[], found.clone(), &mut world.rng);
     assert_eq!(dials.len(), MAX_ATTEMPTS + 1);
     assert!(dials.contains(&addr("192.0.2.1:6783")));
-    assert!(w.targets.targets.len() <= MAX_DISCOVERED + 1);
-    assert!(w.targets.refresh(at(60), &[], found, &mut w.rng).is_empty());
+    assert!(world.targets.targets.len() <= MAX_DISCOVERED + 1);
+    assert!(
+        world
+            .targets
+            .refresh(at(60), &[], found, &mut world.rng)
+            .is_empty()
+    );
 }
 
 #[test]
@@ -269,6 +307,7 @@ fn implausible_addresses_from_the_topology_are_ignored() {
         dialable("[fd00::1]:7000", true).as_deref(),
         Some("[fd00::1]:7000")
     );
+
     for bad in [
         "",
         "host:6783",
@@ -293,49 +332,63 @@ fn implausible_addresses_from_the_topology_are_ignored() {
 
 #[test]
 fn a_direct_peer_is_dialled_at_its_new_address() {
-    let mut w = World::new(0);
+    let mut world = World::new(0);
     let named = |ip: &str| ResolvedPeer {
         text: "host".to_owned(),
         addr: SocketAddr::new(ip.parse().unwrap(), 0),
         port_given: false,
     };
-    w.targets.connect(at(0), vec![named("10.0.0.1")]);
-    assert_eq!(w.dials(0), ["10.0.0.1:6783"]);
-    let texts = |w: &World, text: &str| w.targets.direct_at(addr(text)).count();
+
+    world.targets.connect(at(0), vec![named("10.0.0.1")]);
+    assert_eq!(world.dials(0), ["10.0.0.1:6783"]);
+    let texts = |world: &World, text: &str| world.targets.direct_at(addr(text)).count();
     assert_eq!(
-        (texts(&w, "10.0.0.1:6783"), texts(&w, "10.0.0.2:6783")),
+        (
+            texts(&world, "10.0.0.1:6783"),
+            texts(&world, "10.0.0.2:6783")
+        ),
         (1, 0)
     );
-    w.targets.update_address(&named("10.0.0.2"));
-    w.fails(at(1), "10.0.0.1:6783", AttemptEnd::Failed);
-    assert_eq!(w.dials(1), ["10.0.0.2:6783"], "at once");
-    assert_eq!(w.state("10.0.0.1:6783"), None, "and no longer where it was");
-    assert!(w.targets.is_direct(addr("10.0.0.2:6783")));
-    w.targets.forget(&["host".to_owned()]);
-    w.targets.update_address(&named("10.0.0.3"));
-    assert_eq!(w.targets.direct().count(), 0);
+
+    world.targets.update_address(&named("10.0.0.2"));
+    world.fails(at(1), "10.0.0.1:6783", AttemptEnd::Failed);
+    assert_eq!(world.dials(1), ["10.0.0.2:6783"], "at once");
+    assert_eq!(
+        world.state("10.0.0.1:6783"),
+        None,
+        "and no longer where it was"
+    );
+    assert!(world.targets.is_direct(addr("10.0.0.2:6783")));
+
+    world.targets.forget(&["host".to_owned()]);
+    world.targets.update_address(&named("10.0.0.3"));
+    assert_eq!(world.targets.direct().count(), 0);
 }
 
 /// Nothing answers at the addresses that an attacker invents.
 #[test]
 fn dials_to_discovered_addresses_are_rate_limited() {
-    let mut w = World::new(0);
+    let mut world = World::new(0);
     let mut dialled = 0;
     for second in 0..600 {
         let found = (0..256_u32)
             .map(|n| SocketAddr::from((((10 << 24) + second * 256 + n).to_be_bytes(), PORT)));
         let now = at(second.into());
-        for target in w.targets.refresh(now, &[], found.collect(), &mut w.rng) {
+        for target in world
+            .targets
+            .refresh(now, &[], found.collect(), &mut world.rng)
+        {
             dialled += 1;
-            w.targets.record_end(
+            world.targets.record_end(
                 now,
                 target,
                 AttemptEnd::Failed,
                 ConnectionError::other(""),
-                &mut w.rng,
+                &mut world.rng,
             );
         }
     }
+
     assert!(
         (1000..=256 + 1200).contains(&dialled),
         "{dialled} in ten minutes"
@@ -350,6 +403,7 @@ fn a_connected_peer_that_is_given_again_is_not_missing() {
     world
         .targets
         .record_answer(at(0), addr("10.0.0.1:6783"), peer(1), Admission::Admitted);
+
     world.connect(1, &["10.0.0.1"]);
     assert!(
         !world.targets.has_unreached_direct_peer() && !world.targets.has_pending_first_attempt()

@@ -21,7 +21,7 @@ use super::ConnId;
 use super::core::{Call, Mesh, Output};
 use super::peers::MAX_PEERS;
 
-/// Address of such a connection in the topology. It is no socket address, so nobody dials it.
+/// Address under which a connection over UDP appears in the topology. It is no socket address, so nobody dials it.
 pub const TOPOLOGY_ADDRESS: &str = "udp";
 /// Time that TCP gets before the peer with the lower name dials.
 const DIAL_DELAY: Duration = Duration::from_secs(2);
@@ -153,6 +153,7 @@ impl Mesh {
         if earlier == address {
             return;
         }
+
         self.udp.direct.remove(&peer);
         if let Some(address) = address
             && self.udp.direct.len() < MAX_PEERS
@@ -164,11 +165,13 @@ impl Mesh {
             };
             self.udp.direct.insert(peer, direct);
         }
+
         // Without a relay, the peer leaves the topology with its connection, and only the saved address is dialled.
         if let Some((saved, address)) = self.udp.saved.get_mut(&peer).zip(address) {
             self.udp.has_unsaved |= saved.address != address;
             saved.address = address;
         }
+
         if let Some((conn, connection)) = self.connections.with_peer(peer)
             && connection.is_over_udp
             && earlier.is_some()
@@ -180,6 +183,7 @@ impl Mesh {
                 ConnectionError::other("the direct UDP path has ended"),
             );
         }
+
         self.udp.wake_at(call.now);
     }
 
@@ -188,14 +192,24 @@ impl Mesh {
         self.udp
             .published
             .retain(|conn| self.connections.contains(*conn));
-        let over_udp = self.connections.iter().filter(|(_, c)| c.is_over_udp);
-        for conn in Vec::from_iter(over_udp.map(|(conn, _)| conn)) {
+
+        let over_udp: Vec<_> = self
+            .connections
+            .iter()
+            .filter(|(_, c)| c.is_over_udp)
+            .map(|(conn, _)| conn)
+            .collect();
+        for conn in over_udp {
             self.check_udp_connection(call, conn);
         }
-        for peer in Vec::from_iter(self.udp.direct.keys().copied()) {
+
+        let direct: Vec<_> = self.udp.direct.keys().copied().collect();
+        for peer in direct {
             self.try_direct_address(call.now, peer);
         }
-        for peer in Vec::from_iter(self.udp.saved.keys().copied()) {
+
+        let saved: Vec<_> = self.udp.saved.keys().copied().collect();
+        for peer in saved {
             self.try_saved_address(call, peer);
         }
     }
@@ -204,6 +218,7 @@ impl Mesh {
         let Some(connection) = self.connections.get(conn) else {
             return;
         };
+
         let peer = connection.remote;
         let added_at = connection.added_at;
         if self
@@ -213,9 +228,10 @@ impl Mesh {
         {
             self.udp.published.insert(conn);
         } else if self.udp.published.contains(&conn) {
-            // No kernel resets the streams of a process that was killed.
+            // Unlike with TCP, the remote kernel does not reset the connection of a killed process, so it is closed here.
             return self.close(call, conn, ConnectionError::other("the peer has restarted"));
         }
+
         if let Some(direct) = self.udp.direct.get_mut(&peer) {
             if added_at + MAX_DIAL_DELAY <= call.now {
                 direct.dials = 0;
@@ -235,15 +251,16 @@ impl Mesh {
     }
 
     fn save_udp_address(&mut self, unix_now: i64, peer: PeerName, address: SocketAddr) {
-        let links = self
+        let mut coordinators: Vec<_> = self
             .peers
             .get(peer)
             .into_iter()
-            .flat_map(|record| &record.connections);
-        let over_tcp = links
-            .filter(|link| link.remote_addr != TOPOLOGY_ADDRESS && link.name != self.config.name);
-        let mut coordinators =
-            Vec::from_iter(over_tcp.map(|link| link.name).take(MAX_COORDINATORS));
+            .flat_map(|record| &record.connections)
+            .filter(|link| link.remote_addr != TOPOLOGY_ADDRESS && link.name != self.config.name)
+            .map(|link| link.name)
+            .take(MAX_COORDINATORS)
+            .collect();
+
         let earlier = self.udp.saved.get(&peer);
         match earlier {
             Some(earlier)
@@ -256,6 +273,7 @@ impl Mesh {
             None if self.udp.saved.len() >= MAX_SAVED => return,
             _ => {}
         }
+
         let saved = SavedAddress {
             peer,
             address,
@@ -277,11 +295,13 @@ impl Mesh {
             direct.dial_at = None;
             return;
         }
+
         let is_due = direct.dial_at.is_some_and(|at| at <= now);
         if is_due {
             direct.dials = direct.dials.saturating_add(1);
             direct.dial_at = None;
         }
+
         let first = if self.config.name < peer {
             DIAL_DELAY
         } else {
@@ -293,6 +313,7 @@ impl Mesh {
             .get_or_insert(now + delay.min(MAX_DIAL_DELAY));
         let target = direct.address;
         self.udp.wake_at(next);
+
         if is_due {
             self.dial_udp(target);
         }
@@ -303,6 +324,7 @@ impl Mesh {
         if self.peers.get(peer).is_some() {
             return self.has_tcp_connection(peer);
         }
+
         let is_forbidden =
             self.address_book.get(peer).is_some() && !self.address_book.may_dial(peer);
         is_forbidden || !self.peers.is_welcome(peer) || saved.day < unix_now / DAY - RETENTION
@@ -313,6 +335,7 @@ impl Mesh {
         let Some(saved) = self.udp.saved.get(&peer) else {
             return;
         };
+
         if self.is_obsolete(saved, call.unix_now) {
             self.udp.saved.remove(&peer);
             self.udp.has_unsaved = true;
@@ -321,6 +344,7 @@ impl Mesh {
         if self.peers.get(peer).is_some() || !self.wants_connection(peer) {
             return;
         }
+
         let target = saved.address;
         let has_coordinator = saved
             .coordinators
@@ -330,6 +354,7 @@ impl Mesh {
             since: call.now,
             due: call.now + SEARCH_DELAY,
         });
+
         if search.due <= call.now {
             let has_just_started =
                 !saved.is_from_this_run && call.now < search.since + SILENT_AFTER_START;
@@ -339,16 +364,19 @@ impl Mesh {
             let is_first_turn = call.unix_now.rem_euclid(2 * TURN) < TURN;
             let is_own_turn = is_first_turn == (self.config.name < peer);
             let is_silent = may_have_lost_port && call.unix_now.rem_euclid(TURN) < SILENCE;
+
             // The open NAT also lets in a peer that cannot reach the coordinator.
-            if has_coordinator || !is_fast && !is_own_turn {
+            if has_coordinator || (!is_fast && !is_own_turn) {
                 self.out.push(Output::OpenUdp { target });
             } else if is_fast || !is_silent {
                 self.dial_udp(target);
             }
+
             let step = if has_coordinator { OPEN_STEP } else { STEP };
             let until_step = Duration::from_secs(step.abs_diff(call.unix_now.rem_euclid(step)));
             search.due = call.now + if is_fast { SEARCH_INTERVAL } else { until_step };
         }
+
         self.udp.wake_at(search.due);
         self.udp.searches.insert(peer, search);
     }

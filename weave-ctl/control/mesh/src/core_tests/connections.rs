@@ -4,41 +4,44 @@ use super::*;
 
 #[test]
 fn connections_are_refused_with_a_reason() {
-    let mut b = Fixture::new();
+    let mut fixture = Fixture::new();
     for n in [1, 2, 3] {
-        b.connect(n);
+        fixture.connect(n);
     }
+
     assert_eq!(
-        reasons(&b.dial(1, OWN, OWN_UID, addr(1))),
+        reasons(&fixture.dial(1, OWN, OWN_UID, addr(1))),
         [(1, "cannot connect to ourself")]
     );
-    assert_eq!(b.mesh.termination_count(), 0);
+    assert_eq!(fixture.mesh.termination_count(), 0);
     assert_eq!(
-        reasons(&b.dial(2, OWN, 77, addr(2))),
+        reasons(&fixture.dial(2, OWN, 77, addr(2))),
         [(
             2,
             "local \"00:00:00:00:00:10(own)\" and remote \"00:00:00:00:00:10(host16)\" peer names collision"
         )]
     );
     assert_eq!(
-        reasons(&b.dial(3, 9, 9, addr(9))),
+        reasons(&fixture.dial(3, 9, 9, addr(9))),
         [(
             3,
             "Found unknown remote name: 00:00:00:00:00:09 at 10.0.0.9:6783"
         )],
         "an unknown peer is refused at a discovered address"
     );
-    assert_eq!(b.mesh.termination_count(), 2);
+    assert_eq!(fixture.mesh.termination_count(), 2);
+
     for n in [1, 2] {
-        let (state, error, retry) = b.error_of(addr(n)).unwrap();
+        let (state, error, retry) = fixture.error_of(addr(n)).unwrap();
         assert_eq!(
             (state, retry),
             (ConnectionState::Failed, Some(Retry::Never)),
             "{error:?}"
         );
     }
+
     assert!(matches!(
-        &b.dial(4, 3, 3, addr(3))[..],
+        &fixture.dial(4, 3, 3, addr(3))[..],
         [
             ..,
             Output::Added {
@@ -48,16 +51,16 @@ fn connections_are_refused_with_a_reason() {
             Output::Ready { .. }
         ]
     ));
-    assert_eq!(b.mesh.peers().count(), 2);
+    assert_eq!(fixture.mesh.peers().count(), 2);
 }
 
 #[test]
 fn the_connection_with_the_lower_uid_is_kept() {
     let text = "Multiple connections to 00:00:00:00:00:01(host1) added to 00:00:00:00:00:10(own)";
     for (new_uid, closed) in [(49, vec![50]), (51, vec![60]), (50, vec![50, 60])] {
-        let mut b = Fixture::new();
-        b.accept(50, 1);
-        let outputs = b.input(Input::HandshakeDone(Box::new(Fixture::handshake(
+        let mut fixture = Fixture::new();
+        fixture.accept(50, 1);
+        let outputs = fixture.input(Input::HandshakeDone(Box::new(Fixture::handshake(
             60, 1, 1, new_uid,
         ))));
         assert_eq!(
@@ -65,14 +68,16 @@ fn the_connection_with_the_lower_uid_is_kept() {
             closed.iter().map(|c| (*c, text)).collect::<Vec<_>>()
         );
         let left = [50, 60].into_iter().find(|c| !closed.contains(c));
-        assert_eq!(b.mesh.connection_to(name(1)), left.map(ConnId));
-        b.wait_until(2000);
-        assert_eq!(b.mesh.peer(name(1)).is_some(), left.is_some());
+        assert_eq!(fixture.mesh.connection_to(name(1)), left.map(ConnId));
+
+        fixture.wait_until(2000);
+        assert_eq!(fixture.mesh.peer(name(1)).is_some(), left.is_some());
         assert!(!outputs.contains(&Output::PeerRemoved(name(1))) || left.is_none());
     }
-    let mut b = Fixture::new();
-    b.accept(50, 1);
-    let outputs = b.input(Input::HandshakeDone(Box::new(Fixture::handshake(
+
+    let mut fixture = Fixture::new();
+    fixture.accept(50, 1);
+    let outputs = fixture.input(Input::HandshakeDone(Box::new(Fixture::handshake(
         60, 1, 2, 99,
     ))));
     assert_eq!(
@@ -80,15 +85,16 @@ fn the_connection_with_the_lower_uid_is_kept() {
         [(50, text)],
         "a restarted peer has no other connection"
     );
-    let mut b = Fixture::new();
+
+    let mut fixture = Fixture::new();
     let mut again = Fixture::handshake(60, 1, 1, 99);
-    b.accept(50, 1);
+    fixture.accept(50, 1);
     again
         .features
         .extra
         .insert("Lost".to_owned(), "7 32".to_owned());
     assert_eq!(
-        reasons(&b.input(Input::HandshakeDone(Box::new(again)))),
+        reasons(&fixture.input(Input::HandshakeDone(Box::new(again)))),
         [(50, text)],
         "the peer has lost it"
     );
@@ -96,130 +102,137 @@ fn the_connection_with_the_lower_uid_is_kept() {
 
 #[test]
 fn connection_limit() {
-    let mut b = Fixture::with_limit(1);
-    b.accept(1, 1);
+    let mut fixture = Fixture::with_limit(1);
+    fixture.accept(1, 1);
     assert_eq!(
-        reasons(&b.accept(2, 2)),
+        reasons(&fixture.accept(2, 2)),
         [(2, "Connection limit reached (1)")]
     );
-    assert!(b.mesh.peer(name(2)).is_none());
-    b.input(Input::Closed {
+    assert!(fixture.mesh.peer(name(2)).is_none());
+
+    fixture.input(Input::Closed {
         conn: ConnId(1),
         error: ConnectionError::other("gone"),
     });
-    assert!(reasons(&b.accept(3, 2)).is_empty());
+    assert!(reasons(&fixture.accept(3, 2)).is_empty());
 }
 
 /// Creates a mesh with a limit of 8 connections, five neighbours that know each other, and one that knows
 /// only this peer.
 fn fixture_near_limit() -> Fixture {
-    let mut b = Fixture::with_limit(8);
+    let mut fixture = Fixture::with_limit(8);
     for n in 1..=6 {
-        b.accept(n, n);
-        b.input(Input::Established { conn: ConnId(n) });
+        fixture.accept(n, n);
+        fixture.input(Input::Established { conn: ConnId(n) });
         let others: Vec<u64> = match n {
             6 => vec![OWN],
             _ => (1..=5).filter(|m| *m != n).chain([OWN]).collect(),
         };
-        b.receive(n, topology(&[summary(n, n, 1, &others)]));
+        fixture.receive(n, topology(&[summary(n, n, 1, &others)]));
     }
-    b.wait_until(3000);
-    b
+
+    fixture.wait_until(3000);
+    fixture
 }
 
-fn neighbours(b: &Fixture) -> usize {
+fn neighbours(fixture: &Fixture) -> usize {
     (1..=6)
-        .filter(|n| b.mesh.connection_to(name(*n)).is_some())
+        .filter(|n| fixture.mesh.connection_to(name(*n)).is_some())
         .count()
 }
 
 #[test]
 fn connections_that_are_not_established_replace_no_neighbour() {
-    let mut b = fixture_near_limit();
+    let mut fixture = fixture_near_limit();
     for n in 100..1000 {
-        b.wait_until(3000 + n * 50);
+        fixture.wait_until(3000 + n * 50);
         // First all from one address, then each from its own.
         let mut handshake = Fixture::handshake(n, n, n, n);
         if n < 500 {
             handshake.remote = SocketAddr::new(addr(99).ip(), 40_000);
         }
-        b.input(Input::HandshakeDone(Box::new(handshake)));
-        assert_eq!(neighbours(&b), 6, "after {n}");
-        assert!(b.mesh.own().unwrap().connections.len() <= 9);
+        fixture.input(Input::HandshakeDone(Box::new(handshake)));
+        assert_eq!(neighbours(&fixture), 6, "after {n}");
+        assert!(fixture.mesh.own().unwrap().connections.len() <= 9);
     }
+
     // A peer that returns, and one that knows no other peer.
-    b.input(Input::Closed {
+    fixture.input(Input::Closed {
         conn: ConnId(2),
         error: ConnectionError::other("gone"),
     });
-    b.wait_until(60_000);
+    fixture.wait_until(60_000);
     assert!(
-        reasons(&b.accept(2000, 2))
+        reasons(&fixture.accept(2000, 2))
             .iter()
             .all(|(conn, _)| *conn != 2000)
     );
-    b.input(Input::Established { conn: ConnId(2000) });
-    b.wait_until(80_000);
+    fixture.input(Input::Established { conn: ConnId(2000) });
+
+    fixture.wait_until(80_000);
     assert!(
-        reasons(&b.accept(2001, 7))
+        reasons(&fixture.accept(2001, 7))
             .iter()
             .all(|(conn, _)| *conn != 2001)
     );
-    b.input(Input::Established { conn: ConnId(2001) });
-    assert!(b.mesh.connection_to(name(7)).is_some());
-    assert_eq!(neighbours(&b), 6);
+    fixture.input(Input::Established { conn: ConnId(2001) });
+    assert!(fixture.mesh.connection_to(name(7)).is_some());
+    assert_eq!(neighbours(&fixture), 6);
 }
 
 #[test]
 fn addresses_of_known_peers() {
-    let mut b = Fixture::new();
-    b.connect(9);
-    b.accept(1, 1);
-    b.input(Input::Established { conn: ConnId(1) });
+    let mut fixture = Fixture::new();
+    fixture.connect(9);
+    fixture.accept(1, 1);
+    fixture.input(Input::Established { conn: ConnId(1) });
     // A neighbour reports a connection with another peer.
-    b.receive(
+    fixture.receive(
         1,
         topology(&[summary(1, 1, 1, &[OWN, 2]), summary(2, 2, 1, &[1])]),
     );
-    let addresses = |b: &Fixture, include_indirect| {
-        b.mesh
+    let addresses = |fixture: &Fixture, include_indirect| {
+        fixture
+            .mesh
             .peer_addresses(include_indirect)
             .collect::<BTreeSet<_>>()
     };
-    let known = addresses(&b, false);
+
+    let known = addresses(&fixture, false);
     assert!(known.contains(&addr(9).ip()) && known.contains(&addr(1).ip()));
     assert!(
         !known.contains(&addr(2).ip()),
         "a neighbour's report is not proof"
     );
-    assert!(addresses(&b, true).contains(&addr(2).ip()));
+    assert!(addresses(&fixture, true).contains(&addr(2).ip()));
 }
 
 /// An established connection may replace the neighbour with the most other connections, but such connections
 /// never get more than half of the limit.
 #[test]
 fn invented_peers_get_at_most_half_of_the_connections() {
-    let mut b = fixture_near_limit();
+    let mut fixture = fixture_near_limit();
     for n in 100..1000 {
-        b.wait_until(3000 + n * 50);
+        fixture.wait_until(3000 + n * 50);
         let mut handshake = Fixture::handshake(n, n, n, n);
         handshake.remote = SocketAddr::new(addr(99).ip(), 40_000);
-        b.input(Input::HandshakeDone(Box::new(handshake)));
-        b.input(Input::Established { conn: ConnId(n) });
-        assert!(b.mesh.own().unwrap().connections.len() <= 8);
+        fixture.input(Input::HandshakeDone(Box::new(handshake)));
+        fixture.input(Input::Established { conn: ConnId(n) });
+        assert!(fixture.mesh.own().unwrap().connections.len() <= 8);
         assert!(
-            b.mesh.connection_to(name(6)).is_some(),
+            fixture.mesh.connection_to(name(6)).is_some(),
             "it has no other neighbour"
         );
     }
-    assert!(neighbours(&b) >= 4, "{}", neighbours(&b));
+    assert!(neighbours(&fixture) >= 4, "{}", neighbours(&fixture));
 }
 
 #[test]
 fn a_closed_connection_is_removed_everywhere() {
-    let mut b = Fixture::with_neighbours(2);
-    let version = b.mesh.own().unwrap().version;
-    let outputs = b.input(Input::Closed {
+    let mut fixture = Fixture::with_neighbours(2);
+    let version = fixture.mesh.own().unwrap().version;
+
+    let outputs = fixture.input(Input::Closed {
         conn: ConnId(1),
         error: ConnectionError::other("reset"),
     });
@@ -228,27 +241,30 @@ fn a_closed_connection_is_removed_everywhere() {
         remote: name(1)
     }));
     assert!(outputs.contains(&Output::PeerRemoved(name(1))), "at once");
-    assert_eq!(b.test_channel.received, [(name(1), b"gone".to_vec())]);
-    assert_eq!(b.mesh.own().unwrap().version, version + 1);
-    assert_eq!(b.mesh.termination_count(), 1);
+    assert_eq!(fixture.test_channel.received, [(name(1), b"gone".to_vec())]);
+    assert_eq!(fixture.mesh.own().unwrap().version, version + 1);
+    assert_eq!(fixture.mesh.termination_count(), 1);
+
     assert!(
-        b.input(Input::Closed {
-            conn: ConnId(1),
-            error: ConnectionError::other("again")
-        })
-        .is_empty()
+        fixture
+            .input(Input::Closed {
+                conn: ConnId(1),
+                error: ConnectionError::other("again")
+            })
+            .is_empty()
     );
-    assert!(b.wait_until(3100).contains(&Output::RoutesChanged));
-    b.wait_until(4000);
+
+    assert!(fixture.wait_until(3100).contains(&Output::RoutesChanged));
+    fixture.wait_until(4000);
     assert_eq!(
-        b.sent_as_text(2),
+        fixture.sent_as_text(2),
         [format!("topology 10v{}[2!]", version + 1)]
     );
 }
 
 #[test]
 fn a_remote_that_does_not_read_is_disconnected() {
-    let mut b = Fixture::with_neighbours(1);
+    let mut fixture = Fixture::with_neighbours(1);
     let mut closed = Vec::new();
     for _ in 0..=MAX_MESSAGES {
         let control = Input::Send {
@@ -259,8 +275,13 @@ fn a_remote_that_does_not_read_is_disconnected() {
                 data: vec![2],
             },
         };
-        closed.extend(reasons(&b.input(control)).iter().map(|r| r.1.to_owned()));
+        closed.extend(
+            reasons(&fixture.input(control))
+                .iter()
+                .map(|r| r.1.to_owned()),
+        );
     }
+
     assert_eq!(
         closed,
         ["remote does not keep up: 1024 messages with 4096 bytes and 0 gossip slots are waiting"]
@@ -269,18 +290,20 @@ fn a_remote_that_does_not_read_is_disconnected() {
 
 #[test]
 fn shutdown_closes_all_connections() {
-    let mut b = Fixture::with_neighbours(2);
-    b.connect(9);
-    let outputs = b.input(Input::Shutdown);
+    let mut fixture = Fixture::with_neighbours(2);
+    fixture.connect(9);
+    let outputs = fixture.input(Input::Shutdown);
     assert_eq!(
         reasons(&outputs),
         [(1, "weave is stopping"), (2, "weave is stopping")]
     );
-    assert_eq!(b.mesh.next_deadline(), None);
-    assert!(b.accept(7, 7).is_empty());
+
+    assert_eq!(fixture.mesh.next_deadline(), None);
+    assert!(fixture.accept(7, 7).is_empty());
     assert!(
-        b.mesh
-            .handle(b.now, 7, Input::Tick, &mut NoChannels)
+        fixture
+            .mesh
+            .handle(fixture.now, 7, Input::Tick, &mut NoChannels)
             .is_empty()
     );
 }

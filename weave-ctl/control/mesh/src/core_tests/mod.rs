@@ -275,6 +275,7 @@ impl Fixture {
             fixture.input(Input::Established { conn: ConnId(peer) });
             fixture.receive(peer, topology(&[summary(peer, peer, 1, &[OWN])]));
         }
+
         fixture.wait_until(3000);
         for peer in 1..=n {
             fixture.sent(peer);
@@ -293,29 +294,31 @@ impl Fixture {
     }
 }
 
+fn show_record(peer: &PeerSummary) -> String {
+    let links: Vec<_> = peer
+        .connections
+        .iter()
+        .map(|link| {
+            let mark = if link.established { "!" } else { "?" };
+            format!("{:x}{mark}", link.name.as_u64())
+        })
+        .collect();
+
+    format!(
+        "{:x}v{}[{}]",
+        peer.name.as_u64(),
+        peer.version,
+        links.join(",")
+    )
+}
+
 fn show(message: &Message) -> String {
     match message {
         Message::Heartbeat | Message::Checksum { .. } => "heartbeat".to_owned(),
         Message::Gossip(e) if e.channel == "topology" => {
             let peers = decode_topology(&e.payload, &mut 0).unwrap();
-            let list: Vec<String> = peers
-                .iter()
-                .map(|p| {
-                    let links: Vec<String> = p
-                        .connections
-                        .iter()
-                        .map(|c| {
-                            format!(
-                                "{:x}{}",
-                                c.name.as_u64(),
-                                if c.established { "!" } else { "?" }
-                            )
-                        })
-                        .collect();
-                    format!("{:x}v{}[{}]", p.name.as_u64(), p.version, links.join(","))
-                })
-                .collect();
-            format!("topology {}", list.join(" "))
+            let records: Vec<_> = peers.iter().map(show_record).collect();
+            format!("topology {}", records.join(" "))
         }
         Message::Gossip(e) => format!(
             "gossip {} {}",
@@ -347,16 +350,11 @@ fn show(message: &Message) -> String {
 }
 
 fn reasons(outputs: &[Output]) -> Vec<(u64, &str)> {
-    let close = |o: &'_ Output| matches!(o, Output::Close { .. });
     outputs
         .iter()
-        .filter(|o| close(o))
-        .filter_map(|o| {
-            if let Output::Close { conn, reason } = o {
-                Some((conn.0, reason.as_str()))
-            } else {
-                None
-            }
+        .filter_map(|output| match output {
+            Output::Close { conn, reason } => Some((conn.0, reason.as_str())),
+            _ => None,
         })
         .collect()
 }
@@ -380,28 +378,32 @@ fn unicast(channel: &str, source: u64, to: u64, payload: &[u8]) -> Message {
 
 #[test]
 fn timers() {
-    let mut b = Fixture::new();
-    b.accept(1, 1);
-    b.wait_until(29_999);
-    b.sent(1);
-    b.wait_until(30_000);
-    let sent = b.sent_as_text(1);
+    let mut fixture = Fixture::new();
+    fixture.accept(1, 1);
+    fixture.wait_until(29_999);
+    fixture.sent(1);
+
+    fixture.wait_until(30_000);
+    let sent = fixture.sent_as_text(1);
     assert_eq!(sent[0], "heartbeat", "30 s after the connection was added");
     assert_eq!(
         sent[1..],
         ["gossip note all7", "topology 1v0[] 10v1[1?]"],
         "30 s after the start"
     );
-    b.wait_until(60_000);
-    assert_eq!(b.sent_as_text(1).len(), 3);
+
+    fixture.wait_until(60_000);
+    assert_eq!(fixture.sent_as_text(1).len(), 3);
 }
 
 fn dialled(outputs: &[Output]) -> Vec<SocketAddr> {
-    let dial = |o: &Output| match o {
-        Output::Dial { target } => Some(*target),
-        _ => None,
-    };
-    outputs.iter().filter_map(dial).collect()
+    outputs
+        .iter()
+        .filter_map(|output| match output {
+            Output::Dial { target } => Some(*target),
+            _ => None,
+        })
+        .collect()
 }
 
 impl Fixture {

@@ -6,8 +6,8 @@ use crate::reconcile::{FEATURE, FEATURE_VALUE, Version, Versions};
 
 #[test]
 fn a_new_neighbour_receives_the_full_state_and_others_an_update() {
-    let mut b = Fixture::new();
-    let outputs = b.accept(1, 1);
+    let mut fixture = Fixture::new();
+    let outputs = fixture.accept(1, 1);
     assert!(
         matches!(
             &outputs[..],
@@ -25,98 +25,113 @@ fn a_new_neighbour_receives_the_full_state_and_others_an_update() {
         "{outputs:?}"
     );
     assert_eq!(
-        b.sent_as_text(1),
+        fixture.sent_as_text(1),
         ["gossip note all7", "topology 1v0[] 10v1[1?]"]
     );
-    assert!(b.wait_until(99).is_empty(), "data goes nowhere yet");
+
+    assert!(fixture.wait_until(99).is_empty(), "data goes nowhere yet");
     assert_eq!(
-        b.wait_until(100),
+        fixture.wait_until(100),
         [Output::Ready { conn: ConnId(1) }],
         "with the new routes"
     );
     assert_eq!(
-        b.sent_as_text(1),
+        fixture.sent_as_text(1),
         ["topology 1v0[] 10v1[1?]"],
         "ourselves and the remote, once"
     );
-    b.input(Input::Established { conn: ConnId(1) });
-    b.input(Input::Established { conn: ConnId(1) });
-    b.wait_until(3000);
-    assert_eq!(b.sent_as_text(1), ["topology 10v2[1!]"]);
+
+    fixture.input(Input::Established { conn: ConnId(1) });
+    fixture.input(Input::Established { conn: ConnId(1) });
+    fixture.wait_until(3000);
+    assert_eq!(fixture.sent_as_text(1), ["topology 10v2[1!]"]);
 }
 
 #[test]
 fn a_reachable_neighbour_receives_the_full_state_only_after_a_restart() {
-    let mut b = Fixture::with_neighbours(1);
+    let mut fixture = Fixture::with_neighbours(1);
     let two = |version| summary(2, 2, version, &[1]);
-    b.receive(1, topology(&[summary(1, 1, 2, &[OWN, 2]), two(1)]));
-    b.wait_until(4000);
-    assert_eq!(b.mesh.unicast_next_hop(name(2)), Some(name(1)));
-    b.accept(2, 2);
-    assert_eq!(b.sent_as_text(2), [""; 0]);
-    b.input(Input::Closed {
+    fixture.receive(1, topology(&[summary(1, 1, 2, &[OWN, 2]), two(1)]));
+    fixture.wait_until(4000);
+    assert_eq!(fixture.mesh.unicast_next_hop(name(2)), Some(name(1)));
+
+    fixture.accept(2, 2);
+    assert_eq!(fixture.sent_as_text(2), [""; 0]);
+
+    fixture.input(Input::Closed {
         conn: ConnId(2),
         error: ConnectionError::other("x"),
     });
-    b.input(Input::HandshakeDone(Box::new(Fixture::handshake(
+    fixture.input(Input::HandshakeDone(Box::new(Fixture::handshake(
         3, 2, 22, 3,
     ))));
-    assert_eq!(b.sent_as_text(3).len(), 2, "another UID: restarted");
+    assert_eq!(fixture.sent_as_text(3).len(), 2, "another UID: restarted");
 }
 
 #[test]
 fn new_records_are_forwarded_but_not_to_their_sender() {
-    let mut b = Fixture::with_neighbours(2);
-    b.receive(
+    let mut fixture = Fixture::with_neighbours(2);
+    fixture.receive(
         1,
         topology(&[summary(1, 1, 2, &[OWN, 3]), summary(3, 3, 1, &[1])]),
     );
-    assert_eq!(b.sent_as_text(2), [""; 0], "routes first");
-    b.wait_until(3100);
-    assert_eq!(b.sent_as_text(2), ["topology 1v2[3!,10!] 3v1[1!]"]);
-    assert_eq!(b.sent_as_text(1), [""; 0]);
-    b.receive(1, topology(&[summary(3, 3, 1, &[1])]));
-    b.wait_until(3300);
-    assert_eq!(b.sent_as_text(2), [""; 0], "no news");
+    assert_eq!(fixture.sent_as_text(2), [""; 0], "routes first");
+
+    fixture.wait_until(3100);
+    assert_eq!(fixture.sent_as_text(2), ["topology 1v2[3!,10!] 3v1[1!]"]);
+    assert_eq!(fixture.sent_as_text(1), [""; 0]);
+
+    fixture.receive(1, topology(&[summary(3, 3, 1, &[1])]));
+    fixture.wait_until(3300);
+    assert_eq!(fixture.sent_as_text(2), [""; 0], "no news");
 }
 
 #[test]
 fn discovered_peers_are_dialled_and_unreachable_ones_removed() {
-    let mut b = Fixture::with_neighbours(1);
-    b.receive(1, topology(&[summary(1, 1, 2, &[OWN, 3])]));
+    let mut fixture = Fixture::with_neighbours(1);
+    fixture.receive(1, topology(&[summary(1, 1, 2, &[OWN, 3])]));
     assert!(
-        b.wait_until(3200)
+        fixture
+            .wait_until(3200)
             .contains(&Output::Dial { target: addr(3) })
     );
-    assert!(b.mesh.peer(name(3)).is_some(), "as a placeholder");
-    b.receive(1, topology(&[summary(1, 1, 3, &[OWN])]));
-    assert!(b.wait_until(5000).contains(&Output::PeerRemoved(name(3))));
+    assert!(fixture.mesh.peer(name(3)).is_some(), "as a placeholder");
+
+    fixture.receive(1, topology(&[summary(1, 1, 3, &[OWN])]));
+    assert!(
+        fixture
+            .wait_until(5000)
+            .contains(&Output::PeerRemoved(name(3)))
+    );
 }
 
 #[test]
 fn records_of_an_earlier_process_are_replaced() {
-    let mut b = Fixture::with_neighbours(1);
-    b.receive(1, topology(&[summary(OWN, 55, 40, &[])]));
-    b.wait_until(5000);
-    assert_eq!(b.sent_as_text(1), ["topology 10v41[1!]"]);
-    b.receive(1, topology(&[summary(OWN, 55, u64::MAX, &[])]));
+    let mut fixture = Fixture::with_neighbours(1);
+    fixture.receive(1, topology(&[summary(OWN, 55, 40, &[])]));
+    fixture.wait_until(5000);
+    assert_eq!(fixture.sent_as_text(1), ["topology 10v41[1!]"]);
+
+    fixture.receive(1, topology(&[summary(OWN, 55, u64::MAX, &[])]));
     assert_eq!(
-        b.mesh.own().unwrap().version,
+        fixture.mesh.own().unwrap().version,
         41,
         "that is before the first one"
     );
+
     for version in [1 << 62, (1 << 63) + (1 << 61), u64::MAX, 1 << 61] {
-        b.receive(1, topology(&[summary(OWN, 55, version, &[])]));
-        assert_eq!(b.mesh.own().unwrap().version, version.wrapping_add(1));
+        fixture.receive(1, topology(&[summary(OWN, 55, version, &[])]));
+        assert_eq!(fixture.mesh.own().unwrap().version, version.wrapping_add(1));
     }
 }
 
 #[test]
 fn a_neighbour_with_a_lower_name_wins_a_contested_short_id() {
-    let mut b = Fixture::with_neighbours(1);
+    let mut fixture = Fixture::with_neighbours(1);
     let mut thief = summary(1, 1, 2, &[OWN]);
     thief.short_id = Some(short(0x123));
-    let outputs = b.receive(1, topology(&[thief]));
+    let outputs = fixture.receive(1, topology(&[thief]));
+
     let new = outputs
         .iter()
         .find_map(|o| {
@@ -128,72 +143,80 @@ fn a_neighbour_with_a_lower_name_wins_a_contested_short_id() {
         })
         .unwrap();
     assert!(outputs.contains(&Output::ShortIdsChanged));
-    assert_eq!(b.mesh.short_id_owner(short(0x123)), Some(name(1)));
+    assert_eq!(fixture.mesh.short_id_owner(short(0x123)), Some(name(1)));
     assert_eq!(
         (
-            b.mesh.short_id_of(name(OWN)),
-            b.mesh.own().unwrap().short_id
+            fixture.mesh.short_id_of(name(OWN)),
+            fixture.mesh.own().unwrap().short_id
         ),
         (Some(new), Some(new))
     );
-    b.wait_until(5000);
-    assert_eq!(b.sent(1).len(), 1, "others are told");
+
+    fixture.wait_until(5000);
+    assert_eq!(fixture.sent(1).len(), 1, "others are told");
 }
 
 #[test]
 fn a_joining_peer_changes_a_duplicate_short_id_before_it_dials() {
-    let mut b = Fixture::new();
-    b.accept(1, 1);
+    let mut fixture = Fixture::new();
+    fixture.accept(1, 1);
+
     // Name 0x20 is higher than the local one, so by the general rule it would have to change (wire.md 1.4).
     let mut there = summary(0x20, 0x20, 1, &[1]);
     there.short_id = Some(short(0x123));
-    let outputs = b.receive(
+    let outputs = fixture.receive(
         1,
         topology(&[summary(1, 1, 1, &[OWN, 0x20]), there.clone()]),
     );
+
     let moved = outputs
         .iter()
         .any(|o| matches!(o, Output::OwnShortIdChanged(id) if *id != short(0x123)));
-    let dialled = |outputs: &[Output]| outputs.iter().any(|o| matches!(o, Output::Dial { .. }));
-    assert!(moved && !dialled(&outputs), "{outputs:?}");
-    assert_eq!(b.mesh.short_id_of(name(0x20)), Some(short(0x123)));
-    let announced = b.sent(1).into_iter().any(|message| match message {
+    assert!(moved && dialled(&outputs).is_empty(), "{outputs:?}");
+    assert_eq!(fixture.mesh.short_id_of(name(0x20)), Some(short(0x123)));
+
+    let announced = fixture.sent(1).into_iter().any(|message| match message {
         Message::Gossip(e) if e.channel == "topology" => {
             let peers = decode_topology(&e.payload, &mut 0).unwrap();
             peers
                 .iter()
-                .any(|p| p.name == name(OWN) && p.short_id == b.mesh.own().unwrap().short_id)
+                .any(|p| p.name == name(OWN) && p.short_id == fixture.mesh.own().unwrap().short_id)
         }
         _ => false,
     });
     assert!(announced, "at once");
-    assert!(dialled(&b.wait_until(200)));
+    assert!(!dialled(&fixture.wait_until(200)).is_empty());
+
     // Later the general rule applies.
-    let own = b.mesh.own().unwrap().short_id;
+    let own = fixture.mesh.own().unwrap().short_id;
     there.short_id = own;
     there.version = 2;
-    b.receive(1, topology(&[there]));
-    assert_eq!(b.mesh.own().unwrap().short_id, own);
+    fixture.receive(1, topology(&[there]));
+    assert_eq!(fixture.mesh.own().unwrap().short_id, own);
 }
 
 #[test]
 fn a_large_topology_is_sent_in_several_messages() {
-    let mut b = Fixture::new();
+    let mut fixture = Fixture::new();
     let all_names: Vec<u64> = (1..=900).filter(|n| *n != OWN).collect();
-    b.accept(1, 1);
-    b.receive(1, topology(&[summary(1, 1, 1, &[OWN, 2])]));
+    fixture.accept(1, 1);
+    fixture.receive(1, topology(&[summary(1, 1, 1, &[OWN, 2])]));
     for chunk in all_names[1..].chunks(100) {
         let peers: Vec<PeerSummary> = chunk
             .iter()
             .map(|n| summary(*n, *n, 1, &all_names[..200]))
             .collect();
-        b.receive(1, topology(&peers));
+        fixture.receive(1, topology(&peers));
     }
-    b.sent(1);
-    b.accept(5000, 2000);
+
+    fixture.sent(1);
+    fixture.accept(5000, 2000);
     let mut peers = 0;
     let mut messages = 0;
-    while let Some(body) = b.mesh.poll_send(ConnId(5000), 7, &mut b.test_channel) {
+    while let Some(body) = fixture
+        .mesh
+        .poll_send(ConnId(5000), 7, &mut fixture.test_channel)
+    {
         assert!(body.len() <= 5 << 20, "{}", body.len());
         if let Some(Message::Gossip(e)) = Message::decode(&body)
             .unwrap()
@@ -203,20 +226,28 @@ fn a_large_topology_is_sent_in_several_messages() {
             messages += 1;
         }
     }
-    assert_eq!(peers, b.mesh.peers().count());
+
+    assert_eq!(peers, fixture.mesh.peers().count());
     assert!(messages > 1);
 }
 
 #[test]
 fn news_from_many_neighbours_goes_on_together() {
-    let mut b = Fixture::with_neighbours(15);
+    let mut fixture = Fixture::with_neighbours(15);
     for peer in 1..=10 {
-        b.receive(peer, topology(&[summary(peer, peer, 2, &[OWN])]));
+        fixture.receive(peer, topology(&[summary(peer, peer, 2, &[OWN])]));
     }
-    b.wait_until(4000);
+    fixture.wait_until(4000);
+
     // The news of the first sender has its own choice of neighbours, which leaves that sender out.
-    let sent = Vec::from_iter((1..=15).map(|conn| b.sent_as_text(conn).concat()));
-    let has = |record| Vec::from_iter(sent.iter().map(|text| text.contains(record)));
+    let sent: Vec<_> = (1..=15)
+        .map(|conn| fixture.sent_as_text(conn).concat())
+        .collect();
+    let has = |record: &str| {
+        sent.iter()
+            .map(|text| text.contains(record))
+            .collect::<Vec<_>>()
+    };
     assert!(has(" 2v2").contains(&true), "{sent:?}");
     assert_eq!(
         [has(" 5v2"), has(" 9v2")],
@@ -225,9 +256,16 @@ fn news_from_many_neighbours_goes_on_together() {
     );
 }
 
+fn is_request(message: &Message) -> bool {
+    let Message::Reconcile(bytes) = message else {
+        return false;
+    };
+    matches!(Packet::decode(bytes).unwrap().body, Body::Request(_))
+}
+
 #[test]
 fn a_record_is_requested_again_when_its_connection_is_replaced() {
-    let mut b = Fixture::new();
+    let mut fixture = Fixture::new();
     let versions = Versions::from([(7, Version { number: 3, tag: 0 })]);
     let announcement = Packet {
         channel: "topology".to_owned(),
@@ -237,15 +275,19 @@ fn a_record_is_requested_again_when_its_connection_is_replaced() {
             versions,
         },
     };
+
     for (conn, conn_uid) in [(1, 9), (2, 5)] {
         let mut handshake = Fixture::handshake(conn, 1, 1, conn_uid);
         handshake
             .features
             .extra
             .insert(FEATURE.to_owned(), FEATURE_VALUE.to_owned());
-        b.input(Input::HandshakeDone(Box::new(handshake)));
-        b.receive(conn, Message::Reconcile(announcement.encode()));
-        let is_request = |message: &Message| matches!(message, Message::Reconcile(bytes) if matches!(Packet::decode(bytes).unwrap().body, Body::Request(_)));
-        assert!(b.sent(conn).iter().any(is_request), "connection {conn}");
+        fixture.input(Input::HandshakeDone(Box::new(handshake)));
+        fixture.receive(conn, Message::Reconcile(announcement.encode()));
+
+        assert!(
+            fixture.sent(conn).iter().any(is_request),
+            "connection {conn}"
+        );
     }
 }

@@ -36,6 +36,7 @@ fn relayed() -> Fixture {
     let mut fixture = Fixture::new();
     fixture.accept(1, HUB);
     fixture.input(Input::Established { conn: ConnId(1) });
+
     let records = [
         summary(HUB, HUB, 1, &[OWN, PEER]),
         summary(PEER, PEER, 1, &[HUB]),
@@ -118,12 +119,14 @@ fn the_punched_address_is_neither_published_nor_dialled_by_tcp() {
 fn a_saved_address_is_dialled_and_has_to_be_validated_again() {
     let mut fixture = rebooted();
     assert_eq!(dials(&fixture.wait_until(500)), 1);
+
     complete_dial(&mut fixture, OVER_UDP);
     fixture.wait_until(10_000);
     assert_eq!(
         fixture.mesh.connection_to(name(PEER)),
         Some(ConnId(OVER_UDP))
     );
+
     fixture.wait_until(10_500);
     assert_eq!(fixture.mesh.connection_to(name(PEER)), None);
 }

@@ -1,5 +1,7 @@
 //! Decoder for gob streams from untrusted peers: time and memory are limited by the input size and by fixed
 //! limits.
+//!
+//! A stream is a sequence of type descriptors and values. `Decoder` remembers the descriptors, and uses them to turn each value into a `Value` tree.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -66,10 +68,12 @@ impl<'a> Decoder<'a> {
                 self.define(id.checked_neg().ok_or(GobError::Number)?, message)?;
                 continue;
             }
+
             let is_struct = matches!(self.types.get(&id), Some(Wire::Struct(_)));
             if !is_struct && message.uint()? != 0 {
                 return Err(GobError::Number);
             }
+
             let mut body = Body {
                 types: &self.types,
                 input: message,
@@ -79,6 +83,7 @@ impl<'a> Decoder<'a> {
             body.input.end()?;
             return Ok(Some(value));
         }
+
         Ok(None)
     }
 
@@ -93,12 +98,14 @@ impl<'a> Decoder<'a> {
     fn define(&mut self, id: i64, mut message: Input<'a>) -> Result<(), GobError> {
         let wire = descriptor(&mut message)?;
         message.end()?;
+
         if id < FIRST_USER_ID {
             return Err(GobError::Descriptor);
         }
         if self.types.len() == MAX_TYPES {
             return Err(GobError::TooMany);
         }
+
         match self.types.insert(id, wire) {
             None => Ok(()),
             Some(_) => Err(GobError::DuplicateType),
@@ -122,6 +129,7 @@ fn descriptor<'a>(input: &mut Input<'a>) -> Result<Wire<'a>, GobError> {
             }
             Ok(())
         })?;
+
         let found = match kind {
             2 => Wire::Slice(ids[0]),
             3 => Wire::Struct(fields),
@@ -133,6 +141,7 @@ fn descriptor<'a>(input: &mut Input<'a>) -> Result<Wire<'a>, GobError> {
             Some(_) => Err(GobError::Descriptor),
         }
     })?;
+
     wire.ok_or(GobError::Descriptor)
 }
 
@@ -150,6 +159,7 @@ fn struct_fields<'a>(input: &mut Input<'a>) -> Result<Vec<(&'a str, i64)>, GobEr
     if count > MAX_TYPES {
         return Err(GobError::TooMany);
     }
+
     let mut fields = vec![("", 0); count];
     for (name, id) in &mut fields {
         input.fields(|number, input| {
@@ -164,6 +174,7 @@ fn struct_fields<'a>(input: &mut Input<'a>) -> Result<Vec<(&'a str, i64)>, GobEr
             Ok(())
         })?;
     }
+
     Ok(fields)
 }
 
@@ -186,9 +197,11 @@ impl<'a> Body<'a, '_> {
             STRING => return Ok(Value::String(printable(self.input.length_prefixed()?))),
             _ => {}
         }
+
         if depth == MAX_DEPTH {
             return Err(GobError::TooDeep);
         }
+
         let types = self.types;
         let depth = depth + 1;
         match types.get(&id).ok_or(GobError::UnknownType(id))? {
@@ -221,6 +234,7 @@ impl<'a> Body<'a, '_> {
             let (name, id) = *field.ok_or(GobError::Field)?;
             found.push((name, self.value(id, depth)?));
         }
+
         if found.len() * 2 < found.capacity() {
             found.shrink_to_fit();
         }
@@ -245,10 +259,12 @@ impl<'a> Input<'a> {
         if first < 0x80 {
             return Ok(u64::from(first));
         }
+
         let length = usize::from(first.wrapping_neg());
         if length > 8 {
             return Err(GobError::Number);
         }
+
         let bytes = self.take(length)?.iter();
         Ok(bytes.fold(0, |number, byte| number << 8 | u64::from(*byte)))
     }

@@ -41,12 +41,14 @@ impl Encoder {
     /// Appends a value that `write` encodes, which avoids a tree of values for large tables.
     pub fn encode_with(&mut self, ty: &Type, write: impl FnOnce(&mut Vec<u8>)) {
         let id = self.id_of(ty);
+
         let mut message = Vec::new();
         put_int(&mut message, id);
         if !matches!(ty, Type::Struct(..)) {
             message.push(0);
         }
         write(&mut message);
+
         put_bytes(&mut self.out, &message);
     }
 
@@ -65,9 +67,11 @@ impl Encoder {
             Type::String => return 6,
             Type::Slice(_) | Type::Map(..) | Type::Struct(..) => {}
         }
+
         if let Some(position) = self.types.iter().position(|known| known == ty) {
             return FIRST_ID + position as i64;
         }
+
         let wire = match ty {
             Type::Slice(element) => (2, vec![("", self.id_of(element))]),
             Type::Map(key, element) => (4, vec![("", self.id_of(key)), ("", self.id_of(element))]),
@@ -80,6 +84,7 @@ impl Encoder {
             ),
             _ => return 0,
         };
+
         let id = FIRST_ID + self.types.len() as i64;
         self.types.push(*ty);
         put_bytes(&mut self.out, &descriptor(ty, id, wire));
@@ -175,6 +180,7 @@ impl<'o> Fields<'o> {
 fn descriptor(ty: &Type, id: i64, (kind, parts): (u8, Vec<(&str, i64)>)) -> Vec<u8> {
     let mut out = Vec::new();
     put_int(&mut out, -id);
+
     // A descriptor is a struct with one field for each kind of type, which begins with the name and the ID.
     out.push(kind);
     let name = if let Type::Struct(name, _) = ty {
@@ -182,18 +188,21 @@ fn descriptor(ty: &Type, id: i64, (kind, parts): (u8, Vec<(&str, i64)>)) -> Vec<
     } else {
         ""
     };
-    let named =
-        |fields: Fields<'_>, (name, id): (&str, i64)| fields.bytes(name.as_bytes()).int(id).end();
-    let fields = Fields::new(&mut out).field(true, |out| named(Fields::new(out), (name, id)));
+
+    let fields = Fields::new(&mut out).field(true, |out| put_name_and_id(out, (name, id)));
     match ty {
-        Type::Struct(..) => {
-            fields.slice(parts.into_iter(), |out, part| named(Fields::new(out), part))
-        }
+        Type::Struct(..) => fields.slice(parts.into_iter(), put_name_and_id),
         _ => parts.iter().fold(fields, |fields, (_, id)| fields.int(*id)),
     }
     .end();
+
     out.push(0);
     out
+}
+
+/// Appends the struct that describes a type or one of its fields.
+fn put_name_and_id(out: &mut Vec<u8>, (name, id): (&str, i64)) {
+    Fields::new(out).bytes(name.as_bytes()).int(id).end();
 }
 
 /// Appends an unsigned number.
@@ -202,6 +211,7 @@ pub fn put_uint(out: &mut Vec<u8>, number: u64) {
         out.push(small);
         return;
     }
+
     let bytes = number.to_be_bytes();
     let significant = &bytes[number.leading_zeros() as usize / 8..];
     out.push((significant.len() as u8).wrapping_neg());

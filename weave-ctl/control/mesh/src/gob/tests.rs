@@ -12,7 +12,7 @@ fn all(stream: &[u8]) -> Result<Vec<Value<'_>>, GobError> {
     std::iter::from_fn(|| decoder.next_value().transpose()).collect()
 }
 
-fn one(stream: &[u8]) -> Value<'_> {
+fn single_value(stream: &[u8]) -> Value<'_> {
     let mut values = all(stream).unwrap();
     assert_eq!(values.len(), 1);
     values.remove(0)
@@ -138,6 +138,7 @@ fn vectors_of_the_specification_decode() {
                 (Token=a280000 Peer=8a3e3e3e3e3e Free=80000)] Seeds=[1 8a3e3e3e3e3e])";
     let head = "Now=+1600000000 Nicknames={1:\"one\"}";
     let five = "(Round=1 Proposer=(Name=1 UID=5))";
+
     for (name, ty, text) in [
         ("ipam-ring", STATE, format!("({head} {ring})")),
         (
@@ -181,7 +182,7 @@ fn vectors_of_the_specification_decode() {
         ("features", FEATURES, "{\"Name\":\"7a:9f:31:c2:4d:18\"}".into()),
     ] {
         let stream = vector(name);
-        let value = one(&stream);
+        let value = single_value(&stream);
         assert_eq!(show(&value), text, "{name}");
 
         let mut encoder = Encoder::new();
@@ -203,14 +204,14 @@ fn vectors_of_the_specification_decode() {
 fn an_empty_map_differs_from_a_missing_one() {
     let elector = vector("ipam-empty-paxos");
     let observer = vector("ipam-observer");
-    assert_eq!(one(&elector).map("Paxos"), Ok(Some(&[][..])));
-    assert_eq!(one(&observer).map("Paxos"), Ok(None));
+    assert_eq!(single_value(&elector).map("Paxos"), Ok(Some(&[][..])));
+    assert_eq!(single_value(&observer).map("Paxos"), Ok(None));
 }
 
 #[test]
 fn fields_are_read_by_name_and_kind() {
     let stream = vector("topology-foreign");
-    let value = one(&stream);
+    let value = single_value(&stream);
     assert_eq!(value.uint("UID"), Ok(77));
     assert_eq!(value.bytes("NameByte"), Ok(&[2, 0, 0, 0, 0, 9][..]));
     assert_eq!(value.uint("Version"), Ok(0));
@@ -252,7 +253,7 @@ fn numbers_have_the_shortest_form() {
         let mut encoder = Encoder::new();
         encoder.encode(&ty, &value);
         assert_eq!(encoder.finish(), unhex(hex));
-        assert_eq!(one(&unhex(hex)), value);
+        assert_eq!(single_value(&unhex(hex)), value);
     }
 }
 
@@ -271,8 +272,15 @@ fn malformed_streams_are_refused() {
     let uint_field = "ff83 03 01 02 ff84 00 01 01 01 01 61 01 06 00 00 00";
     let other_field = "ff83 03 01 02 ff84 00 01 01 01 01 61 01 ff88 00 00 00";
     let slice = "ff81 02 01 02 ff82 00 01 06 00 00";
-    assert_eq!(show(&one(&stream(&[uint_field, "ff84 01 07 00"]))), "(a=7)");
-    assert_eq!(show(&one(&stream(&[slice, "ff82 00 02 07 08"]))), "[7 8]");
+    assert_eq!(
+        show(&single_value(&stream(&[uint_field, "ff84 01 07 00"]))),
+        "(a=7)"
+    );
+    assert_eq!(
+        show(&single_value(&stream(&[slice, "ff82 00 02 07 08"]))),
+        "[7 8]"
+    );
+
     for (messages, error) in [
         (&["06 00"][..], GobError::Truncated),
         (&[""], GobError::Truncated),
@@ -335,7 +343,7 @@ fn the_number_of_values_is_bounded() {
 #[test]
 fn invalid_utf8_is_replaced() {
     assert_eq!(
-        one(&unhex("05 0c 00 02 ff61")),
+        single_value(&unhex("05 0c 00 02 ff61")),
         Value::String("\u{fffd}a".into())
     );
 }
@@ -363,10 +371,11 @@ proptest! {
         fields.push(("Nicknames", Value::Map(names)));
         fields.push(("Ring", Value::Struct(vec![("Entries", Value::Slice(entries))])));
         let value = Value::Struct(fields);
+
         let mut encoder = Encoder::new();
         encoder.encode(&STATE, &value);
         let stream = encoder.finish();
-        prop_assert_eq!(one(&stream), value);
+        prop_assert_eq!(single_value(&stream), value);
     }
 
     #[test]
@@ -429,6 +438,7 @@ fn put_fields(out: &mut Vec<u8>, fields: &[(&str, Type)], values: &[(&str, Value
             .all(|(name, _)| fields.iter().any(|(known, _)| known == name)),
         "unknown field among {values:?}"
     );
+
     let mut delta = 0;
     for (name, ty) in fields {
         delta += 1;

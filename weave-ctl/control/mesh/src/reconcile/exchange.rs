@@ -1,4 +1,6 @@
 //! Exchange of gossip records between two neighbours that support reconciliation.
+//!
+//! Neighbours compare digests, list the versions in the buckets that differ, and then send or request the missing records. `PendingRequests` tracks each request, so that another neighbour can be asked after a timeout.
 
 mod received;
 
@@ -88,6 +90,7 @@ fn rules(channels: &mut dyn Channels, channel: &str) -> Option<ChannelRules> {
     if channel == TOPOLOGY {
         return Some(PLAIN);
     }
+
     let records = channels.get(channel)?.reconcile()?;
     Some(ChannelRules {
         scope: records.scope(),
@@ -164,6 +167,7 @@ impl Mesh {
             Slot::Broadcast(origin) => Some(origin),
             _ => None,
         };
+
         let mut pending = PendingMessages::default();
         match item {
             Item::AllPeers if origin.is_none() => pending.digest = Some(DigestSize::Short),
@@ -178,6 +182,7 @@ impl Mesh {
             }
             other => return other,
         }
+
         Item::PendingMessages(pending)
     }
 
@@ -207,6 +212,7 @@ impl Mesh {
     ) -> Option<Vec<u8>> {
         let ChannelRules { scope, atomic, .. } =
             rules(channels, channel).or(pending.full.then_some(PLAIN))?;
+
         let body = loop {
             if pending.is_empty() {
                 return None;
@@ -216,12 +222,14 @@ impl Mesh {
             }
         };
         self.queue_reconcile(conn, channel, |queued| *queued = pending);
+
         let packet = Packet {
             channel: channel.to_string(),
             scope,
             body,
         };
         let bytes = packet.encode();
+
         self.statistics
             .traffic
             .reconcile(channel, &packet.body, bytes.len());
@@ -239,9 +247,11 @@ impl Mesh {
         if std::mem::take(&mut pending.full) {
             return Some(Body::Full);
         }
+
         if !pending.request.is_empty() {
             return Some(Body::Request(std::mem::take(&mut pending.request)));
         }
+
         if let Some(Listing {
             buckets,
             mask,
@@ -257,12 +267,15 @@ impl Mesh {
                 versions: in_buckets(&versions, buckets, mask),
             }));
         }
+
         if let Some((_, &origin)) = pending.announce.first_key_value() {
             let keys = pending.announce.extract_if(.., |_, other| *other == origin);
-            let known = |(key, _)| Some((key, self.record_version(channels, channel, key)?));
-            let versions: Versions = keys.filter_map(known).collect();
+            let versions: Versions = keys
+                .filter_map(|(key, _)| Some((key, self.record_version(channels, channel, key)?)))
+                .collect();
             return (!versions.is_empty()).then_some(Body::Announce { origin, versions });
         }
+
         if let Some(size) = pending.digest.take() {
             let hashes = match size {
                 DigestSize::Short => vec![self.checksum_of(channels, channel)],
@@ -273,6 +286,7 @@ impl Mesh {
             };
             return Some(Body::Digest { clock, hashes });
         }
+
         let payload = self.records(channels, channel, &mut pending.records, MAX_RECORDS_BYTES);
         (!payload.is_empty()).then_some(Body::Records(payload))
     }
@@ -284,6 +298,7 @@ impl Mesh {
             self.statistics.counters.reconcile_skipped += 1;
             return;
         };
+
         let packet = match Packet::decode(payload) {
             Ok(packet) => packet,
             Err(error) => {
@@ -292,14 +307,17 @@ impl Mesh {
                 return;
             }
         };
+
         self.statistics
             .traffic
             .received(&packet.channel, payload.len());
+
         let channel: Arc<str> = packet.channel.as_str().into();
         if packet.body == Body::Full {
             self.send_full(call, conn, &channel);
             return;
         }
+
         let Some(rules) = rules(call.channels, &channel).filter(|m| m.scope == packet.scope) else {
             // Single records are of no use here, so the full state is requested. An unknown channel needs it as well:
             // full states can be relayed without decoding.
@@ -324,6 +342,7 @@ impl Mesh {
             }
             return;
         };
+
         let exchange = Exchange {
             conn,
             neighbour: from,
@@ -339,11 +358,13 @@ impl Mesh {
             }
             Body::List(list) => self.on_list(call, exchange, list),
             Body::Request(wanted) => {
-                let have = |(key, has): &(u64, Version)| {
-                    let ours = self.record_version(call.channels, &channel, *key);
-                    ours.is_some_and(|ours| ours.is_newer_than(Some(*has), rules.max_version))
-                };
-                let records = wanted.into_iter().filter(have).collect();
+                let records = wanted
+                    .into_iter()
+                    .filter(|(key, has)| {
+                        let ours = self.record_version(call.channels, &channel, *key);
+                        ours.is_some_and(|ours| ours.is_newer_than(Some(*has), rules.max_version))
+                    })
+                    .collect();
                 self.queue_reconcile(conn, &channel, |pending| pending.records = records);
             }
             Body::Announce { origin, versions } => {
@@ -363,6 +384,7 @@ impl Mesh {
         if theirs == [self.checksum_of(call.channels, channel)] {
             return notify_up_to_date(call, channel, exchange.neighbour);
         }
+
         let versions = self.versions(call.channels, channel);
         let buckets = theirs.len();
         let mask = differing_buckets(theirs, &digest(&versions, buckets));
@@ -399,11 +421,13 @@ impl Mesh {
         let ours = self.versions(call.channels, channel);
         let buckets = list.buckets;
         let mut mask = list.mask;
+
         if rules.atomic {
             // All missing records must go in one message, also those changed since the digest.
             let Some(hashes) = &list.hashes else { return };
             mask |= differing_buckets(hashes, &digest(&ours, buckets));
         }
+
         let mut records = Versions::new();
         for (key, version) in in_buckets(&ours, buckets, mask) {
             let has = list.versions.get(&key).copied();
@@ -411,17 +435,20 @@ impl Mesh {
                 records.insert(key, has.unwrap_or_default());
             }
         }
-        let is_newer = |(key, version): (&u64, &Version)| {
-            version.is_newer_than(ours.get(key).copied(), rules.max_version)
-        };
-        let has_newer = list.versions.iter().any(is_newer);
+
+        let has_newer = list
+            .versions
+            .iter()
+            .any(|(key, version)| version.is_newer_than(ours.get(key).copied(), rules.max_version));
         if !has_newer {
             notify_up_to_date(call, channel, exchange.neighbour);
         }
+
         if !rules.atomic {
             self.queue_reconcile(conn, channel, |pending| pending.records = records);
             return self.request_newer(call, exchange, None, list.versions);
         }
+
         if !records.is_empty() {
             let body =
                 Body::Records(self.records(call.channels, channel, &mut records, usize::MAX));
@@ -440,6 +467,7 @@ impl Mesh {
                 self.statistics.counters.relays_dropped += 1;
             }
         }
+
         if !list.reply && (has_newer || mask != list.mask) {
             self.queue_list(
                 exchange,
@@ -468,6 +496,7 @@ impl Mesh {
             if !version.is_newer_than(known, rules.max_version) {
                 continue;
             }
+
             let entry = (Arc::clone(channel), key);
             if let Some(request) = self.requests.table.get_mut(&entry)
                 && request.until > call.now
@@ -479,11 +508,13 @@ impl Mesh {
                 }
                 continue;
             }
+
             if wanted.len() >= MAX_KEYS {
                 self.statistics.counters.asks_refused += 1;
                 continue;
             }
-            // A neighbour that announces ever higher versions, and sends none, must not put off the request to another.
+
+            // Keep the deadline of an earlier request. Otherwise a neighbour that announces ever higher versions, but sends none, could postpone the request to another neighbour for ever.
             let earlier = self
                 .requests
                 .table
@@ -501,18 +532,22 @@ impl Mesh {
                 origin,
                 other: others.find(|other| *other != conn),
             };
-            // Nor must one that fills the table: without an entry, the record may only arrive twice.
+
+            // Request the record even if the table is full, so that a neighbour cannot block requests by filling it. At worst the record arrives twice.
             if self.requests.table.len() < MAX_REQUESTS {
                 self.requests.table.insert(entry, request);
             }
             wanted.insert(key, known.unwrap_or_default());
         }
+
         if wanted.is_empty() {
             return;
         }
+
         self.requests
             .check
             .get_or_insert(call.now + REQUEST_TIMEOUT);
+
         if rules.atomic {
             let buckets = buckets_for(self.versions(call.channels, channel).len());
             let bits = wanted.keys().map(|key| 1 << super::bucket(*key, buckets));
@@ -533,10 +568,13 @@ impl Mesh {
     /// Repeats timed-out requests with other neighbours that have the records.
     pub(crate) fn retry_expired_requests(&mut self, call: &mut Call<'_>) {
         self.requests.check = None;
-        let is_overdue = |_: &_, request: &mut Request| request.until <= call.now;
-        for ((channel, key), request) in
-            Vec::from_iter(self.requests.table.extract_if(.., is_overdue))
-        {
+
+        let overdue: Vec<_> = self
+            .requests
+            .table
+            .extract_if(.., |_, request| request.until <= call.now)
+            .collect();
+        for ((channel, key), request) in overdue {
             if let Some(conn) = request.other
                 && let Some(connection) = self.connections.get(conn)
                 && let Some(rules) = rules(call.channels, &channel)
@@ -555,6 +593,7 @@ impl Mesh {
                 );
             }
         }
+
         if let Some(next) = self.requests.table.values().map(|a| a.until).min() {
             self.requests.check = Some(next.max(call.now + REQUEST_TIMEOUT / 4));
         }

@@ -36,16 +36,20 @@ impl History {
             *self = Self::new(new);
             return;
         }
-        let mut was = old.connections.iter().peekable();
-        let mut is = new.connections.iter().peekable();
-        while let Some(name) = was
+
+        // Both lists are sorted by name, so they can be compared in one pass.
+        let mut old_links = old.connections.iter().peekable();
+        let mut new_links = new.connections.iter().peekable();
+        while let Some(name) = old_links
             .peek()
             .into_iter()
-            .chain(is.peek())
+            .chain(new_links.peek())
             .map(|l| l.name)
             .min()
         {
-            if was.next_if(|l| l.name == name) != is.next_if(|l| l.name == name) {
+            let before = old_links.next_if(|l| l.name == name);
+            let after = new_links.next_if(|l| l.name == name);
+            if before != after {
                 self.log(new.version, name);
             }
         }
@@ -55,6 +59,7 @@ impl History {
         if let Some(earlier) = self.changes.iter().position(|(_, name)| *name == link) {
             self.changes.remove(earlier);
         }
+
         self.changes.push_back((version, link));
         if self.changes.len() > MAX_CHANGES
             && let Some((lost, _)) = self.changes.pop_front()

@@ -74,7 +74,7 @@ pub trait Reconcile {
     fn forwards_by_gossip(&self) -> bool;
     /// Versions of all records.
     fn versions(&self) -> Versions;
-    /// Checksum of all versions. An idle peer asks for it every few seconds, so a large channel keeps it current.
+    /// Checksum of all versions. An idle peer asks for it every few seconds, so a channel with many records should maintain it incrementally.
     fn checksum(&self) -> Checksum {
         self.versions().into_iter().collect()
     }
@@ -115,14 +115,13 @@ pub fn mix(mut x: u64) -> u64 {
 /// Hashes bytes to a number that is the same in every process.
 #[must_use]
 pub fn hash(bytes: &[u8]) -> u64 {
-    let fold = |sum: u64, chunk: &[u8]| {
+    bytes.chunks(8).fold(bytes.len() as u64, |sum, chunk| {
         let mut word = [0; 8];
         for (to, from) in word.iter_mut().zip(chunk) {
             *to = *from;
         }
         mix(sum ^ u64::from_be_bytes(word)).wrapping_add(0x9e37_79b9_7f4a_7c15)
-    };
-    bytes.chunks(8).fold(bytes.len() as u64, fold)
+    })
 }
 
 /// Like [`hash`], for keys of records whose authors could choose the bytes so that one record takes the place of another.
@@ -148,12 +147,12 @@ fn buckets_for(records: usize) -> usize {
         .clamp(1, MAX_BUCKETS)
 }
 
-/// Checksum of the versions of a set of records, which follows single changes.
+/// Checksum of the versions of a set of records, which can be updated one record at a time.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Checksum(pub(crate) u64);
 
 impl Checksum {
-    /// Counts a record.
+    /// Adds a record to the checksum.
     pub fn add(&mut self, key: u64, version: Version) {
         self.0 = self.0.wrapping_add(Self::term(key, version));
     }
@@ -193,15 +192,18 @@ pub(crate) fn digest<'a>(
 
 /// Returns the buckets in which two digests of the same size differ, as a bit mask.
 fn differing_buckets(a: &[u64], b: &[u64]) -> u64 {
-    let bits = a.iter().zip(b).enumerate();
-    bits.filter(|(_, (a, b))| a != b)
+    a.iter()
+        .zip(b)
+        .enumerate()
+        .filter(|(_, (a, b))| a != b)
         .fold(0, |mask, (n, _)| mask | 1 << n)
 }
 
 /// Returns the versions in the buckets of a bit mask.
 fn in_buckets(versions: &Versions, buckets: usize, mask: u64) -> Versions {
-    let chosen = versions
+    versions
         .iter()
-        .filter(|(key, _)| mask >> bucket(**key, buckets) & 1 == 1);
-    chosen.map(|(key, version)| (*key, *version)).collect()
+        .filter(|(key, _)| (mask >> bucket(**key, buckets)) & 1 == 1)
+        .map(|(key, version)| (*key, *version))
+        .collect()
 }

@@ -53,6 +53,7 @@ impl PendingMessages {
     pub(crate) fn merge(mut self, new: PendingMessages) -> PendingMessages {
         self.full |= new.full;
         self.request.extend(new.request);
+
         self.list = match (self.list, new.list) {
             (Some(a), Some(b)) => {
                 let buckets = a.buckets.max(b.buckets);
@@ -69,10 +70,12 @@ impl PendingMessages {
             }
             (a, b) => a.or(b),
         };
+
         self.announce.extend(new.announce);
         self.digest = self.digest.max(new.digest);
         // The later request wins, because it states more recently which version the neighbour has.
         self.records.extend(new.records);
+
         if self.announce.len() > MAX_KEYS {
             // A digest is smaller, and also lets the neighbour find the changed records.
             self.announce.clear();
@@ -81,6 +84,7 @@ impl PendingMessages {
         while self.request.len() > MAX_KEYS {
             self.request.pop_last();
         }
+
         self
     }
 

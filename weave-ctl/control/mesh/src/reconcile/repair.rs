@@ -13,7 +13,7 @@ use crate::routes::Edges;
 
 impl Mesh {
     /// Answers an announcement with the records of other processes that supersede the announced ones. A restarted peer
-    /// can overtake only a record that it gets to see, and its neighbours may have dropped that one.
+    /// has to see the record of its previous process to publish a higher version, and its neighbours may have dropped that record.
     pub(super) fn return_superseding_records(&mut self, conn: ConnId, announced: &Versions) {
         let mut records = announced.clone();
         records.retain(|key, theirs| {
@@ -23,6 +23,7 @@ impl Mesh {
                 ours.tag != theirs.tag && ours.is_newer_than(Some(*theirs), u64::MAX)
             })
         });
+
         self.queue_reconcile(conn, &TOPOLOGY.into(), |pending| pending.records = records);
     }
 
@@ -41,6 +42,7 @@ impl Mesh {
                     .insert(peer.name.as_u64(), Version::default());
             }
         }
+
         for (conn, request) in requests {
             self.queue_reconcile(conn, &TOPOLOGY.into(), |pending| pending.request = request);
         }

@@ -61,8 +61,9 @@ pub(crate) fn record_version(peer: &PeerSummary) -> Option<Version> {
     let flags =
         u64::from(peer.short_id.is_some()) | u64::from(peer.full_mesh_limit.is_some()) << 32;
     let tag = mix(peer.uid.wrapping_mul(2) ^ (peer.uid >> 63) ^ flags);
-    let is_state = peer.uid != 0 && (peer.version != 0 || !peer.connections.is_empty());
-    is_state.then_some(Version {
+    let is_published = peer.uid != 0 && (peer.version != 0 || !peer.connections.is_empty());
+
+    is_published.then_some(Version {
         number: peer.version,
         tag: tag as u32,
     })
@@ -71,11 +72,10 @@ pub(crate) fn record_version(peer: &PeerSummary) -> Option<Version> {
 /// Returns the versions of all peers.
 #[must_use]
 pub(crate) fn versions(peers: &Peers) -> Versions {
-    Versions::from_iter(
-        peers
-            .iter()
-            .filter_map(|p| Some((p.name.as_u64(), record_version(p)?))),
-    )
+    peers
+        .iter()
+        .filter_map(|p| Some((p.name.as_u64(), record_version(p)?)))
+        .collect()
 }
 
 /// Encodes topology records. See [`super::Reconcile::records`].
@@ -91,6 +91,7 @@ pub(crate) fn records(peers: &Peers, wanted: &mut Versions, limit: usize) -> Vec
         let Some(ours) = record_version(peer) else {
             continue;
         };
+
         let can_send_changes = has.tag == ours.tag && has.number != 0 && has.number < ours.number;
         let changed = if can_send_changes {
             peers
@@ -115,6 +116,7 @@ pub(crate) fn records(peers: &Peers, wanted: &mut Versions, limit: usize) -> Vec
             }
         }
     }
+
     out.0
 }
 
@@ -128,6 +130,7 @@ pub(crate) fn signed_bytes(peer: &PeerSummary) -> Vec<u8> {
         signature: None,
         ..*peer
     };
+
     let mut out = Writer::default();
     put(&mut out, &unsigned, peer.connections.iter(), None);
     out.0
@@ -153,12 +156,14 @@ fn put<'a>(
     let signed = if peer.signature.is_some() { SIGNED } else { 0 };
     let partial = if changes.is_some() { CHANGES } else { 0 };
     out.0.push(short | addresses | limit | signed | partial);
+
     out.0.extend(peer.name.to_bytes());
     out.bytes(peer.nickname.as_bytes());
     out.0.extend(peer.uid.to_be_bytes());
     out.uint(peer.version);
     out.0
         .extend(peer.signature.iter().flat_map(|signature| signature.0));
+
     if let Some(id) = peer.short_id {
         out.0.extend(id.get().to_be_bytes());
     }
@@ -168,6 +173,7 @@ fn put<'a>(
     if !peer.addresses.is_empty() {
         put_addresses(out, &peer.addresses);
     }
+
     if let Some(changes) = changes {
         out.uint(changes.base);
         out.0.extend(changes.hash.to_be_bytes());
@@ -176,9 +182,10 @@ fn put<'a>(
             out.0.extend(name.to_bytes());
         }
     }
+
     let links: Vec<_> = links.collect();
     out.uint(links.len() as u64);
-    for link in links.iter() {
+    for link in links {
         put_link(out, link);
     }
 }
@@ -199,6 +206,7 @@ fn read_addresses(input: &mut Reader<'_>) -> Result<Vec<SocketAddr>, WireError> 
     if count > MAX_ANNOUNCED {
         return Err(WireError::OutOfRange("number of addresses"));
     }
+
     let mut addresses = Vec::new();
     for _ in 0..count {
         let ip = match input.byte()? {
@@ -208,6 +216,7 @@ fn read_addresses(input: &mut Reader<'_>) -> Result<Vec<SocketAddr>, WireError> 
         };
         addresses.push(SocketAddr::new(ip, u16::from_be_bytes(input.array()?)));
     }
+
     Ok(addresses)
 }
 
@@ -222,6 +231,7 @@ fn link_flags(link: &ConnectionSummary) -> u8 {
 fn put_link(out: &mut Writer, link: &ConnectionSummary) {
     let flags = link_flags(link);
     out.0.extend(link.name.to_bytes());
+
     let text = link.remote_addr.as_str();
     // Weave Net peers must get the text unchanged, so only addresses in canonical form are shortened.
     let address = text.parse::<SocketAddr>().ok();
@@ -254,6 +264,7 @@ pub(crate) fn decode(payload: &[u8]) -> Result<Vec<PeerUpdate>, WireError> {
         let nickname = printable(input.bytes()?).into_owned();
         let uid = u64::from_be_bytes(input.array()?);
         let version = input.uint()?;
+
         let signature = match flags & SIGNED {
             0 => None,
             _ => Some(Signature(input.array()?)),
@@ -270,19 +281,15 @@ pub(crate) fn decode(payload: &[u8]) -> Result<Vec<PeerUpdate>, WireError> {
             0 => Vec::new(),
             _ => read_addresses(&mut input)?,
         };
-        let changes = if flags & CHANGES == 0 {
-            None
-        } else {
-            let base = input.uint()?;
-            let hash = u64::from_be_bytes(input.array()?);
-            let gone = (0..input.count(6)?)
-                .filter_map(|_| input.take(6).map(PeerName::from_bytes).transpose());
-            let gone = gone.collect::<Result<_, _>>()?;
-            Some(Changes { base, hash, gone })
+        let changes = match flags & CHANGES {
+            0 => None,
+            _ => Some(read_changes(&mut input)?),
         };
-        let links =
-            (0..input.count(MIN_CONNECTION_SIZE)?).filter_map(|_| link(&mut input).transpose());
-        let connections = links.collect::<Result<_, _>>()?;
+
+        let connections = (0..input.count(MIN_CONNECTION_SIZE)?)
+            .filter_map(|_| read_link(&mut input).transpose())
+            .collect::<Result<_, _>>()?;
+
         records.extend(name.map(|name| PeerUpdate {
             peer: PeerSummary {
                 name,
@@ -298,10 +305,20 @@ pub(crate) fn decode(payload: &[u8]) -> Result<Vec<PeerUpdate>, WireError> {
             changes,
         }));
     }
+
     Ok(records)
 }
 
-fn link(input: &mut Reader<'_>) -> Result<Option<ConnectionSummary>, WireError> {
+fn read_changes(input: &mut Reader<'_>) -> Result<Changes, WireError> {
+    let base = input.uint()?;
+    let hash = u64::from_be_bytes(input.array()?);
+    let gone = (0..input.count(6)?)
+        .filter_map(|_| input.take(6).map(PeerName::from_bytes).transpose())
+        .collect::<Result<_, _>>()?;
+    Ok(Changes { base, hash, gone })
+}
+
+fn read_link(input: &mut Reader<'_>) -> Result<Option<ConnectionSummary>, WireError> {
     let name = PeerName::from_bytes(input.take(6)?);
     let flags = input.byte()?;
     let remote_addr = match flags & TEXT {
@@ -316,6 +333,7 @@ fn link(input: &mut Reader<'_>) -> Result<Option<ConnectionSummary>, WireError> 
         TEXT => printable(input.bytes()?).into_owned(),
         _ => String::new(),
     };
+
     Ok(name.map(|name| ConnectionSummary {
         name,
         remote_addr,
@@ -332,6 +350,7 @@ impl PeerUpdate {
         let Some(changes) = self.changes else {
             return Some(self.peer);
         };
+
         let known = known.filter(|k| k.uid == self.peer.uid && k.version >= changes.base)?;
         let mut links: BTreeMap<PeerName, ConnectionSummary> = known
             .connections
@@ -342,6 +361,7 @@ impl PeerUpdate {
         for name in &changes.gone {
             links.remove(name);
         }
+
         let connections: Vec<ConnectionSummary> = links.into_values().collect();
         (hash_links(&connections) == changes.hash).then_some(PeerSummary {
             connections,

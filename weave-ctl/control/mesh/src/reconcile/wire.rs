@@ -107,11 +107,13 @@ impl Packet {
             Body::Records(_) => 5,
             Body::Full => 6,
         };
+
         // The length must fit into one byte. Channels with names above 255 bytes are never reconciled.
         let name = &self.channel.as_bytes()[..self.channel.len().min(255)];
         out.0.extend([VERSION, kind, name.len() as u8]);
         out.0.extend(name);
         out.0.extend(self.scope.to_be_bytes());
+
         match &self.body {
             Body::Digest { clock, hashes } => {
                 out.0.extend(clock.to_be_bytes());
@@ -134,6 +136,7 @@ impl Packet {
             Body::Records(payload) => out.0.extend(payload),
             Body::Full => {}
         }
+
         out.0
     }
 
@@ -144,11 +147,13 @@ impl Packet {
         if version != VERSION {
             return Err(WireError::Version(version));
         }
+
         let kind = input.byte()?;
         let length = input.byte()?.into();
-        let name = String::from_utf8(input.take(length)?.to_vec());
-        let channel = name.map_err(|_| WireError::OutOfRange("channel name"))?;
+        let channel = String::from_utf8(input.take(length)?.to_vec())
+            .map_err(|_| WireError::OutOfRange("channel name"))?;
         let scope = u32::from_be_bytes(input.array()?);
+
         let body = match kind {
             1 => {
                 let clock = i64::from_be_bytes(input.array()?);
@@ -179,6 +184,7 @@ impl Packet {
             6 => Body::Full,
             other => return Err(WireError::Kind(other)),
         };
+
         input.end()?;
         Ok(Self {
             channel,
@@ -213,13 +219,14 @@ impl Writer {
     }
 
     fn hashes(&mut self, hashes: &[u64]) {
-        for hash in hashes.iter() {
+        for hash in hashes {
             self.0.extend(hash.to_be_bytes());
         }
     }
 
     fn versions(&mut self, versions: &Versions) {
         self.uint(versions.len() as u64);
+
         let mut before = 0;
         for (key, version) in versions {
             self.uint(key - before);
@@ -272,11 +279,13 @@ impl<'a> Reader<'a> {
             if bits << shift >> shift != bits {
                 break;
             }
+
             value |= bits << shift;
             if byte & 0x80 == 0 {
                 return Ok(value);
             }
         }
+
         Err(WireError::OutOfRange("number"))
     }
 
@@ -313,8 +322,8 @@ impl<'a> Reader<'a> {
     }
 
     fn buckets(&mut self) -> Result<usize, WireError> {
-        let buckets = 1_usize.checked_shl(self.byte()?.into());
-        buckets
+        1_usize
+            .checked_shl(self.byte()?.into())
             .filter(|n| *n <= MAX_BUCKETS)
             .ok_or(WireError::OutOfRange("number of buckets"))
     }
@@ -331,12 +340,14 @@ impl<'a> Reader<'a> {
         for _ in 0..self.count(MIN_VERSION_SIZE)? {
             let step = self.uint()?;
             key = key.checked_add(step).ok_or(WireError::OutOfRange("key"))?;
+
             let number = self.uint()?;
             let tag = u32::from_be_bytes(self.array()?);
             if versions.insert(key, Version { number, tag }).is_some() {
                 return Err(WireError::OutOfRange("key"));
             }
         }
+
         Ok(versions)
     }
 }

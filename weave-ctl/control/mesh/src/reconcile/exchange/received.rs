@@ -22,6 +22,7 @@ impl Mesh {
     ) {
         let Exchange { conn, channel, .. } = exchange;
         let from = exchange.neighbour;
+
         let changed: BTreeSet<u64> = if **channel == *TOPOLOGY {
             self.on_topology_records(call.now, exchange, payload)
         } else {
@@ -35,12 +36,14 @@ impl Mesh {
                 applied => applied.flatten().unwrap_or_default(),
             }
         };
+
         if self.is_flooding() {
             for key in &changed {
                 self.requests.table.remove(&(Arc::clone(channel), *key));
             }
             return self.flood(channel, changed.into_iter(), Some(conn));
         }
+
         // Records received through a broadcast continue along its tree; others go to random neighbours.
         let mut by_origin: BTreeMap<Option<PeerName>, BTreeSet<u64>> = BTreeMap::new();
         for key in changed {
@@ -48,6 +51,7 @@ impl Mesh {
             let origin = request.and_then(|request| request.origin);
             by_origin.entry(origin).or_default().insert(key);
         }
+
         for (origin, keys) in by_origin {
             let relay = match origin {
                 Some(origin) => Relay::Broadcast { origin },
@@ -115,6 +119,7 @@ impl Mesh {
                 return BTreeSet::new();
             }
         };
+
         let mut update = Vec::new();
         let mut request = Versions::new();
         for record in records {
@@ -125,6 +130,7 @@ impl Mesh {
             if !self.peers.accepts(&record.peer) && name != self.config.name {
                 continue;
             }
+
             match record.complete(self.peers.get(name)) {
                 Some(peer) => update.push(peer),
                 None if name != self.config.name => {
@@ -134,10 +140,12 @@ impl Mesh {
                 None => {}
             }
         }
+
         self.queue_reconcile(conn, channel, |pending| pending.request = request);
         if update.is_empty() {
             return BTreeSet::new();
         }
+
         let applied = self.merge_topology(now, update);
         applied.changed.iter().map(|name| name.as_u64()).collect()
     }
