@@ -1,5 +1,5 @@
 //! The names that a member of a cluster with host keys may have (control.md 2.10). Every host stores and relays all signed
-//! entries, and answers only with those that count, so that the order in which entries and grants arrive does not matter.
+//! entries, and answers only with the authorized ones, so that the order in which entries and grants arrive does not matter.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -21,7 +21,7 @@ const TOP_LEVEL_DOMAINS: [&str; 13] = [
     "org",
 ];
 
-/// Reason why something of a host does not count, with what the host lacks.
+/// Reason why a host's name or address is not authorized, with the grant that the host lacks.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Refusal {
     Address(IpNetwork),
@@ -29,7 +29,7 @@ pub enum Refusal {
     Domain(String),
     Network(String),
     Project(String),
-    /// No grant helps.
+    /// No grant could authorize it.
     Never,
 }
 
@@ -75,6 +75,7 @@ impl Authority {
         if host.role == Role::Admin {
             return Ok(());
         }
+
         // Not even a router that was granted 0.0.0.0/0 has these.
         if is_special(address) {
             return Err(Refusal::Never);
@@ -85,7 +86,7 @@ impl Authority {
         Ok(())
     }
 
-    /// Checks that an entry counts. `domain` is the local domain.
+    /// Checks that an entry is authorized. `domain` is the local domain.
     ///
     /// # Errors
     /// If the entry is outside its origin's scope, could hide a name of the Internet, or leads to another's address.
@@ -96,6 +97,7 @@ impl Authority {
         if scope == NameScope::WeaveNet {
             return Err(Refusal::Never);
         }
+
         let Some(head) = strip_domain(id.lower(), domain) else {
             // Another name would be the answer to reverse lookups.
             if !id.lower().eq_ignore_ascii_case(domain) || host.role != Role::Admin {
@@ -103,6 +105,7 @@ impl Authority {
             }
             return Ok(());
         };
+
         let project = scope.project().unwrap_or(DEFAULT_NAMESPACE);
         if !host.may_run(project) {
             return Err(Refusal::Project(project.to_owned()));
@@ -112,6 +115,7 @@ impl Authority {
         {
             return Err(Refusal::Network(network.name.to_string()));
         }
+
         // Through the search list, `example.com.weave.local` stands for `example.com`. On a named network, the lookup decides
         // who gets such a name.
         if let (None, Some((_, suffix))) = (id.tags().network, head.split_once('.')) {
@@ -120,21 +124,23 @@ impl Authority {
                 return Err(Refusal::Domain(head.to_owned()));
             }
         }
+
         self.check_address(id.origin(), id.ip())
     }
 
-    /// Returns the hosts whose entries may count differently than before.
+    /// Returns the hosts whose entries may be authorized differently than under `earlier`.
     pub(crate) fn changed_since(&self, earlier: &Self) -> BTreeSet<PeerName> {
         let mut changed = BTreeSet::new();
-        for (one, other) in [(self, earlier), (earlier, self)] {
-            let owners = one.allowed.owners.iter();
+        for (side, other) in [(self, earlier), (earlier, self)] {
+            let owners = side.allowed.owners.iter();
             let moved =
                 owners.filter(|(prefix, owner)| other.allowed.owners.get(prefix) != Some(owner));
             changed.extend(moved.map(|(_, owner)| *owner));
-            if Arc::ptr_eq(&one.members, &other.members) {
+
+            if Arc::ptr_eq(&side.members, &other.members) {
                 continue;
             }
-            for host in one.members.all() {
+            for host in side.members.all() {
                 let same = other.members.get(host.name);
                 if same.is_none_or(|same| same.role != host.role || same.grants != host.grants) {
                     changed.insert(host.name);

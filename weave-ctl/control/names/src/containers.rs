@@ -1,4 +1,7 @@
 //! Containers of this host as clients of WeaveDNS: their scopes and networks, and the names on their other Docker networks.
+//!
+//! `Containers` stores Docker's description of each container, indexed by address, name and ID. The resolver uses it to find
+//! out which container has sent a query, and therefore which names that container may see.
 
 use std::collections::{BTreeSet, HashMap};
 use std::net::IpAddr;
@@ -103,17 +106,23 @@ fn lower_wire(name: &str) -> Option<Box<[u8]>> {
 
 impl Container {
     fn names(&self) -> impl Iterator<Item = (Box<[u8]>, usize)> {
-        let networks = self.networks.iter().enumerate();
-        networks.flat_map(|(at, one)| {
-            one.names
-                .iter()
-                .filter_map(move |name| Some((lower_wire(name)?, at)))
-        })
+        self.networks
+            .iter()
+            .enumerate()
+            .flat_map(|(at, membership)| {
+                membership
+                    .names
+                    .iter()
+                    .filter_map(move |name| Some((lower_wire(name)?, at)))
+            })
     }
 
     /// Returns the addresses from which its queries may come.
     fn addresses(&self) -> impl Iterator<Item = &IpAddr> {
-        let of_docker = self.networks.iter().flat_map(|one| &one.addresses);
+        let of_docker = self
+            .networks
+            .iter()
+            .flat_map(|membership| &membership.addresses);
         self.attached.iter().chain(of_docker)
     }
 }
@@ -146,10 +155,12 @@ impl Containers {
             }
             unlist(&mut self.by_id, &old.id, |other| *other == key);
         }
+
         let Some(container) = container else {
             self.undescribed.remove(&key);
             return;
         };
+
         if !container.id.is_empty() {
             self.by_id
                 .entry(container.id.clone())
@@ -162,6 +173,7 @@ impl Containers {
         for (name, at) in container.names() {
             self.by_name.entry(name).or_default().push((key, at));
         }
+
         self.all.insert(key, container);
     }
 
@@ -191,8 +203,8 @@ impl Containers {
             let on_weave = part
                 .networks
                 .iter()
-                .filter(|one| one.is_weave)
-                .flat_map(|one| &one.addresses);
+                .filter(|membership| membership.is_weave)
+                .flat_map(|membership| &membership.addresses);
             part.attached.iter().chain(on_weave).next().copied()
         })
     }
@@ -221,15 +233,16 @@ impl Containers {
     /// Returns whether an asker is on a Docker network of weave, and has no DNS servers of its own.
     #[must_use]
     pub fn uses_hosts_servers(&self, asker: Asker) -> bool {
-        // One that has ended is given the defaults.
+        // A container that has ended uses the default servers.
         let Some(container) = self.find(asker) else {
             return true;
         };
+
         let mut networks = self
             .parts(container)
             .into_iter()
             .flat_map(|part| &part.networks);
-        networks.any(|one| one.is_weave) && self.nameservers(asker).is_empty()
+        networks.any(|membership| membership.is_weave) && self.nameservers(asker).is_empty()
     }
 
     /// Returns all descriptions of a container.
@@ -254,11 +267,10 @@ impl Containers {
 
     /// Returns the addresses whose names are awaited.
     pub(crate) fn undescribed(&self) -> impl Iterator<Item = IpAddr> {
-        let recent = self
-            .undescribed
+        self.undescribed
             .values()
-            .filter(|(_, since)| since.elapsed() < DESCRIPTION_TIMEOUT);
-        recent.map(|(address, _)| *address)
+            .filter(|(_, since)| since.elapsed() < DESCRIPTION_TIMEOUT)
+            .map(|(address, _)| *address)
     }
 
     /// Returns whether Docker knows any container by a lower-cased name, in wire format without the final zero. Docker also
@@ -310,7 +322,9 @@ impl Containers {
     /// Returns `NAME.NETWORK` in wire format for an address on a Docker network.
     pub(crate) fn name_on(&self, network: &str, address: IpAddr) -> Option<Vec<u8>> {
         let mut all = self.find(Asker::Address(address))?.networks.iter();
-        let member = all.find(|one| one.network == network && one.addresses.contains(&address))?;
+        let member = all.find(|membership| {
+            membership.network == network && membership.addresses.contains(&address)
+        })?;
         wire(&format!("{}.{network}", member.names.first()?)).map(Vec::from)
     }
 }

@@ -1,4 +1,7 @@
 //! DNS entry: one name with one address, and the version that decides between two states of it (control.md 2.1).
+//!
+//! `Id` identifies an entry and `State` holds its version. Weave Net's format has no fields for an entry's `NameScope` and `Tags`,
+//! so both are appended to the container ID as text.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -32,7 +35,7 @@ pub enum NameScope {
     Plain,
     /// Compose project, or other namespace of network policy, in lower case.
     Project(Arc<str>),
-    /// Entries of Weave Net's hosts, which tell no project.
+    /// Entries of Weave Net's hosts, which carry no project.
     WeaveNet,
 }
 
@@ -55,7 +58,7 @@ impl NameScope {
         }
     }
 
-    /// Returns the container ID in messages, which tells the scope. The two travel together, so that no host ever takes
+    /// Returns the container ID in messages, with the scope appended. The two travel together, so that no host ever takes
     /// a name for one of another scope.
     #[must_use]
     pub fn mark(&self, container: &str) -> String {
@@ -106,6 +109,10 @@ impl Tags {
         rest.split('#').skip(1)
     }
 
+    fn has_word(marked: &str, tag: &str) -> bool {
+        Self::words(marked).any(|word| word == tag)
+    }
+
     fn network_text(marked: &str) -> Option<&str> {
         Self::words(marked).find_map(|word| word.strip_prefix("net="))
     }
@@ -119,22 +126,22 @@ impl Tags {
     /// Reads the tags in the container ID of a message. Returns `None` if the network is invalid.
     #[must_use]
     pub fn of(marked: &str) -> Option<Self> {
-        let has = |tag: &str| Self::words(marked).any(|word| word == tag);
         let mut network = None;
         if let Some(text) = Self::network_text(marked) {
             let (name, subnet) = text.split_once(',')?;
             network = Some(Arc::new(Network {
                 name: name.parse().ok()?,
                 subnet: subnet.parse().ok()?,
-                internal: has("internal"),
+                internal: Self::has_word(marked, "internal"),
                 gateway: Self::gateway(marked),
             }));
         }
+
         Some(Self {
             network,
-            is_primary: has("primary"),
-            is_service: has("service"),
-            is_unready: has("unready"),
+            is_primary: Self::has_word(marked, "primary"),
+            is_service: Self::has_word(marked, "service"),
+            is_unready: Self::has_word(marked, "unready"),
         })
     }
 
@@ -156,6 +163,7 @@ impl fmt::Display for Tags {
                 f.write_str("#internal")?;
             }
         }
+
         if self.is_primary {
             f.write_str("#primary")?;
         }
@@ -187,12 +195,13 @@ impl Id {
     /// a valid DNS name, or if a text contains control characters, which could disturb a terminal or a log.
     #[must_use]
     pub fn new(container: &str, origin: PeerName, addr: IpAddr, hostname: &str) -> Option<Self> {
-        let plain = |text: &str| text.bytes().all(|b| b.is_ascii_graphic());
-        let valid = hostname.len() > 1 && hostname.ends_with('.') && plain(hostname);
+        let is_plain = hostname.bytes().all(|b| b.is_ascii_graphic());
+        let valid = hostname.len() > 1 && hostname.ends_with('.') && is_plain;
         let fits = container.len() <= MAX_ID && !container.chars().any(char::is_control);
         if !valid || !fits || Tags::of(container).is_none() || zone::wire(hostname).is_none() {
             return None;
         }
+
         let lower = hostname.to_ascii_lowercase();
         let hostname: Arc<str> = hostname.into();
         let id = Self {
@@ -206,6 +215,7 @@ impl Id {
             addr,
             hostname,
         };
+
         // The hostname is longer in messages if the address is an IPv6 address.
         zone::wire(&id.wire_form().1).is_some().then_some(id)
     }
@@ -218,21 +228,37 @@ impl Id {
         hostname: &str,
     ) -> Option<Self> {
         let is_hidden = Tags::network_text(container).is_some();
-        let ipv6 = || {
-            let (name, digits) = hostname.strip_suffix(IPV6_SUFFIX)?.rsplit_once('.')?;
-            let addr = Ipv6Addr::from(u128::from_str_radix(digits, 16).ok()?);
-            let addr = if is_hidden {
-                addr.to_canonical()
-            } else {
-                addr.into()
-            };
-            let id = Self::new(container, origin, addr, &format!("{name}."))?;
-            // Only the spelling that `wire_form` writes is accepted, so that an entry has only one form in messages.
-            (id.wire_form().1 == hostname).then_some(id)
+        if addr == 0
+            && let Some(id) = Self::from_ipv6_form(container, origin, hostname, is_hidden)
+        {
+            return Some(id);
+        }
+        if is_hidden {
+            return None;
+        }
+
+        Self::new(container, origin, Ipv4Addr::from(addr).into(), hostname)
+    }
+
+    /// Creates an identity from a hostname that ends with the address. Entries on named networks (`is_hidden`) also carry
+    /// IPv4 addresses this way.
+    fn from_ipv6_form(
+        container: &str,
+        origin: PeerName,
+        hostname: &str,
+        is_hidden: bool,
+    ) -> Option<Self> {
+        let (name, digits) = hostname.strip_suffix(IPV6_SUFFIX)?.rsplit_once('.')?;
+        let addr = Ipv6Addr::from(u128::from_str_radix(digits, 16).ok()?);
+        let addr = if is_hidden {
+            addr.to_canonical()
+        } else {
+            addr.into()
         };
-        let ipv4 = || Self::new(container, origin, Ipv4Addr::from(addr).into(), hostname);
-        let ipv6 = if addr == 0 { ipv6() } else { None };
-        if is_hidden { ipv6 } else { ipv6.or_else(ipv4) }
+        let id = Self::new(container, origin, addr, &format!("{name}."))?;
+
+        // Only the spelling that `wire_form` writes is accepted, so that an entry has only one form in messages.
+        (id.wire_form().1 == hostname).then_some(id)
     }
 
     /// Returns the address and the hostname in messages (control.md 2.8). Weave Net's format has no field for an IPv6
@@ -247,6 +273,7 @@ impl Id {
             IpAddr::V4(addr) => return (addr.into(), Cow::Borrowed(&*self.hostname)),
             IpAddr::V6(addr) => addr,
         };
+
         let digits = u128::from(addr);
         (
             0,

@@ -36,6 +36,7 @@ impl Expected {
             ranges,
             ..Self::default()
         };
+
         for subject in subjects {
             if let Ok(address) = subject.parse() {
                 expected.addresses.insert(address);
@@ -43,6 +44,7 @@ impl Expected {
                 expected.names.extend(wire(subject));
             }
         }
+
         expected
     }
 }

@@ -1,4 +1,7 @@
 //! Gossip of DNS entries in the format of Weave Net, on the channel `nameserver` (control.md 2.2, A.3).
+//!
+//! This is the `Channel` implementation of `Names`. Weave Net closes the connection if the timestamp of a message is too far from
+//! its own clock, so the clock skew of such neighbours is remembered and added to the messages for them.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -57,11 +60,11 @@ fn full_gossip() -> GossipData {
 
 /// Encodes a message. `timestamp` is in Unix seconds.
 fn encode(timestamp: i64, entries: Vec<(&Id, State)>) -> Vec<u8> {
-    let mut entries = Vec::from_iter(
-        entries
-            .into_iter()
-            .map(|(id, state)| (id.wire_form(), id, state)),
-    );
+    let mut entries: Vec<_> = entries
+        .into_iter()
+        .map(|(id, state)| (id.wire_form(), id, state))
+        .collect();
+
     // Weave Net expects this order: hostname with its letter case first.
     entries.sort_by(
         |((addr, name), id, _), ((other_addr, other_name), other, _)| {
@@ -74,18 +77,7 @@ fn encode(timestamp: i64, entries: Vec<(&Id, State)>) -> Vec<u8> {
             (name, id.origin(), id.marked_container(), addr).cmp(&other)
         },
     );
-    let write_entry =
-        |out: &mut Vec<u8>,
-         ((addr, hostname), id, state): ((Address, Cow<'_, str>), &Id, State)| {
-            Fields::new(out)
-                .bytes(id.marked_container().as_bytes())
-                .uint(id.origin().as_u64())
-                .uint(addr.into())
-                .bytes(hostname.as_bytes())
-                .int(i64::try_from(state.version).unwrap_or(i64::MAX))
-                .int(state.tombstone)
-                .end();
-        };
+
     // The message begins with the ID of its type.
     let mut out = DESCRIPTORS.to_vec();
     let mut value = b"\xff\x82".to_vec();
@@ -95,6 +87,20 @@ fn encode(timestamp: i64, entries: Vec<(&Id, State)>) -> Vec<u8> {
         .end();
     put_bytes(&mut out, &value);
     out
+}
+
+fn write_entry(
+    out: &mut Vec<u8>,
+    ((addr, hostname), id, state): ((Address, Cow<'_, str>), &Id, State),
+) {
+    Fields::new(out)
+        .bytes(id.marked_container().as_bytes())
+        .uint(id.origin().as_u64())
+        .uint(addr.into())
+        .bytes(hostname.as_bytes())
+        .int(i64::try_from(state.version).unwrap_or(i64::MAX))
+        .int(state.tombstone)
+        .end();
 }
 
 /// Received message.
@@ -114,12 +120,14 @@ fn decode(payload: &[u8]) -> Result<Decoded, GobError> {
         entries: Vec::new(),
         skipped: 0,
     };
+
     for entry in value.slice("Entries")? {
         match read(entry)? {
             Some(entry) => decoded.entries.push(entry),
             None => decoded.skipped += 1,
         }
     }
+
     Ok(decoded)
 }
 
@@ -130,13 +138,16 @@ fn read(entry: &Value<'_>) -> Result<Option<(Id, State)>, GobError> {
     let addr = entry.uint("Addr")?;
     let version = entry.int("Version")?;
     let tombstone = entry.int("Tombstone")?;
-    let read = || {
-        let origin = PeerName::from_u64(origin)?;
-        let addr = u32::try_from(addr).ok()?;
-        let id = Id::from_wire(container, origin, addr, hostname)?;
-        Some((id, State::new(u64::try_from(version).ok()?, tombstone)?))
+
+    let (Some(origin), Ok(addr), Ok(version)) = (
+        PeerName::from_u64(origin),
+        u32::try_from(addr),
+        u64::try_from(version),
+    ) else {
+        return Ok(None);
     };
-    Ok(read())
+    let id = Id::from_wire(container, origin, addr, hostname);
+    Ok(id.zip(State::new(version, tombstone)))
 }
 
 impl Names {
@@ -147,10 +158,11 @@ impl Names {
         payload: &[u8],
         author: Author,
     ) -> Option<MergeResult> {
-        // This format has no signatures.
+        // This format has no signatures, so a locked cluster ignores it.
         if self.is_locked() {
             return None;
         }
+
         let decoded = match decode(payload) {
             Ok(decoded) => decoded,
             Err(error) => {
@@ -164,6 +176,7 @@ impl Names {
             let text = format!("skipping {} invalid DNS entries", decoded.skipped);
             self.warn(out, &text);
         }
+
         let skew = decoded.timestamp.saturating_sub(out.unix_now());
         if skew.unsigned_abs() > MAX_SKEW {
             let text = format!(
@@ -177,6 +190,7 @@ impl Names {
         {
             self.remember_clock(neighbour.name, skew);
         }
+
         let mut result = MergeResult::default();
         for (id, state) in decoded.entries {
             // Computed by the sender's clock alone, as the local clock may differ.
@@ -197,6 +211,7 @@ impl Names {
                 &mut result,
             );
         }
+
         let merged = result.merged.iter().map(|id| id.key());
         self.changed.extend(merged);
         self.announce(out, std::mem::take(&mut result.corrected));
@@ -210,6 +225,7 @@ impl Names {
             self.clocks.remove(&neighbour);
             return;
         }
+
         if self.clocks.len() >= MAX_CLOCKS {
             self.clocks.clear();
         }
@@ -220,11 +236,14 @@ impl Names {
     /// would deliver the same gossip.
     pub(super) fn warn(&mut self, out: &dyn ChannelContext, what: &str) {
         let now = out.now();
-        let is_due = |last| now.saturating_sub(last) >= WARN_INTERVAL;
-        if self.last_warning.is_none_or(is_due) {
+        if self
+            .last_warning
+            .is_none_or(|last| now.saturating_sub(last) >= WARN_INTERVAL)
+        {
             self.last_warning = Some(now);
-            let from = out.neighbour().map(|n| n.name.to_string());
-            let from = from.unwrap_or_else(|| "nobody".to_owned());
+            let from = out
+                .neighbour()
+                .map_or_else(|| "nobody".to_owned(), |n| n.name.to_string());
             tracing::warn!(peer = %from, error = what, "problem with DNS gossip");
         }
     }

@@ -48,18 +48,32 @@ fn names() -> Names {
     Names::new(peer(0), "weave.local")
 }
 
+fn count_entries(names: &mut Names, data: &GossipData) -> usize {
+    decode(&names.encode(UNIX, data)).unwrap().entries.len()
+}
+
+/// Returns the time in the gossip that a neighbour would receive.
+fn timestamp_for(names: &mut Names, neighbour: Option<Neighbour>) -> i64 {
+    let data = names.full_state(&mut context()).unwrap();
+    decode(&names.encode_for(neighbour.unwrap(), UNIX, &data))
+        .unwrap()
+        .timestamp
+}
+
 #[test]
 fn encoding_matches_weave_net() {
-    let two = entry("c2", 1, 0x0a20_0002, "Two.weave.local.", (1, UNIX + 1));
-    let one = entry("c1", 1, 0x0a20_0001, "one.weave.local.", (0, 0));
+    let second = entry("c2", 1, 0x0a20_0002, "Two.weave.local.", (1, UNIX + 1));
+    let first = entry("c1", 1, 0x0a20_0001, "one.weave.local.", (0, 0));
+
     // The storage order is the reverse.
-    assert!(one.0 < two.0);
-    let both = vec![(&one.0, one.1), (&two.0, two.1)];
+    assert!(first.0 < second.0);
+    let both = vec![(&first.0, first.1), (&second.0, second.1)];
     assert_eq!(encode(UNIX, both), vector("dns-two"));
     assert_eq!(encode(UNIX, Vec::new()), vector("dns-none"));
+
     let decoded = decode(&vector("dns-two")).unwrap();
     assert_eq!((decoded.timestamp, decoded.skipped), (UNIX, 0));
-    assert_eq!(decoded.entries, [two, one]);
+    assert_eq!(decoded.entries, [second, first]);
     assert!(decode(&vector("dns-none")).unwrap().entries.is_empty());
 }
 
@@ -117,6 +131,7 @@ fn gossip_relays_new_entries_and_broadcasts_relay_all() {
         let pending = entry("c4", 99, 4, "four.weave.local.", (0, 0));
         encode(UNIX, vec![(&three.0, three.1), (&pending.0, pending.1)])
     };
+
     // Peer ..01 is this host: its live entry stems from an earlier run, so the deletion is broadcast.
     assert!(names.on_gossip(&mut out, &gossip).unwrap().is_some());
     assert_eq!(out.broadcasts.len(), 1);
@@ -130,10 +145,12 @@ fn gossip_relays_new_entries_and_broadcasts_relay_all() {
         decode(&names.encode(UNIX, &news)).unwrap().entries,
         std::slice::from_ref(&three)
     );
+
     assert!(
         names.on_gossip(&mut out, &other).unwrap().is_none(),
         "nothing new"
     );
+
     let relayed = names
         .on_broadcast(&mut out, peer(1), &other)
         .unwrap()
@@ -142,19 +159,17 @@ fn gossip_relays_new_entries_and_broadcasts_relay_all() {
         decode(&names.encode(UNIX, &relayed)).unwrap().entries,
         [three]
     );
+
     names.on_unicast(&mut out, peer(1), &gossip).unwrap();
     assert!(out.broadcasts.is_empty());
 
     // Pending messages for a connection are merged into one.
     let all = names.full_state(&mut out).unwrap();
-    let count = |names: &mut Names, data: &GossipData| {
-        decode(&names.encode(UNIX, data)).unwrap().entries.len()
-    };
-    assert_eq!(count(&mut names, &all), 3);
+    assert_eq!(count_entries(&mut names, &all), 3);
     let both = names.merge(news.clone(), relayed);
-    assert_eq!(count(&mut names, &both), 1);
+    assert_eq!(count_entries(&mut names, &both), 1);
     let both = names.merge(news, all);
-    assert_eq!(count(&mut names, &both), 3);
+    assert_eq!(count_entries(&mut names, &both), 3);
 }
 
 #[test]
@@ -169,6 +184,7 @@ fn duplicate_entries_are_merged_and_invalid_ones_skipped() {
             tombstone: UNIX,
         },
     );
+
     let payload = encode(
         UNIX,
         vec![
@@ -186,6 +202,7 @@ fn duplicate_entries_are_merged_and_invalid_ones_skipped() {
     payload[at] = b' ';
     assert!(names.on_gossip(&mut out, &payload).unwrap().is_none());
     assert_eq!(names.skipped(), 1);
+
     assert!(
         names
             .on_broadcast(&mut out, peer(1), b"junk")
@@ -203,29 +220,27 @@ fn clock_differences_do_not_end_connections() {
     let live = entry("c3", 2, 3, "three.weave.local.", (0, 0));
     let dead = entry("c3", 2, 3, "four.weave.local.", (1, UNIX + 2 * hour - 60));
     let payload = encode(UNIX + 2 * hour, vec![(&live.0, live.1), (&dead.0, dead.1)]);
+
     assert!(names.on_gossip(&mut out, &payload).unwrap().is_some());
     assert_eq!(names.entries().count(), 2);
     // The deletion is a minute old by the sender's clock.
     assert_eq!(names.age(&dead.0), Duration::from_secs(60));
+
     // The Weave Net peer would reject the local time, so messages to it carry the time of its own clock. Other peers
     // get the local time.
-    let time = |names: &mut Names, neighbour: Option<Neighbour>| {
-        let data = names.full_state(&mut context()).unwrap();
-        decode(&names.encode_for(neighbour.unwrap(), UNIX, &data))
-            .unwrap()
-            .timestamp
-    };
-    assert_eq!(time(&mut names, out.neighbour), UNIX + 2 * hour);
+    assert_eq!(timestamp_for(&mut names, out.neighbour), UNIX + 2 * hour);
+
     let other = Neighbour {
         name: peer(2),
         is_weave_net: true,
     };
-    assert_eq!(time(&mut names, Some(other)), UNIX);
+    assert_eq!(timestamp_for(&mut names, Some(other)), UNIX);
+
     // The neighbour's clock has been corrected.
     names
         .on_gossip(&mut out, &encode(UNIX + 5, Vec::new()))
         .unwrap();
-    assert_eq!(time(&mut names, out.neighbour), UNIX);
+    assert_eq!(timestamp_for(&mut names, out.neighbour), UNIX);
 }
 
 proptest! {
@@ -239,6 +254,7 @@ proptest! {
         let _ = names.on_gossip(&mut out, &bytes);
         let _ = names.on_gossip(&mut out, &bytes[..cut.index(bytes.len())]);
         let _ = names.on_broadcast(&mut out, peer(1), &bytes);
+
         let mut wanted = names.versions();
         let mut records = names.records(&mut wanted, usize::MAX);
         if !records.is_empty() {

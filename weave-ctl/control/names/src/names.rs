@@ -197,12 +197,12 @@ impl Names {
         &self.domain
     }
 
-    /// Returns the entries that count in storage order, with tombstones, but without those that describe IPv6 addresses.
+    /// Returns the authorized entries in storage order, with tombstones, but without those that describe IPv6 addresses.
     pub fn names(&self) -> impl Iterator<Item = (&Id, State)> {
         self.names_including(|_| false)
     }
 
-    /// As [`Self::names`], and the entries that don't count here but are wanted.
+    /// As [`Self::names`], but also returns the unauthorized entries that `is_wanted` selects.
     pub fn names_including(
         &self,
         is_wanted: impl Fn(&Id) -> bool,
@@ -229,19 +229,21 @@ impl Names {
 
     /// Returns the live entries of a lower-cased hostname in storage order.
     pub fn answers<'a>(&'a self, lower: &'a str) -> impl Iterator<Item = &'a Id> {
-        let live = self
-            .named(lower)
-            .filter(|(id, state)| state.is_live() && self.counts(id));
-        live.map(|(id, _)| id)
+        self.named(lower)
+            .filter(|(id, state)| state.is_live() && self.counts(id))
+            .map(|(id, _)| id)
     }
 
     /// Returns the first live entry with this address in storage order, or else a retained one. A primary name
     /// comes first.
     #[must_use]
     pub fn reverse(&self, addr: IpAddr) -> Option<&Id> {
-        let ids = self.by_addr.get(&addr)?.iter().map(|id| &**id);
-        let live = ids.filter(|id| !is_internal(id) && self.is_live(id) && self.counts(id));
-        live.min_by_key(|id| (!self.entries.contains_key(*id), !id.tags().is_primary))
+        self.by_addr
+            .get(&addr)?
+            .iter()
+            .map(|id| &**id)
+            .filter(|id| !is_internal(id) && self.is_live(id) && self.counts(id))
+            .min_by_key(|id| (!self.entries.contains_key(*id), !id.tags().is_primary))
     }
 
     /// Returns the number of received entries and messages that were unusable.
@@ -262,9 +264,12 @@ impl Names {
     /// Returns the entries of this host that were registered or deleted since the last call, each with true if it is
     /// live.
     pub fn take_changes(&mut self) -> Vec<(Arc<Id>, bool)> {
-        let ours = std::mem::take(&mut self.local_changes).into_iter();
-        let is_registered = |id: &Id| self.is_live(id) || self.withheld.ids.contains(id);
-        ours.map(|id| (Arc::clone(&id), is_registered(&id)))
+        std::mem::take(&mut self.local_changes)
+            .into_iter()
+            .map(|id| {
+                let is_registered = self.is_live(&id) || self.withheld.ids.contains(&id);
+                (id, is_registered)
+            })
             .collect()
     }
 
@@ -273,6 +278,7 @@ impl Names {
         if origins.is_empty() {
             return;
         }
+
         let current = origins
             .iter()
             .filter_map(|origin| self.by_origin.get(origin));
@@ -294,8 +300,9 @@ impl Names {
 
     /// Returns the live entries of this host.
     fn own(&self) -> impl Iterator<Item = &Arc<Id>> {
-        let all = self.of_origin(self.local_peer);
-        all.filter(|(_, state)| state.is_live()).map(|(id, _)| id)
+        self.of_origin(self.local_peer)
+            .filter(|(_, state)| state.is_live())
+            .map(|(id, _)| id)
     }
 
     /// Returns the fully qualified form of a name, or `None` if the name is outside the local domain (control.md 2.3).
@@ -307,6 +314,7 @@ impl Names {
         {
             return Some(dotted);
         }
+
         let bare = dotted.trim_end_matches('.');
         (!bare.is_empty() && !bare.contains('.')).then(|| format!("{dotted}{}", self.domain))
     }
@@ -317,6 +325,7 @@ impl Names {
         if Tags::of(marked)?.network.is_some() {
             return None;
         }
+
         let (_, scope) = NameScope::split(marked);
         let head = strip_domain(hostname, &self.domain)?;
         let project = scope.project()?;
@@ -344,6 +353,7 @@ impl Names {
             return Ok(());
         };
         hostname.parse::<Hostname>()?;
+
         let (owner, _) = NameScope::split(container);
         // The entries of one name and container are adjacent, whatever their scope.
         let lowest = std::net::Ipv4Addr::UNSPECIFIED.into();
@@ -357,6 +367,7 @@ impl Names {
                 id.hostname() == hostname && id.ip() == addr && id.marked_container() != container
             })
         });
+
         if is_rescoped {
             let earlier = Filter {
                 container: Some(owner.to_owned()),
@@ -365,6 +376,7 @@ impl Names {
             };
             self.remove(out, &earlier);
         }
+
         self.insert(out, container, addr, &hostname)?;
         match self.in_project(&hostname, container) {
             Some(full) => self.insert(out, container, addr, &full),
@@ -379,11 +391,12 @@ impl Names {
         addr: IpAddr,
         hostname: &str,
     ) -> Result<(), NameError> {
-        let id = Id::new(container, self.local_peer, addr, hostname);
-        let id = id.ok_or_else(|| NameError::Invalid(hostname.to_owned()))?;
+        let id = Id::new(container, self.local_peer, addr, hostname)
+            .ok_or_else(|| NameError::Invalid(hostname.to_owned()))?;
         if self.withheld.addresses.contains(&addr) && !is_internal(&id) {
             return self.insert_withheld(Arc::new(id));
         }
+
         let (id, state) = match self.stored(&id) {
             Some((_, stored)) if stored.state.is_live() => return Ok(()),
             Some((id, stored)) => {
@@ -396,12 +409,13 @@ impl Names {
             }
             None => (Arc::new(id), self.first_state(out)),
         };
+
         self.set(&id, state, Now::ZERO);
         self.announce(out, Ids::from([id]));
         Ok(())
     }
 
-    /// Replaces the entries of a container with ones that tell this readiness. The new ones are announced first, so that no
+    /// Replaces the entries of a container with ones that carry this readiness. The new ones are announced first, so that no
     /// host lacks the names meanwhile.
     pub fn set_readiness(
         &mut self,
@@ -410,29 +424,27 @@ impl Names {
         readiness: Readiness,
     ) {
         let is_unready = readiness == Readiness::Unready;
-        let is_outdated =
-            |id: &&Arc<Id>| id.container() == container && id.tags().is_unready != is_unready;
-        let registered = self.own().chain(&self.withheld.ids);
-        let outdated = Vec::from_iter(registered.filter(is_outdated).cloned());
+        let outdated: Vec<_> = self
+            .own()
+            .chain(&self.withheld.ids)
+            .filter(|id| id.container() == container && id.tags().is_unready != is_unready)
+            .cloned()
+            .collect();
+
         let mut replaced = Ids::new();
         for id in outdated {
             let tags = Tags {
                 is_unready,
                 ..id.tags()
             };
-            // In a full table, the old entry is better than none.
-            if self
-                .insert(
-                    out,
-                    &tags.mark(container, &id.scope()),
-                    id.ip(),
-                    id.hostname(),
-                )
-                .is_ok()
-            {
+            let marked = tags.mark(container, &id.scope());
+
+            // If the table is full, the old entry stays, which is better than none.
+            if self.insert(out, &marked, id.ip(), id.hostname()).is_ok() {
                 replaced.insert(id);
             }
         }
+
         self.delete_where(out, |id| replaced.contains(id));
     }
 
@@ -492,10 +504,12 @@ impl Names {
         if self.retained.remove(id).is_some() {
             self.mark_answer_changed(id);
         }
+
         self.drop_signature(id);
         let before = self
             .entries
             .insert(Arc::clone(id), Stored { state, expires });
+
         let key = id.key();
         self.checksum.add(key, state.record_version());
         if let Some(before) = before {
@@ -509,6 +523,7 @@ impl Names {
             self.index_address(id);
             self.shares.add(id.origin(), 1);
         }
+
         if !state.is_live() {
             self.next_sweep.get_or_insert(self.latest + SWEEP_INTERVAL);
         }
@@ -549,12 +564,14 @@ impl Names {
 
     /// Forgets the tombstones that expire by this time.
     fn remove_tombstones(&mut self, until: Now) {
-        let tombstones = self
+        let expired: Vec<_> = self
             .entries
             .iter()
-            .filter(|(_, stored)| !stored.state.is_live());
-        let expired = tombstones.filter(|(_, stored)| stored.expires <= until);
-        for id in Vec::from_iter(expired.map(|(id, _)| Arc::clone(id))) {
+            .filter(|(_, stored)| !stored.state.is_live() && stored.expires <= until)
+            .map(|(id, _)| Arc::clone(id))
+            .collect();
+
+        for id in expired {
             self.remove_entry(&id);
         }
     }
@@ -563,6 +580,7 @@ impl Names {
         let Some(Stored { state, .. }) = self.entries.remove(id) else {
             return;
         };
+
         self.drop_signature(id);
         let key = id.key();
         if self.by_key.get(&key) == Some(id) {
@@ -574,6 +592,7 @@ impl Names {
         {
             self.by_origin.remove(&id.origin());
         }
+
         self.checksum.remove(key, state.record_version());
         self.changed.remove(&key);
         self.unindex_address(id);
@@ -586,9 +605,11 @@ impl Names {
     /// Periodic task: merges pending entries and removes expired tombstones and retained entries.
     pub fn tick(&mut self, out: &mut dyn ChannelContext) {
         self.merge_pending(out);
+
         let now = out.now();
         self.latest = now;
         self.expire_retained(now);
+
         if self.next_sweep.is_some_and(|at| at <= now) {
             self.remove_tombstones(now);
             let has_tombstones = self.entries.values().any(|stored| !stored.state.is_live());

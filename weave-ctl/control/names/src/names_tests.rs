@@ -67,6 +67,27 @@ fn received(origin: usize, container: &str, name: &str, state: State) -> Receive
     }
 }
 
+fn containers_named_a(names: &Names) -> Vec<String> {
+    names
+        .answers("a.weave.local.")
+        .map(|id| id.container().to_owned())
+        .collect()
+}
+
+/// Returns the peers that have registered the name `one`.
+fn origins_of_one(names: &Names) -> Vec<PeerName> {
+    names.answers("one.weave.local.").map(Id::origin).collect()
+}
+
+/// Returns the containers of all live entries.
+fn published(names: &Names) -> Vec<String> {
+    names
+        .entries()
+        .filter(|(_, state)| state.is_live())
+        .map(|(id, _)| id.container().to_owned())
+        .collect()
+}
+
 #[test]
 fn names_are_qualified_with_the_domain() {
     let names = names();
@@ -94,10 +115,11 @@ fn names_are_qualified_with_the_domain() {
 fn versions_increase_with_deletions_and_registrations() {
     let mut names = names();
     let mut out = context();
-    let one = |filter: Filter| Filter {
+    let by_name = Filter {
         name: Some("one.weave.local".to_owned()),
-        ..filter
+        ..Filter::default()
     };
+
     names
         .register(&mut out, "c1", ip(1), "one.weave.local")
         .unwrap();
@@ -108,6 +130,7 @@ fn versions_increase_with_deletions_and_registrations() {
         .register(&mut out, "c1", ip(1), "one.example.com")
         .unwrap();
     assert_eq!(hostnames(&names), [("one.weave.local.", state(0, 0))]);
+
     // Filters are case-sensitive, unlike lookups.
     let other = Some("ONE.weave.local".to_owned());
     assert_eq!(
@@ -120,13 +143,15 @@ fn versions_increase_with_deletions_and_registrations() {
         ),
         0
     );
-    assert_eq!(names.remove(&mut out, &one(Filter::default())), 1);
-    assert_eq!(names.remove(&mut out, &one(Filter::default())), 0);
+    assert_eq!(names.remove(&mut out, &by_name), 1);
+    assert_eq!(names.remove(&mut out, &by_name), 0);
     assert_eq!(hostnames(&names), [("one.weave.local.", state(1, UNIX))]);
+
     names
         .register(&mut out, "c1", ip(1), "one.weave.local")
         .unwrap();
     assert_eq!(hostnames(&names), [("one.weave.local.", state(2, 0))]);
+
     // Only changes are broadcast.
     assert_eq!(out.broadcasts.len(), 3);
     assert_eq!(names.changed().len(), 1);
@@ -145,11 +170,13 @@ fn filter_fields_are_combined() {
     ] {
         names.register(&mut out, container, ip(addr), name).unwrap();
     }
+
     let filter = |container: Option<&str>, addr: Option<u8>, name: Option<&str>| Filter {
         container: container.map(str::to_owned),
         addr: addr.map(ip),
         name: name.map(str::to_owned),
     };
+
     assert_eq!(
         names.remove(&mut out, &filter(Some("c1"), Some(2), Some("b"))),
         1
@@ -173,16 +200,12 @@ fn names_of_stopped_containers_are_deleted() {
     for container in ["d1", "d2", "weave:extern"] {
         names.register(&mut out, container, ip(1), "a").unwrap();
     }
-    let live = |names: &Names| {
-        let ids = names
-            .answers("a.weave.local.")
-            .map(|id| id.container().to_owned());
-        ids.collect::<Vec<_>>()
-    };
+
     names.remove_container(&mut out, "d1");
-    assert_eq!(live(&names), ["d2", "weave:extern"]);
+    assert_eq!(containers_named_a(&names), ["d2", "weave:extern"]);
+
     names.remove_stopped_containers(&mut out, &["d3".to_owned()], |id| id.starts_with('d'));
-    assert_eq!(live(&names), ["weave:extern"]);
+    assert_eq!(containers_named_a(&names), ["weave:extern"]);
 }
 
 #[test]
@@ -201,13 +224,9 @@ fn deleted_names_are_not_answered() {
     names
         .register(&mut out, "c", ip(1), "zwei.weave.local")
         .unwrap();
-    let origins = |names: &Names| {
-        names
-            .answers("one.weave.local.")
-            .map(Id::origin)
-            .collect::<Vec<_>>()
-    };
-    assert_eq!(origins(&names), [peer(0), peer(1)]);
+
+    assert_eq!(origins_of_one(&names), [peer(0), peer(1)]);
+
     let changed = names.take_changed_answers();
     assert_eq!(changed.addrs, BTreeSet::from([ip(1)]));
     assert_eq!(changed.names.len(), 2);
@@ -216,6 +235,7 @@ fn deleted_names_are_not_answered() {
         names.reverse(ip(1)).map(Id::hostname),
         Some("one.weave.local.")
     );
+
     names.remove(
         &mut out,
         &Filter {
@@ -227,17 +247,23 @@ fn deleted_names_are_not_answered() {
         names.reverse(ip(1)).map(Id::hostname),
         Some("One.weave.local.")
     );
-    let before = origins(&names);
+
+    let before = origins_of_one(&names);
     names.on_peer_removed(&mut out, peer(1), "");
-    assert_eq!(origins(&names), before, "the peer may only be restarting");
+    assert_eq!(
+        origins_of_one(&names),
+        before,
+        "the peer may only be restarting"
+    );
     assert_eq!(
         names.reverse(ip(1)).map(Id::hostname),
         Some("zwei.weave.local."),
         "current entries come first"
     );
     assert!(names.entries().all(|(id, _)| id.origin() != peer(1)));
+
     names.mark_departed(&out, peer(1));
-    assert_eq!(origins(&names), []);
+    assert_eq!(origins_of_one(&names), []);
     assert_eq!(
         names.reverse(ip(1)).map(Id::hostname),
         Some("zwei.weave.local.")
@@ -247,6 +273,7 @@ fn deleted_names_are_not_answered() {
         names.take_changed_answers().names,
         BTreeSet::from(["one.weave.local.".into()])
     );
+
     names.update_origins(&BTreeSet::from([peer(0)]));
     assert_eq!(names.take_changed_answers().names.len(), 2);
 }
@@ -265,10 +292,11 @@ fn names_that_a_returning_peer_has_forgotten_end_early() {
         );
         names.on_peer_removed(&mut out, peer(origin), "");
     }
+
     names.merge_entry(&out, received(1, "new", WEB, state(0, 0)), &mut result);
     for (seconds, expected) in [(5, "new old away"), (10, "new away")] {
         names.expire_retained(Duration::from_secs(seconds));
-        let containers = Vec::from_iter(names.answers(WEB).map(Id::container));
+        let containers: Vec<_> = names.answers(WEB).map(Id::container).collect();
         assert_eq!(containers.join(" "), expected);
     }
 }
@@ -282,17 +310,21 @@ fn own_entries_win_over_received_ones() {
         names.merge_entry(&out, received(0, "c", name, state), &mut result);
         (result.corrected.len(), result.merged.len())
     };
+
     // A live name from an earlier run is deleted.
     assert_eq!(merge(&mut names, "old.weave.local.", state(3, 0)), (1, 0));
     assert_eq!(hostnames(&names), [("old.weave.local.", state(4, UNIX))]);
+
     // The second time, the tombstone is known.
     assert_eq!(merge(&mut names, "old.weave.local.", state(3, 0)), (0, 0));
+
     // The local state wins over a newer version from another peer.
     assert_eq!(
         merge(&mut names, "old.weave.local.", state(4, UNIX + 1)),
         (1, 0)
     );
     assert_eq!(hostnames(&names), [("old.weave.local.", state(5, UNIX))]);
+
     names.register(&mut out, "c", ip(1), "new").unwrap();
     let mut result = MergeResult::default();
     names.merge_entry(
@@ -315,12 +347,15 @@ fn entries_of_unknown_peers_are_pending_for_a_minute() {
         names.merge_entry(&out, received(origin, "c", name, state(0, 0)), &mut result);
     }
     assert!(result.merged.is_empty() && names.versions().is_empty() && names.size() == 2);
+
     names.tick(&mut out);
     assert!(hostnames(&names).is_empty());
+
     out.known.insert(peer(5));
     names.tick(&mut out);
     assert_eq!(hostnames(&names), [("new.weave.local.", state(0, 0))]);
     assert_eq!(out.gossip.len(), 1, "the new entry is gossiped");
+
     out.now += PENDING_LIFE;
     out.known.insert(peer(6));
     names.tick(&mut out);
@@ -336,11 +371,13 @@ fn tombstones_expire_by_age_despite_wrong_clocks() {
         age,
         ..received(1, "c", name, state(1, tombstone))
     };
+
     let minute = Duration::from_secs(60);
     names.merge_entry(&out, aged("future.", UNIX * 2, Duration::ZERO), &mut result);
     names.merge_entry(&out, aged("past.", 1, 20 * minute), &mut result);
     names.merge_entry(&out, aged("old.", UNIX, 30 * minute), &mut result);
     assert_eq!(names.size(), 2);
+
     out.now = 10 * minute;
     names.tick(&mut out);
     assert_eq!(hostnames(&names), [("future.", state(1, UNIX * 2))]);
@@ -348,9 +385,11 @@ fn tombstones_expire_by_age_despite_wrong_clocks() {
         names.age(&received(1, "c", "future.", state(0, 0)).id),
         10 * minute
     );
+
     out.now = 30 * minute;
     names.tick(&mut out);
     assert_eq!(names.size(), 0);
+
     // A peer that learns of a deletion late keeps the tombstone for the full time.
     names.merge_entry(&out, received(1, "c", "late.", state(0, 0)), &mut result);
     names.merge_entry(&out, aged("late.", 1, 40 * minute), &mut result);
@@ -373,6 +412,7 @@ fn entries_per_peer_are_limited() {
         );
     }
     assert_eq!((names.size(), names.skipped()), (MAX_PER_ORIGIN, 5));
+
     for n in 0..MAX_ENTRIES {
         names.merge_entry(
             &out,
@@ -381,6 +421,7 @@ fn entries_per_peer_are_limited() {
         );
     }
     assert_eq!(names.size(), MAX_ENTRIES);
+
     for n in 0..MAX_PENDING + 1 {
         names.merge_entry(
             &out,
@@ -389,6 +430,7 @@ fn entries_per_peer_are_limited() {
         );
     }
     assert_eq!(names.size(), MAX_ENTRIES + MAX_PENDING);
+
     // Other peers cannot use up the quota of this host.
     for n in 0..MAX_PER_ORIGIN {
         names
@@ -399,6 +441,7 @@ fn entries_per_peer_are_limited() {
         names.register(&mut out, "more", ip(1), "d"),
         Err(NameError::TooMany(MAX_PER_ORIGIN))
     );
+
     for origin in [1, 100].into_iter().chain(10..20) {
         names.on_peer_removed(&mut out, peer(origin), "");
     }
@@ -415,6 +458,7 @@ fn forged_entries_are_corrected_at_every_version() {
             if registered {
                 ours.register(&mut out, "c", ip(1), name).unwrap();
             }
+
             // The other peer receives the forged entry first, then the correction.
             let forged = state(version, if registered { 9 } else { 0 });
             theirs.merge_entry(
@@ -427,6 +471,7 @@ fn forged_entries_are_corrected_at_every_version() {
                 received(0, "c", name, forged),
                 &mut MergeResult::default(),
             );
+
             let corrected = ours.entries().next().unwrap().1;
             theirs.merge_entry(
                 &out,
@@ -447,10 +492,12 @@ fn tombstones_of_forged_names_make_room() {
         let forged = received(0, "c", &format!("n{n}.weave.local."), state(0, 0));
         names.merge_entry(&out, forged, &mut MergeResult::default());
     }
+
     assert!(
         names.register(&mut out, "c", ip(1), "real").is_err(),
         "the tombstones are too new to be dropped"
     );
+
     out.now += MIN_TOMBSTONE_LIFE;
     names.register(&mut out, "c", ip(1), "real").unwrap();
 }
@@ -466,11 +513,13 @@ fn records_match_the_specification() {
     let bytes: Vec<u8> = (0..hex.len() / 2)
         .map(|at| u8::from_str_radix(&hex[2 * at..2 * at + 2], 16).unwrap())
         .collect();
+
     let result = names.apply(&mut out, origin, &bytes).unwrap();
     assert_eq!(
         hostnames(&names),
         [("one.weave.local.", state(1, 1_600_000_001))]
     );
+
     let (key, version) = names.versions().pop_first().unwrap();
     assert_eq!(
         (key, version.number, version.tag),
@@ -486,11 +535,13 @@ fn peers_know_the_ipv6_ranges_of_each_other() {
     let mut theirs = Names::new(peer(1), "weave.local");
     let mut out = context();
     let range = |prefix: &str| Ipv6Range::new("10.32.0.0/12".parse().unwrap(), prefix).unwrap();
+
     theirs.register_range(&mut out, range("fd77::/64")).unwrap();
     ours.register(&mut out, "c", ip(1), "a").unwrap();
     let all = theirs.full_state(&mut out).unwrap();
     let message = theirs.encode(UNIX, &all);
     ours.on_gossip(&mut out, &message).unwrap();
+
     let known = ours.ipv6_ranges();
     let implied = known[&peer(1)]
         .implied("10.32.0.5/12".parse().unwrap())
@@ -499,10 +550,12 @@ fn peers_know_the_ipv6_ranges_of_each_other() {
         (known.len(), implied.ip().to_string()),
         (1, "fd77::5".to_owned())
     );
+
     // The entry of a range is not an ordinary name: it is not listed, not saved, and not matched by a filter.
     assert_eq!(ours.names().count(), 1);
     assert!(theirs.take_changes().is_empty());
     assert_eq!(theirs.remove(&mut out, &Filter::default()), 0);
+
     ours.on_peer_removed(&mut out, peer(1), "");
     assert_eq!(ours.ipv6_ranges(), known);
     ours.mark_departed(&out, peer(1));
@@ -521,7 +574,7 @@ fn readiness_changes_all_entries_of_one_container() {
     ] {
         names.set_readiness(&mut out, "a", readiness);
         for name in ["db.weave.local.", "db.shop.weave.local."] {
-            let found = Vec::from_iter(names.answers(name).map(Id::marked_container));
+            let found: Vec<_> = names.answers(name).map(Id::marked_container).collect();
             assert_eq!(found, [expected, "b#ns=shop"]);
         }
     }
@@ -530,10 +583,7 @@ fn readiness_changes_all_entries_of_one_container() {
 #[test]
 fn withheld_names_stay_registered_and_return_unless_they_were_removed() {
     let (mut names, out) = (names(), &mut context());
-    let published = |names: &Names| {
-        let live = names.entries().filter(|(_, state)| state.is_live());
-        Vec::from_iter(live.map(|(id, _)| id.container().to_owned()))
-    };
+
     names.register(out, "a", ip(1), "a").unwrap();
     names.register(out, "b", ip(2), "b").unwrap();
     names.withhold(out, [ip(1)].into());

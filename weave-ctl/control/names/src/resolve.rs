@@ -1,10 +1,11 @@
-//! Decides which addresses an asker gets for a name, and which name for an address (control.md 2.9). No I/O.
+//! Decides which addresses a client gets for a name, and which name for an address (control.md 2.9). No I/O.
 //!
 //! Names are in wire format and in lower case. The *head* of a name is its labels, without the local domain and without
 //! the final zero.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
+use std::sync::Arc;
 
 use weave_membership::roster::Host;
 use weave_types::network::Network;
@@ -77,6 +78,7 @@ pub(crate) fn splits(head: &[u8]) -> Vec<(&[u8], &[u8])> {
         }
         at += usize::from(*length) + 1;
     }
+
     all.reverse();
     all
 }
@@ -124,10 +126,15 @@ fn is_project(suffix: &[u8], scope: &NameScope) -> bool {
 
 /// Returns `NAME` if a head is `NAME.PROJECT` for the project of this scope.
 fn without_project<'a>(head: &'a [u8], scope: &NameScope) -> Option<&'a [u8]> {
-    let found = splits(head)
+    splits(head)
         .into_iter()
-        .find(|(_, suffix)| is_project(suffix, scope));
-    found.map(|(name, _)| name)
+        .find(|(_, suffix)| is_project(suffix, scope))
+        .map(|(name, _)| name)
+}
+
+/// Returns whether a head is `NAME.PROJECT` for the project of an answer.
+fn is_full_name(head: &[u8], answer: &Answer) -> bool {
+    without_project(head, &answer.scope).is_some()
 }
 
 /// One lookup. Its steps return whether they have found answers.
@@ -159,17 +166,19 @@ impl<'a> Search<'a> {
         let Some(name) = buffer.get_mut(..head.len() + self.wanted.domain.len()) else {
             return &[];
         };
+
         let (front, back) = name.split_at_mut(head.len());
         front.copy_from_slice(head);
         back.copy_from_slice(self.wanted.domain);
+
         self.is_incomplete |= self.zone.gaps.expects(name);
         self.zone.answers(name)
     }
 
     fn take(&mut self, head: &[u8], is_wanted: impl Fn(&Answer) -> bool) -> bool {
-        for one in self.entries(head) {
-            if is_wanted(one) && self.admits(head, one) {
-                self.found.push(one.clone());
+        for answer in self.entries(head) {
+            if is_wanted(answer) && self.admits(head, answer) {
+                self.found.push(answer.clone());
             }
         }
         !self.found.is_empty()
@@ -188,7 +197,7 @@ impl<'a> Search<'a> {
             && (is_single_label(head) || self.admits_dotted(head, answer))
     }
 
-    /// Returns whether a host with a scope offers a name that the asker's project has a use for. While that project's own service
+    /// Returns whether a host with a scope offers a name that the client's project declares, links to, or has recently had. While that project's own service
     /// is down, its clients must not end up on a host that may not run it.
     fn is_usurper(&self, head: &[u8], answer: &Answer, view: &View<'_>) -> bool {
         if !self.zone.is_from_scoped_host(answer) {
@@ -230,21 +239,26 @@ impl<'a> Search<'a> {
         let Some(network) = answer.tags.network.as_deref() else {
             return true;
         };
-        let is_trusted = || self.zone.trusts(answer, &text_of(head));
         let Some(view) = self.view else {
-            return is_trusted();
+            return self.zone.trusts(answer, &text_of(head));
         };
+
         // The name may be `NAME.PROJECT` of another project.
-        if self.wanted.is_inside && answer.scope != *view.scope && !is_trusted() {
+        if self.wanted.is_inside
+            && answer.scope != *view.scope
+            && !self.zone.trusts(answer, &text_of(head))
+        {
             return false;
         }
+
         // Or it may be `NAME.NETWORK` for another network of the asker.
         let suffixes = splits(self.wanted.head);
         let mut others = view
             .places
             .iter()
             .filter(|place| place.kind != Kind::Named(network));
-        answer.scope == *view.scope && view.scope.project().is_some()
+        let is_own_project = answer.scope == *view.scope && view.scope.project().is_some();
+        is_own_project
             || !others.any(|place| {
                 suffixes
                     .iter()
@@ -259,7 +273,7 @@ impl<'a> Search<'a> {
             .get(1..)
             .and_then(|label| std::str::from_utf8(label).ok());
         self.zone.members.is_none()
-            || is_single_label(suffix) && label.is_some_and(|label| !is_public_suffix(label))
+            || (is_single_label(suffix) && label.is_some_and(|label| !is_public_suffix(label)))
     }
 
     /// Tries the whole name, then `NAME.NETWORK`, then `NAME.PROJECT.DOMAIN`.
@@ -268,6 +282,7 @@ impl<'a> Search<'a> {
         if self.on_first(self.wanted.head, &view.places, view.scope) {
             return true;
         }
+
         for (name, suffix) in splits(self.wanted.head) {
             for place in &view.places {
                 if spells(suffix, place.name) && self.on_first(name, &[*place], view.scope) {
@@ -276,14 +291,15 @@ impl<'a> Search<'a> {
                 if let Kind::Named(network) = place.kind
                     && self.wanted.is_inside
                     && self.may_qualify(suffix)
-                    && self.take(name, |one| {
-                        one.is_on(network) && is_project(suffix, &one.scope)
+                    && self.take(name, |answer| {
+                        answer.is_on(network) && is_project(suffix, &answer.scope)
                     })
                 {
                     return true;
                 }
             }
         }
+
         false
     }
 
@@ -296,7 +312,7 @@ impl<'a> Search<'a> {
             self.projects = projects;
 
             for place in places {
-                // The last link counts, as in Docker. Compose lists those to local replicas before that to the service.
+                // The last link wins, as in Docker. Compose lists the links to local replicas before the link to the service.
                 let link = place.links.iter().rfind(|link| spells(head, &link.alias));
                 if link.is_some_and(|link| self.through(link, place, scope)) {
                     return true;
@@ -323,12 +339,16 @@ impl<'a> Search<'a> {
         let Some((_, target)) = target.split_last() else {
             return false;
         };
+
         match place.kind {
             Kind::Named(network) if link.is_service => {
                 // Docker's server would follow the link to any container with that name.
-                self.is_foreign |= self.entries(target).iter().any(|one| one.is_on(network));
-                self.take(target, |one| {
-                    one.is_on(network) && one.tags.is_service && one.scope == *scope
+                self.is_foreign |= self
+                    .entries(target)
+                    .iter()
+                    .any(|answer| answer.is_on(network));
+                self.take(target, |answer| {
+                    answer.is_on(network) && answer.tags.is_service && answer.scope == *scope
                 })
             }
             _ => self.on(target, place, scope),
@@ -337,7 +357,7 @@ impl<'a> Search<'a> {
 
     fn on(&mut self, head: &[u8], place: &Place<'_>, scope: &NameScope) -> bool {
         match place.kind {
-            Kind::Named(network) => self.take(head, |one| one.is_on(network)),
+            Kind::Named(network) => self.take(head, |answer| answer.is_on(network)),
             Kind::Default
                 if self.projects == Projects::Own && !self.has_on_default(head, scope) =>
             {
@@ -361,7 +381,7 @@ impl<'a> Search<'a> {
         let mut entries = self.entries(head).iter();
 
         scope.project().is_some()
-            && entries.any(|one| one.scope == *scope && zone.is_on_default(one))
+            && entries.any(|answer| answer.scope == *scope && zone.is_on_default(answer))
     }
 
     /// Takes the answers of one scope on the default network, and those of Weave Net's hosts.
@@ -369,27 +389,29 @@ impl<'a> Search<'a> {
         if self.wanted.is_outside() && !self.wanted.beside_docker {
             return false;
         }
+
         let zone = self.zone;
         let is_inside = self.wanted.is_inside;
-        let is_full_name = |one: &Answer| without_project(head, &one.scope).is_some();
-        let is_candidate =
-            |one: &&Answer| zone.is_on_default(one) && (is_inside || !is_full_name(one));
-        let all = self.entries(head).iter().filter(is_candidate);
-        let named = all.clone().find(|one| is_full_name(one));
-        let chosen = named.or_else(|| all.clone().find(|one| one.scope == *own));
-        let chosen = chosen.map_or(&NameScope::Plain, |one| &one.scope);
-        for one in all {
-            if one.scope == *chosen || one.scope == NameScope::WeaveNet {
-                if !self.yields_to_outside(one) {
-                    self.found.push(one.clone());
+        let all = self.entries(head).iter().filter(|answer| {
+            zone.is_on_default(answer) && (is_inside || !is_full_name(head, answer))
+        });
+        let named = all.clone().find(|answer| is_full_name(head, answer));
+        let chosen = named.or_else(|| all.clone().find(|answer| answer.scope == *own));
+        let chosen = chosen.map_or(&NameScope::Plain, |answer| &answer.scope);
+
+        for answer in all {
+            if answer.scope == *chosen || answer.scope == NameScope::WeaveNet {
+                if !self.yields_to_outside(answer) {
+                    self.found.push(answer.clone());
                 }
-            } else if one.local && self.wanted.beside_docker {
+            } else if answer.local && self.wanted.beside_docker {
                 self.is_foreign = true;
             }
         }
+
         // Weave Net's hosts know the asker's own service only by its short name.
         if is_inside && let Some(short) = without_project(head, own) {
-            return self.take(short, |one| one.scope == NameScope::WeaveNet);
+            return self.take(short, |answer| answer.scope == NameScope::WeaveNet);
         }
         !self.found.is_empty()
     }
@@ -400,57 +422,74 @@ impl<'a> Search<'a> {
         if self.on_default(head, &NameScope::Plain) {
             return true;
         }
+
         // The host belongs to no project, so only a name with several meanings is foreign to it.
         self.is_foreign = false;
         if self.wanted.is_outside() {
             return false;
         }
+
         let zone = self.zone;
-        // A host with a scope must not answer for another project's short name, nor make it ambiguous.
-        let is_limited = |one: &Answer| zone.is_from_scoped_host(one);
         for (name, suffix) in splits(head) {
             if !self.may_qualify(suffix) {
                 continue;
             }
-            let is_on_network = |one: &Answer| zone.is_active(one) && names_network(suffix, one);
-            // Such a host chooses the names of its networks. If only such hosts have the name there, a project comes first.
-            let mut entries = self.entries(name).iter();
-            let prefers_network = entries.any(|one| is_on_network(one) && !is_limited(one));
-            if prefers_network && self.take(name, is_on_network)
-                || self.take(name, |one| {
-                    zone.is_active(one) && is_project(suffix, &one.scope)
+
+            // A host with a scope chooses the names of its networks. If only such hosts have the name there, a project comes first.
+            let prefers_network = self.entries(name).iter().any(|answer| {
+                zone.is_active(answer)
+                    && names_network(suffix, answer)
+                    && !zone.is_from_scoped_host(answer)
+            });
+            if (prefers_network && self.take_on_network(name, suffix))
+                || self.take(name, |answer| {
+                    zone.is_active(answer) && is_project(suffix, &answer.scope)
                 })
-                || self.take(name, is_on_network)
+                || self.take_on_network(name, suffix)
             {
                 keep_one_network(self.found);
                 return true;
             }
         }
-        if !is_single_label(head) || !self.take(head, |one| zone.is_active(one) && !is_limited(one))
+
+        // A host with a scope must not answer for another project's short name, nor make it ambiguous.
+        if !is_single_label(head)
+            || !self.take(head, |answer| {
+                zone.is_active(answer) && !zone.is_from_scoped_host(answer)
+            })
         {
             return false;
         }
+
         let mut pairs = self.found.iter().zip(self.found.iter().skip(1));
         self.is_foreign = pairs.any(|(a, b)| !is_same_service(a, b));
         keep_one_network(self.found);
         !self.is_foreign
     }
 
+    /// Takes the answers for `name` on the active network that `suffix` names.
+    fn take_on_network(&mut self, name: &[u8], suffix: &[u8]) -> bool {
+        let zone = self.zone;
+        self.take(name, |answer| {
+            zone.is_active(answer) && names_network(suffix, answer)
+        })
+    }
+
     /// Returns whether the answer may depend on who asks.
     fn needs_asker(&mut self) -> bool {
         let head = self.wanted.head;
-        if !self.wanted.is_outside() || self.wanted.beside_docker && !self.entries(head).is_empty()
+        if !self.wanted.is_outside()
+            || (self.wanted.beside_docker && !self.entries(head).is_empty())
         {
             return true;
         }
+
         let networks = &self.zone.networks;
-        let is_network = |suffix: &[u8]| {
-            let mut all = networks.in_force();
-            all.any(|one| spells(suffix, one.network.name.as_str()))
-        };
-        splits(head)
-            .into_iter()
-            .any(|(_, suffix)| is_network(suffix))
+        splits(head).into_iter().any(|(_, suffix)| {
+            networks
+                .in_force()
+                .any(|entry| spells(suffix, entry.network.name.as_str()))
+        })
     }
 
     fn run(&mut self, asker: Asker, view: &'a View<'a>) -> Outcome {
@@ -458,6 +497,7 @@ impl<'a> Search<'a> {
         if (zone.containers.is_unknown(asker) || zone.awaits_docker) && self.needs_asker() {
             return Outcome::Undecided;
         }
+
         if self.wanted.rival == OutsideRival::InRule {
             // Docker's server would answer with a container of this host.
             return if view.has_exit() {
@@ -466,18 +506,21 @@ impl<'a> Search<'a> {
                 Outcome::NoExit
             };
         }
+
         let is_found = if asker == Asker::Host {
             self.for_host()
         } else {
             self.for_container(view)
         };
+
         if self.is_incomplete {
             return Outcome::Undecided;
         }
         if is_found {
             return Outcome::Found;
         }
-        // Names of the Internet do not wait.
+
+        // Queries that may be for Internet names are never delayed.
         let may_wait = !self.wanted.is_outside() || !view.has_exit();
         if may_wait && (!matches!(zone.gaps, Gaps::Nothing) || view.expects_neighbour(zone)) {
             Outcome::Undecided
@@ -503,15 +546,18 @@ fn is_same_service(a: &Answer, b: &Answer) -> bool {
 
 /// Keeps one address of each replica, if possible on a network that is not internal.
 fn keep_one_network(answers: &mut Vec<Answer>) {
-    let rank = |one: &Answer| {
-        one.tags
-            .network
-            .clone()
-            .map(|network| (network.internal, network))
-    };
-    if let Some(best) = answers.iter().map(rank).min() {
-        answers.retain(|one| rank(one) == best);
+    if let Some(best) = answers.iter().map(network_rank).min() {
+        answers.retain(|answer| network_rank(answer) == best);
     }
+}
+
+/// Orders answers by their network: the default network first, and internal networks last.
+fn network_rank(answer: &Answer) -> Option<(bool, Arc<Network>)> {
+    answer
+        .tags
+        .network
+        .clone()
+        .map(|network| (network.internal, network))
 }
 
 impl Answer {
@@ -544,6 +590,7 @@ impl Zone {
         } else {
             Outcome::Missing
         };
+
         keep_ready(search.found);
         if search.is_incomplete {
             Outcome::Undecided
@@ -584,6 +631,7 @@ impl Zone {
             let name = places.find_map(|place| self.containers.name_on(place.name, address));
             return name.ok_or(view.missing());
         };
+
         if self.containers.is_unknown(asker) {
             return Err(Outcome::Undecided);
         }
@@ -591,9 +639,11 @@ impl Zone {
         if asker != Asker::Host && !view.is_on(network) {
             return Err(view.missing());
         }
+
         let Some(network) = network else {
             return Ok(entry.name.to_vec());
         };
+
         let mut name = entry.name.to_vec();
         name.truncate(name.len().saturating_sub(domain.len()));
         name.extend(wire(network.name.as_str()).ok_or(view.missing())?);
@@ -601,6 +651,7 @@ impl Zone {
             name.pop();
             name.extend(domain);
         }
+
         if name.len() > MAX_NAME {
             return Err(view.missing());
         }
@@ -613,6 +664,7 @@ impl Zone {
     pub fn unsafe_with_docker(&self, asker: Asker, domain: &[u8]) -> Vec<Vec<u8>> {
         let view = View::of(self, asker);
         let places = Place::all_of_docker(self, asker);
+
         let mut heads = BTreeSet::new();
         for (name, _) in self.all() {
             heads.extend(name.strip_suffix(domain).map(<[u8]>::to_vec));
@@ -620,17 +672,19 @@ impl Zone {
         for link in places.iter().flat_map(|place| place.links) {
             heads.insert(head_of(&link.alias));
         }
+
         let mut names = Vec::new();
         for head in &heads {
             let mut possible = self.answers_of_docker(head, domain, &places);
             // Other projects count wherever the default network comes in Docker's order, which varies with its release.
             if let Some(default) = view.places.iter().find(|place| place.kind == Kind::Default) {
                 let local = self.local_answers(head, domain, default).into_iter();
-                possible.extend(local.filter(|one| one.scope != *view.scope));
+                possible.extend(local.filter(|answer| answer.scope != *view.scope));
             }
             if possible.is_empty() {
                 continue;
             }
+
             let wanted = Wanted {
                 head,
                 domain,
@@ -640,15 +694,16 @@ impl Zone {
             };
             let mut allowed = Vec::new();
             self.search(wanted, &mut allowed).for_container(&view);
-            let is_allowed = |one: &Answer| {
+            let is_safe = possible.iter().all(|answer| {
                 allowed
                     .iter()
-                    .any(|other| self.is_same_container(one, other))
-            };
-            if !possible.iter().all(is_allowed) {
+                    .any(|other| self.is_same_container(answer, other))
+            });
+            if !is_safe {
                 names.push([head.as_slice(), &[0]].concat());
             }
         }
+
         names
     }
 
@@ -658,19 +713,15 @@ impl Zone {
         let container = self.containers.find(asker)?;
         let head = wanted.head;
         let suffixes = splits(head);
-        let may_have_name = |one: &Membership| {
-            // Other drivers may have names on other hosts, as Swarm's does.
-            !one.is_weave
-                || one.links.iter().any(|link| spells(head, &link.alias))
-                || suffixes
-                    .iter()
-                    .any(|(_, suffix)| spells(suffix, &one.network))
-        };
         let may_answer = !wanted.is_outside()
             || self.awaits_docker
             || self.containers.has_name(head)
-            || container.networks.iter().any(may_have_name)
+            || container
+                .networks
+                .iter()
+                .any(|membership| may_have_name(membership, head, &suffixes))
             || View::of(self, asker).expects_neighbour(self);
+
         // A container can forge its forwarders, but not its nameservers.
         if may_answer || container.forwarders.is_empty() || !container.nameservers.is_empty() {
             return None;
@@ -690,6 +741,7 @@ impl Zone {
                 None => direct.push(self.local_answers(head, domain, place)),
             }
         }
+
         let mut all = linked.into_iter().chain(direct);
         all.find(|answers| !answers.is_empty()).unwrap_or_default()
     }
@@ -697,15 +749,16 @@ impl Zone {
     /// Returns the containers of this host that Docker knows by a name on one network.
     fn local_answers(&self, head: &[u8], domain: &[u8], place: &Place<'_>) -> Vec<Answer> {
         let name = [head, domain].concat();
-        let local = self.answers(&name).iter().filter(|one| one.local);
+        let local = self.answers(&name).iter().filter(|answer| answer.local);
         match place.kind {
-            Kind::Named(network) => local.filter(|one| one.is_on(network)).cloned().collect(),
-            Kind::Default => {
-                let is_known = |one: &&Answer| {
-                    self.is_on_default(one) && without_project(head, &one.scope).is_none()
-                };
-                local.filter(is_known).cloned().collect()
-            }
+            Kind::Named(network) => local
+                .filter(|answer| answer.is_on(network))
+                .cloned()
+                .collect(),
+            Kind::Default => local
+                .filter(|answer| self.is_on_default(answer) && !is_full_name(head, answer))
+                .cloned()
+                .collect(),
             Kind::Docker => {
                 let addresses = self.containers.addresses_on(place.name, head, None);
                 addresses.into_iter().map(Answer::of_docker).collect()
@@ -715,15 +768,20 @@ impl Zone {
 
     /// Returns whether two answers are equal, or lead to one container of this host.
     fn is_same_container(&self, a: &Answer, b: &Answer) -> bool {
-        let id = |answer: &Answer| {
-            let address = answer
-                .addr
-                .map(IpAddr::V4)
-                .or(answer.ipv6.map(IpAddr::V6))?;
-            let container = self.containers.find(Asker::Address(address))?;
-            Some(container.id.as_str()).filter(|id| !id.is_empty())
-        };
-        a == b || id(a).is_some() && id(a) == id(b)
+        a == b
+            || self
+                .container_id(a)
+                .is_some_and(|id| self.container_id(b) == Some(id))
+    }
+
+    /// Returns the ID of the container of this host to which an answer leads, if it is known.
+    fn container_id(&self, answer: &Answer) -> Option<&str> {
+        let address = answer
+            .addr
+            .map(IpAddr::V4)
+            .or(answer.ipv6.map(IpAddr::V6))?;
+        let container = self.containers.find(Asker::Address(address))?;
+        Some(container.id.as_str()).filter(|id| !id.is_empty())
     }
 
     /// Returns whether an answer comes from another host that is limited to some projects.
@@ -755,14 +813,27 @@ impl Zone {
     }
 }
 
+/// Returns whether Docker's server may know `head` on a network. `suffixes` are the splits of `head`.
+fn may_have_name(membership: &Membership, head: &[u8], suffixes: &[(&[u8], &[u8])]) -> bool {
+    // Other drivers may have names on other hosts, as Swarm's does.
+    !membership.is_weave
+        || membership
+            .links
+            .iter()
+            .any(|link| spells(head, &link.alias))
+        || suffixes
+            .iter()
+            .any(|(_, suffix)| spells(suffix, &membership.network))
+}
+
 /// Leaves out the replicas that are not ready, unless there are no others: those of a database must find each other to
 /// become healthy.
 fn keep_ready(answers: &mut Vec<Answer>) {
     if answers
         .iter()
-        .any(|one| one.reachable && !one.tags.is_unready)
+        .any(|answer| answer.reachable && !answer.tags.is_unready)
     {
-        answers.retain(|one| !one.tags.is_unready);
+        answers.retain(|answer| !answer.tags.is_unready);
     }
 }
 

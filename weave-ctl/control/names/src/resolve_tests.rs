@@ -43,6 +43,7 @@ fn zone() -> Zone {
         users: Vec::new(),
         local: BTreeSet::new(),
     };
+
     let mut zone = Zone::default();
     for (name, end, project, tagged) in [
         ("db", "1.1", "shop", BACK),
@@ -59,11 +60,13 @@ fn zone() -> Zone {
     ] {
         add(&mut zone, name, end, project, tagged);
     }
+
     zone.networks = Arc::new(Networks::new(
         None,
         None,
         [BACK, FRONT, WIKI].map(entry).into(),
     ));
+
     for (key, id, end) in [
         ("inner", "i", "1.9"),
         ("both", "b", "1.8"),
@@ -82,10 +85,11 @@ fn zone() -> Zone {
         };
         zone.containers.set(key, Some(interface));
     }
+
     zone
 }
 
-/// A `!` before the name says that an egress rule of the asker has it.
+/// Resolves a name for a client, and returns the addresses or the outcome as text. A `!` before the name means that one of the client's egress rules contains it.
 fn ask(zone: &Zone, asker: &str, name: &str) -> String {
     let rival = if name.starts_with('!') {
         OutsideRival::InRule
@@ -97,6 +101,7 @@ fn ask(zone: &Zone, asker: &str, name: &str) -> String {
         "?" => Asker::Unknown,
         key => Asker::container(key),
     };
+
     let name = wire(name.trim_start_matches('!')).unwrap();
     let inside = name.strip_suffix(DOMAIN);
     let wanted = Wanted {
@@ -106,12 +111,17 @@ fn ask(zone: &Zone, asker: &str, name: &str) -> String {
         beside_docker: true,
         rival,
     };
+
     let mut found = Vec::new();
     let outcome = zone.resolve(wanted, asker, &mut found);
     if found.is_empty() {
         return format!("{outcome:?}");
     }
-    let addresses = Vec::from_iter(found.iter().map(|one| one.addr.unwrap().to_string()));
+
+    let addresses: Vec<_> = found
+        .iter()
+        .map(|answer| answer.addr.unwrap().to_string())
+        .collect();
     addresses.join(" ").replace("10.40.", "")
 }
 
@@ -145,6 +155,7 @@ fn names_are_answered_on_shared_networks_only() {
     ] {
         assert_eq!(ask(&zone, asker, name), expected, "{asker} asks for {name}");
     }
+
     let reverse = |asker: &str| zone.name_of(ip("1.1"), Asker::container(asker), DOMAIN);
     assert_eq!(reverse("inner").unwrap(), b"\x02db\x04back\0");
     assert_eq!(reverse("default"), Err(Outcome::Missing));
@@ -198,6 +209,7 @@ fn links_and_bridges_follow_the_order_of_docker() {
         is_weave: true,
         ..Membership::default()
     };
+
     for (network, priority, expected) in [("A", 0, "99.1"), ("z", 0, "2.2"), ("z", 1, "99.1")] {
         let bridge = Membership {
             network: network.to_owned(),
@@ -213,6 +225,7 @@ fn links_and_bridges_follow_the_order_of_docker() {
             networks: vec![back.clone(), bridge],
             ..Container::default()
         };
+
         zone.containers.set("docker", Some(described));
         assert_eq!(ask(&zone, "docker", "api"), expected);
         assert_eq!(ask(&zone, "docker", "web"), "1.1");
@@ -241,8 +254,10 @@ fn a_link_to_a_service_leads_to_no_other_container_with_its_name() {
         ..Container::default()
     };
     zone.containers.set("docker", Some(described));
+
     add(&mut zone, "db", "1.30", "wiki", &format!("{BACK}#service"));
     assert_eq!(ask(&zone, "docker", "database"), "Foreign");
+
     add(&mut zone, "db", "1.31", "shop", &format!("{BACK}#service"));
     assert_eq!(ask(&zone, "docker", "database"), "1.31");
 }
@@ -288,6 +303,7 @@ fn unready_replicas_are_answered_only_without_ready_ones() {
     }
     add(&mut zone, "etcd", "3.20", "wiki", WIKI);
     assert_eq!(ask(&zone, "inner", "etcd"), "1.20 1.21");
+
     add(&mut zone, "etcd", "1.22", "shop", BACK);
     assert_eq!(ask(&zone, "inner", "etcd"), "1.22");
 }
@@ -300,6 +316,7 @@ fn a_missing_name_waits_for_a_starting_neighbour() {
     assert_eq!(ask(&zone, "both", "db"), "1.1");
     assert_eq!(ask(&zone, "both", "example.org"), "Missing");
     assert_eq!(ask(&zone, "default", "new"), "Missing");
+
     zone.containers.mark_described("port");
     assert_eq!(ask(&zone, "both", "new"), "Missing");
 }
@@ -324,6 +341,7 @@ fn names_that_docker_would_answer_from_another_network_are_guarded() {
         ..Container::default()
     };
     zone.containers.set("asker", Some(described));
+
     let guarded = |zone: &Zone| zone.unsafe_with_docker(Asker::container("asker"), DOMAIN);
 
     // Docker's server would mix the `web` of two projects.
@@ -332,11 +350,12 @@ fn names_that_docker_would_answer_from_another_network_are_guarded() {
     for (name, remote) in [("api", "2.2"), ("web", "2.3"), ("www.example.com", "2.5")] {
         let name = format!("{name}.weave.local.");
         let mut all = zone.answers(&wire(&name).unwrap()).to_vec();
-        for one in &mut all {
-            one.local = one.addr.map(IpAddr::V4) != Some(ip(remote));
+        for answer in &mut all {
+            answer.local = answer.addr.map(IpAddr::V4) != Some(ip(remote));
         }
         zone.set(&name, all);
     }
+
     let expected = ["api", "web", "www.example.com"].map(|name| wire(name).unwrap().into_vec());
     assert_eq!(guarded(&zone), expected);
 }
@@ -361,6 +380,7 @@ fn dockers_server_is_skipped_only_if_it_would_pass_the_name_on() {
             ..Container::default()
         };
         change(&mut container);
+
         let mut zone = zone();
         zone.containers.set("asker", Some(container));
         let wanted = Wanted {
@@ -373,6 +393,7 @@ fn dockers_server_is_skipped_only_if_it_would_pass_the_name_on() {
         zone.forwarders_of_docker(wanted, Asker::container("asker"))
             .is_some()
     };
+
     assert!(is_skipped("example.org", |_| {}));
     for name in [
         "0123456789ab",
@@ -382,11 +403,14 @@ fn dockers_server_is_skipped_only_if_it_would_pass_the_name_on() {
     ] {
         assert!(!is_skipped(name, |_| {}), "{name}");
     }
-    assert!(!is_skipped("tasks.web", |one| one
+
+    assert!(!is_skipped("tasks.web", |container| container
         .networks
         .push(Membership::default())));
-    assert!(!is_skipped("example.org", |one| one
+    assert!(!is_skipped("example.org", |container| container
         .nameservers
         .push(ip("0.54"))));
-    assert!(!is_skipped("example.org", |one| one.forwarders.clear()));
+    assert!(!is_skipped("example.org", |container| container
+        .forwarders
+        .clear()));
 }

@@ -40,13 +40,16 @@ impl SearchList {
     pub fn parse(text: &str) -> Self {
         let mut domains = Vec::new();
         let mut ndots = 1;
+
         for line in text.to_ascii_lowercase().lines() {
             let mut words = line.split_whitespace();
             match words.next() {
                 Some("search" | "domain") => {
-                    let valid = words.filter(|word| word.parse::<Hostname>().is_ok());
-                    let plain = valid.map(|word| word.trim_end_matches('.').to_owned());
-                    domains = plain.take(MAX_DOMAINS).collect();
+                    domains = words
+                        .filter(|word| word.parse::<Hostname>().is_ok())
+                        .map(|word| word.trim_end_matches('.').to_owned())
+                        .take(MAX_DOMAINS)
+                        .collect();
                 }
                 Some("options") => {
                     let mut values =
@@ -56,6 +59,7 @@ impl SearchList {
                 _ => {}
             }
         }
+
         Self {
             domains,
             ndots: Some(ndots),
@@ -69,12 +73,18 @@ impl SearchList {
         if let Some(absolute) = name.strip_suffix('.') {
             return vec![absolute.to_owned()];
         }
-        let mut all = Vec::from_iter(self.domains.iter().map(|domain| format!("{name}.{domain}")));
+
+        let mut all: Vec<_> = self
+            .domains
+            .iter()
+            .map(|domain| format!("{name}.{domain}"))
+            .collect();
         if name.matches('.').count() >= self.ndots.unwrap_or(1) {
             all.insert(0, name);
         } else {
             all.push(name);
         }
+
         all.retain(|candidate| candidate.parse::<Hostname>().is_ok());
         all
     }

@@ -104,6 +104,16 @@ struct Peer {
 /// Expected names: peer, container, address and name.
 type Model = BTreeSet<(usize, &'static str, IpAddr, &'static str)>;
 
+/// Returns the origin, container, address and name of an entry.
+fn describe(id: &Id) -> (PeerName, String, IpAddr, String) {
+    (
+        id.origin(),
+        id.marked_container().to_owned(),
+        id.ip(),
+        id.hostname().to_owned(),
+    )
+}
+
 struct World {
     rng: SmallRng,
     now: Now,
@@ -119,6 +129,7 @@ impl World {
         let count = rng.random_range(2..6);
         let all: BTreeSet<PeerName> = (0..count).map(peer).collect();
         let weave_net_flags: Vec<bool> = (0..count).map(|_| rng.random_bool(0.2)).collect();
+
         // Weave Net's messages carry no age for a tombstone. The age follows from the clocks, which must therefore
         // roughly agree.
         let max_skew = if weave_net_flags.contains(&true) {
@@ -139,6 +150,7 @@ impl World {
                 since: Now::ZERO,
             });
         let peers = peers.collect();
+
         Self {
             rng,
             now: Now::ZERO,
@@ -164,6 +176,7 @@ impl World {
         if at.removed {
             return;
         }
+
         let unix = UNIX + at.skew + i64::try_from(self.now.as_secs()).unwrap();
         let mut out = FakeContext {
             now: self.now - at.since,
@@ -173,6 +186,7 @@ impl World {
             ..FakeContext::default()
         };
         run_step(&mut at.names, &mut out);
+
         let sent = out
             .broadcasts
             .into_iter()
@@ -183,6 +197,7 @@ impl World {
         if sent.is_empty() {
             return;
         }
+
         let at = &mut self.peers[n];
         let group = at.group;
         let is_weave_net = at.is_weave_net;
@@ -192,6 +207,7 @@ impl World {
                 if to == n || self.peers[to].group != group {
                     continue;
                 }
+
                 // Announcement, request and reply in one step.
                 let mut wanted: Versions =
                     keys.iter().map(|key| (*key, Default::default())).collect();
@@ -203,6 +219,7 @@ impl World {
                         self.peers[n].names.records(&mut wanted, usize::MAX),
                     )
                 };
+
                 if !payload.is_empty() {
                     self.send(Message {
                         from: n,
@@ -230,6 +247,7 @@ impl World {
         if self.messages.is_empty() {
             return false;
         }
+
         let at = self.rng.random_range(0..self.messages.len());
         let Message {
             from,
@@ -237,6 +255,7 @@ impl World {
             kind,
             payload,
         } = self.messages.swap_remove(at);
+
         if self.peers[from].group == self.peers[to].group {
             self.run_step(to, Some(from), |names, out| match kind {
                 Kind::Gossip => drop(names.on_gossip(out, &payload).unwrap()),
@@ -256,6 +275,7 @@ impl World {
         {
             return;
         }
+
         for (from, to) in [(a, b), (b, a)] {
             let (kind, payload) = if self.peers[a].is_weave_net || self.peers[b].is_weave_net {
                 let unix =
@@ -272,6 +292,7 @@ impl World {
                 });
                 (Kind::Records, names.records(&mut lacks, usize::MAX))
             };
+
             if !payload.is_empty() {
                 self.send(Message {
                     from,
@@ -291,6 +312,7 @@ impl World {
         if self.peers[n].removed {
             return;
         }
+
         let full = format!("{name}.weave.local");
         self.run_step(n, None, |names, out| {
             names.register(out, container, addr, &full).unwrap()
@@ -302,11 +324,13 @@ impl World {
         let container = CONTAINERS[self.rng.random_range(0..CONTAINERS.len())];
         let name = NAMES[self.rng.random_range(0..NAMES.len())];
         let by_name = self.rng.random_bool(0.5);
+
         let filter = Filter {
             container: Some(crate::entry::NameScope::split(container).0.to_owned()),
             name: by_name.then(|| format!("{name}.weave.local")),
             addr: None,
         };
+
         self.run_step(n, None, |names, out| {
             names.remove(out, &filter);
         });
@@ -387,12 +411,14 @@ impl World {
         for n in 0..self.peers.len() {
             self.update_membership(n);
         }
+
         for _ in 0..rounds {
             let mut budget = 100_000;
             while self.deliver() {
                 budget -= 1;
                 assert!(budget > 0, "the peers never stop sending");
             }
+
             self.now += Duration::from_secs(30);
             self.tick();
             for n in 0..self.peers.len() {
@@ -401,6 +427,7 @@ impl World {
                 }
             }
         }
+
         while self.deliver() {}
     }
 
@@ -417,22 +444,16 @@ impl World {
                 )
             })
             .collect();
-        let text = |id: &Id| {
-            (
-                id.origin(),
-                id.marked_container().to_owned(),
-                id.ip(),
-                id.hostname().to_owned(),
-            )
-        };
+
         for (n, at) in self.peers.iter().enumerate().filter(|(_, at)| !at.removed) {
             let live = at.names.entries().filter(|(_, state)| state.is_live());
-            let live: BTreeSet<_> = live.map(|(id, _)| text(id)).collect();
+            let live: BTreeSet<_> = live.map(|(id, _)| describe(id)).collect();
             assert_eq!(live, expected, "at {n}");
+
             let found: BTreeSet<_> = NAMES
                 .iter()
                 .map(|name| format!("{}.weave.local.", name.to_lowercase()))
-                .flat_map(|name| at.names.answers(&name).map(text).collect::<Vec<_>>())
+                .flat_map(|name| at.names.answers(&name).map(describe).collect::<Vec<_>>())
                 .collect();
             assert_eq!(found, expected, "answers of {n}");
         }
@@ -447,8 +468,10 @@ proptest! {
         for _ in 0..steps {
             world.step();
         }
+
         world.converge(6);
         world.check();
+
         // No deleted name is left, and none returns after its tombstone has expired.
         for _ in 0..8 {
             world.now += TOMBSTONE_LIFE / 4;
@@ -456,6 +479,7 @@ proptest! {
             world.converge(1);
             world.check();
         }
+
         for at in world.peers.iter().filter(|at| !at.removed) {
             prop_assert_eq!(at.names.size(), world.model.len());
             prop_assert_eq!(at.names.skipped(), 0);

@@ -64,6 +64,7 @@ impl Reconcile for Names {
         let mut count = 0;
         let mut records = Writer::default();
         let mut signatures = Vec::new();
+
         while records.0.len() + signatures.len() < limit
             && let Some((key, _)) = wanted.pop_first()
         {
@@ -73,6 +74,7 @@ impl Reconcile for Names {
             let Some(state) = self.state(&id) else {
                 continue;
             };
+
             count += 1;
             records.0.extend(signed_bytes(&id, state));
             records.uint(self.age(&id).as_secs());
@@ -82,9 +84,11 @@ impl Reconcile for Names {
                     .flat_map(|signature| signature.0),
             );
         }
+
         if count == 0 {
             return Vec::new();
         }
+
         let mut out = Writer::default();
         out.uint(count);
         out.0.extend(records.0);
@@ -107,10 +111,12 @@ impl Reconcile for Names {
             }
         };
         self.skip(skipped);
+
         let mut result = MergeResult::default();
         for received in received {
             self.merge_entry(out, received, &mut result);
         }
+
         self.announce(out, result.corrected);
         Some(result.merged.iter().map(|id| id.key()).collect())
     }
@@ -139,6 +145,7 @@ fn decode(payload: &[u8]) -> Result<(Vec<Received>, u64), WireError> {
     let mut input = Reader(payload);
     let count = input.count(MIN_ENTRY)?;
     let mut received = Vec::with_capacity(count);
+
     for _ in 0..count {
         let origin = PeerName::from_bytes(input.take(6)?);
         let addr = u32::from_be_bytes(input.array()?);
@@ -147,6 +154,7 @@ fn decode(payload: &[u8]) -> Result<(Vec<Received>, u64), WireError> {
         let version = input.uint()?;
         let tombstone = input.uint()?;
         let age = input.uint()?;
+
         let id = origin.and_then(|origin| Id::from_wire(&container, origin, addr, &hostname));
         let state = i64::try_from(tombstone)
             .ok()
@@ -158,6 +166,7 @@ fn decode(payload: &[u8]) -> Result<(Vec<Received>, u64), WireError> {
             signature: None,
         }));
     }
+
     if !input.0.is_empty() {
         for entry in &mut received {
             let signature = Signature(input.array()?);
@@ -167,7 +176,8 @@ fn decode(payload: &[u8]) -> Result<(Vec<Received>, u64), WireError> {
         }
     }
     input.end()?;
-    let valid = Vec::from_iter(received.into_iter().flatten());
+
+    let valid: Vec<_> = received.into_iter().flatten().collect();
     let skipped = (count - valid.len()) as u64;
     Ok((valid, skipped))
 }

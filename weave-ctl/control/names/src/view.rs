@@ -1,4 +1,4 @@
-//! Networks of an asker, in the order in which names are looked up on them (control.md 2.9).
+//! Networks of a DNS client, in the order in which names are looked up on them (control.md 2.9).
 
 use std::cmp::Reverse;
 use std::net::IpAddr;
@@ -33,9 +33,13 @@ pub(crate) struct Place<'a> {
 impl<'a> Place<'a> {
     /// Returns the networks that Docker's server searches for an asker, in its order.
     pub(crate) fn all_of_docker(zone: &'a Zone, asker: Asker) -> Vec<Self> {
-        let container = zone.containers.find(asker);
-        let memberships = container.into_iter().flat_map(|one| &one.networks);
-        let mut places = Vec::from_iter(memberships.map(|one| Self::of(zone, one)));
+        let mut places: Vec<_> = zone
+            .containers
+            .find(asker)
+            .into_iter()
+            .flat_map(|container| &container.networks)
+            .map(|membership| Self::of(zone, membership))
+            .collect();
         places.sort_by_key(Self::rank);
         places
     }
@@ -62,6 +66,7 @@ impl<'a> Place<'a> {
         } else if let Some(address) = membership.addresses.first() {
             place = Self::on(network_at(zone, *address));
         }
+
         place.name = &membership.network;
         place.links = &membership.links;
         place.priority = membership.priority;
@@ -92,6 +97,7 @@ impl<'a> View<'a> {
             places: Vec::new(),
             has_other_exit: false,
         };
+
         if let Some(container) = zone.containers.find(asker) {
             view.scope = &container.scope;
             let parts = zone.containers.parts(container);
@@ -103,7 +109,7 @@ impl<'a> View<'a> {
 
             let memberships = parts.iter().copied().flat_map(|part| &part.networks);
             view.places
-                .extend(memberships.map(|one| Place::of(zone, one)));
+                .extend(memberships.map(|membership| Place::of(zone, membership)));
             for address in parts.iter().flat_map(|part| &part.attached) {
                 view.join(network_at(zone, *address));
                 view.has_other_exit |= zone.other_exits.contains(address);
@@ -114,12 +120,14 @@ impl<'a> View<'a> {
             view.scope = entry.map_or(&NameScope::Plain, |entry| &entry.scope);
             view.join(network_at(zone, address).or(told));
         }
+
         if view.places.iter().all(|place| place.kind == Kind::Docker) {
             view.join(None);
         }
+
         // Docker's order, except that the default network, which all projects share, comes last.
         view.places
-            .sort_by_key(|one| (one.kind == Kind::Default, one.rank()));
+            .sort_by_key(|place| (place.kind == Kind::Default, place.rank()));
         view
     }
 

@@ -1,5 +1,8 @@
 //! Local DNS zone: the live names and addresses from which the server answers.
 //!
+//! `Zone` holds the answers for each name and the containers of this host. `SharedZone` is the lock through which the table of
+//! names writes it and the DNS server reads it.
+//!
 //! Names are stored in wire format (length and bytes of each label), so that a lookup needs no conversion to text.
 
 use std::collections::HashMap;
@@ -49,6 +52,7 @@ impl Answer {
             scope: NameScope::Plain,
             tags: Tags::default(),
         };
+
         match address {
             IpAddr::V4(address) => answer.addr = Some(address),
             IpAddr::V6(address) => answer.ipv6 = Some(address),
@@ -62,6 +66,11 @@ impl Answer {
             self.addr,
             if self.addr.is_none() { self.ipv6 } else { None },
         )
+    }
+
+    /// Returns what two answers have in common if they are duplicates.
+    fn identity(&self) -> impl Ord + use<> {
+        (self.scope.clone(), self.tags.network.clone(), self.key())
     }
 }
 
@@ -110,10 +119,10 @@ impl Zone {
         let Some(mut name) = wire(name) else {
             return;
         };
+
         name.make_ascii_lowercase();
-        let identity = |a: &Answer| (a.scope.clone(), a.tags.network.clone(), a.key());
-        answers.sort_by_key(|a| (identity(a), !a.reachable, !a.local));
-        answers.dedup_by_key(|a| identity(a));
+        answers.sort_by_key(|a| (a.identity(), !a.reachable, !a.local));
+        answers.dedup_by_key(|a| a.identity());
 
         for old in self.names.get(&name).into_iter().flatten() {
             if answers.iter().all(|new| new.scope != old.scope) {
@@ -186,6 +195,7 @@ impl SharedZone {
         let inside = strip_domain(name, domain);
         let head = wire(&inside.unwrap_or(name).to_ascii_lowercase())?;
         let domain = wire(&domain.to_ascii_lowercase())?;
+
         let wanted = Wanted {
             head: head.split_last()?.1,
             domain: &domain,
@@ -216,15 +226,7 @@ pub fn wire(text: &str) -> Option<Box<[u8]>> {
     let mut out = vec![0];
     let mut length_at = 0;
     let mut bytes = text.bytes();
-    let end_label = |out: &mut Vec<u8>, length_at: usize| {
-        let length = out.len() - length_at - 1;
-        let length = u8::try_from(length)
-            .ok()
-            .filter(|n| (1..=MAX_LABEL).contains(&usize::from(*n)))?;
-        *out.get_mut(length_at)? = length;
-        out.push(0);
-        Some(out.len() - 1)
-    };
+
     while let Some(byte) = bytes.next() {
         match byte {
             b'.' => length_at = end_label(&mut out, length_at)?,
@@ -232,10 +234,21 @@ pub fn wire(text: &str) -> Option<Box<[u8]>> {
             byte => out.push(byte),
         }
     }
+
     if length_at + 1 < out.len() {
         end_label(&mut out, length_at)?;
     }
     (out.len() <= MAX_NAME).then(|| out.into())
+}
+
+/// Writes the length of the current label at `length_at`, and returns the position of the next label's length.
+fn end_label(out: &mut Vec<u8>, length_at: usize) -> Option<usize> {
+    let length = u8::try_from(out.len() - length_at - 1)
+        .ok()
+        .filter(|n| (1..=MAX_LABEL).contains(&usize::from(*n)))?;
+    *out.get_mut(length_at)? = length;
+    out.push(0);
+    Some(out.len() - 1)
 }
 
 /// Returns the byte that an escape sequence stands for: three decimal digits, or the byte itself.
@@ -244,6 +257,7 @@ fn parse_escape(bytes: &mut std::str::Bytes<'_>) -> Option<u8> {
     if !first.is_ascii_digit() {
         return Some(first);
     }
+
     let mut value = u16::from(first - b'0');
     for _ in 0..2 {
         let digit = bytes.next().filter(u8::is_ascii_digit)?;

@@ -23,6 +23,16 @@ pub(super) fn is_internal(id: &Id) -> bool {
     [RANGE_NAME, IPV4_ONLY_NAME].contains(&id.hostname())
 }
 
+/// Decodes the range that `Names::register_range` has stored in an entry.
+fn parse_range(id: &Id) -> Option<Ipv6Range> {
+    let range: Cidr = id.container().parse().ok()?;
+    let IpAddr::V6(prefix) = id.ip() else {
+        return None;
+    };
+    let prefix = Ipv6Network::new(prefix, 96 + range.prefix_len).ok()?;
+    Ipv6Range::new(range, &prefix.to_string()).ok()
+}
+
 impl Names {
     /// Tells all peers which IPv6 addresses the containers of this host have besides their IPv4 addresses.
     ///
@@ -44,14 +54,17 @@ impl Names {
         out: &mut dyn ChannelContext,
         lacks_ipv6: impl Fn(Ipv4Addr) -> bool,
     ) {
-        let own = self.own().filter(|id| !is_internal(id));
-        let lacking: BTreeSet<IpAddr> = own
+        let lacking: BTreeSet<IpAddr> = self
+            .own()
+            .filter(|id| !is_internal(id))
             .map(|id| id.ip())
             .filter(|ip| matches!(ip, IpAddr::V4(ip) if lacks_ipv6(*ip)))
             .collect();
+
         self.delete_any_where(out, |id| {
             id.hostname() == IPV4_ONLY_NAME && !lacking.contains(&id.ip())
         });
+
         for addr in lacking {
             // If the table is full, the next call tries again.
             let _ = self.insert(out, "", addr, IPV4_ONLY_NAME);
@@ -70,17 +83,8 @@ impl Names {
     /// Returns the IPv6 addresses of the containers of each peer. Peers that run Weave Net are not among them.
     #[must_use]
     pub fn ipv6_ranges(&self) -> BTreeMap<PeerName, Ipv6Range> {
-        let range = |id: &Id| {
-            let range: Cidr = id.container().parse().ok()?;
-            let IpAddr::V6(prefix) = id.ip() else {
-                return None;
-            };
-            let prefix = Ipv6Network::new(prefix, 96 + range.prefix_len).ok()?;
-            Some((
-                id.origin(),
-                Ipv6Range::new(range, &prefix.to_string()).ok()?,
-            ))
-        };
-        self.answers(RANGE_NAME).filter_map(range).collect()
+        self.answers(RANGE_NAME)
+            .filter_map(|id| Some((id.origin(), parse_range(id)?)))
+            .collect()
     }
 }

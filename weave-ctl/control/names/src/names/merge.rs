@@ -50,6 +50,7 @@ impl Names {
         if !self.is_acceptable(&received) {
             return self.skip(1);
         }
+
         let Received {
             id,
             mut state,
@@ -59,24 +60,18 @@ impl Names {
         let now = out.now();
         self.latest = now;
         let stored = self.stored(&id);
+
         let mut corrects = false;
         if id.origin() == self.local_peer {
             // Only this host changes its entries: another version stems from an earlier run of this daemon.
             if let Some((id, stored)) = stored {
-                let differs = state.tombstone != stored.state.tombstone;
-                if let Some(version) =
-                    correction(stored.state.version, state.version, differs, MAX_VERSION)
-                {
-                    let state = State {
-                        version,
-                        ..stored.state
-                    };
-                    self.set(&id, state, stored.expires);
+                if self.correct_own_entry(&id, stored, state) {
                     result.corrected.insert(Arc::clone(&id));
                 }
                 result.present.insert(id);
                 return;
             }
+
             if state.is_live() {
                 state = State {
                     version: state.next_version(),
@@ -87,7 +82,7 @@ impl Names {
                 corrects = true;
             }
         } else if !out.is_known(id.origin()) {
-            // An entry that is not later than the stored one was not verified.
+            // The signature is verified only for entries that are later than the stored one, so no others may be kept.
             if stored.is_none_or(|(_, stored)| state.is_later_than(stored.state)) {
                 self.add_pending(
                     now,
@@ -101,6 +96,7 @@ impl Names {
             }
             return;
         }
+
         let expires = now + TOMBSTONE_LIFE.saturating_sub(age);
         let id = match stored {
             Some((id, stored)) if state.is_later_than(stored.state) => {
@@ -131,7 +127,25 @@ impl Names {
                 id
             }
         };
+
         result.present.insert(id);
+    }
+
+    /// Raises the version of one of this host's entries if the `received` state would otherwise prevail. Returns whether it did.
+    fn correct_own_entry(&mut self, id: &Arc<Id>, stored: Stored, received: State) -> bool {
+        let differs = received.tombstone != stored.state.tombstone;
+        let Some(version) =
+            correction(stored.state.version, received.version, differs, MAX_VERSION)
+        else {
+            return false;
+        };
+
+        let state = State {
+            version,
+            ..stored.state
+        };
+        self.set(id, state, stored.expires);
+        true
     }
 
     /// Keeps an entry of a peer that is not in the topology: the peer has left, or has joined only now.
@@ -144,14 +158,15 @@ impl Names {
         } = received;
         let expires = now + TOMBSTONE_LIFE.saturating_sub(age);
         let stored = Stored { state, expires };
-        let room = self.pending.len() < MAX_PENDING;
+
+        let has_room = self.pending.len() < MAX_PENDING;
         match self.pending.get_mut(&id) {
             Some(known) if state.is_later_than(known.stored.state) => {
                 known.stored = stored;
                 known.signature = signature;
             }
             Some(_) => {}
-            None if room => {
+            None if has_room => {
                 let until = now + PENDING_LIFE;
                 self.pending.insert(
                     Arc::new(id),
@@ -170,16 +185,16 @@ impl Names {
     pub fn merge_pending(&mut self, out: &mut dyn ChannelContext) {
         let now = out.now();
         self.pending.retain(|_, pending| pending.until > now);
-        let known = |id: &Arc<Id>, _: &mut Pending| out.is_known(id.origin());
-        let known: Vec<(Arc<Id>, Pending)> = self.pending.extract_if(.., known).collect();
+        let known: Vec<(Arc<Id>, Pending)> = self
+            .pending
+            .extract_if(.., |id, _| out.is_known(id.origin()))
+            .collect();
+
         let mut result = MergeResult::default();
-        for (
-            id,
-            Pending {
+        for (id, pending) in known {
+            let Pending {
                 stored, signature, ..
-            },
-        ) in known
-        {
+            } = pending;
             let received = Received {
                 id: Arc::unwrap_or_clone(id),
                 state: stored.state,
@@ -188,6 +203,7 @@ impl Names {
             };
             self.merge_entry(out, received, &mut result);
         }
+
         if !result.merged.is_empty() {
             self.changed.extend(result.merged.iter().map(|id| id.key()));
             out.gossip(crate::gossip::partial_gossip(result.merged));

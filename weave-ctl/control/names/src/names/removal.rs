@@ -9,36 +9,40 @@ use super::ipv6::is_internal;
 use super::{Filter, Names, TOMBSTONE_LIFE, tombstone};
 use crate::entry::{Id, State};
 
+impl Filter {
+    /// Returns whether an entry has the container and the address of the filter, whatever its name.
+    fn matches_owner(&self, id: &Id) -> bool {
+        self.container
+            .as_deref()
+            .is_none_or(|c| c == id.container())
+            && self.addr.is_none_or(|addr| addr == id.ip())
+    }
+}
+
 impl Names {
     /// Deletes the matching names of this host, also in their projects, and returns their number.
     pub fn remove(&mut self, out: &mut dyn ChannelContext, filter: &Filter) -> usize {
-        let is_owned = |id: &Id| {
-            filter
-                .container
-                .as_deref()
-                .is_none_or(|c| c == id.container())
-                && filter.addr.is_none_or(|addr| addr == id.ip())
-        };
         let Some(name) = &filter.name else {
-            return self.delete_where(out, is_owned);
+            return self.delete_where(out, |id| filter.matches_owner(id));
         };
         let Some(name) = self.qualify(name) else {
             return 0;
         };
+
         let lower = name.to_ascii_lowercase();
-        let named = self
+        let full_names: Vec<_> = self
             .answers(&lower)
             .chain(self.withheld.ids.iter().map(|id| &**id))
-            .filter(|id| is_owned(id) && id.hostname() == name);
-        let full = named
-            .filter_map(|id| Some((id.scope(), self.in_project(&name, id.marked_container())?)));
-        let full = Vec::from_iter(full);
-        let is_full_name = |id: &Id| {
-            full.iter()
-                .any(|(scope, full)| id.hostname() == full && id.scope() == *scope)
-        };
+            .filter(|id| filter.matches_owner(id) && id.hostname() == name)
+            .filter_map(|id| Some((id.scope(), self.in_project(&name, id.marked_container())?)))
+            .collect();
+
         self.delete_where(out, |id| {
-            is_owned(id) && (id.hostname() == name || is_full_name(id))
+            filter.matches_owner(id)
+                && (id.hostname() == name
+                    || full_names
+                        .iter()
+                        .any(|(scope, full)| id.hostname() == full && id.scope() == *scope))
         })
     }
 
@@ -66,7 +70,11 @@ impl Names {
         out: &mut dyn ChannelContext,
         predicate: impl Fn(&Id) -> bool,
     ) -> usize {
-        let withheld = Vec::from_iter(self.withheld.ids.extract_if(.., |id| predicate(id)));
+        let withheld: Vec<_> = self
+            .withheld
+            .ids
+            .extract_if(.., |id| predicate(id))
+            .collect();
         let count = withheld.len();
         self.local_changes.extend(withheld);
         count + self.delete_any_where(out, |id| !is_internal(id) && predicate(id))
@@ -77,10 +85,12 @@ impl Names {
         out: &mut dyn ChannelContext,
         predicate: impl Fn(&Id) -> bool,
     ) -> usize {
-        let own = self.of_origin(self.local_peer);
-        let deleted = own.filter(|(id, state)| state.is_live() && predicate(id));
-        let deleted =
-            Vec::from_iter(deleted.map(|(id, state)| (Arc::clone(id), state.next_version())));
+        let deleted: Vec<_> = self
+            .of_origin(self.local_peer)
+            .filter(|(id, state)| state.is_live() && predicate(id))
+            .map(|(id, state)| (Arc::clone(id), state.next_version()))
+            .collect();
+
         self.latest = out.now();
         for (id, version) in &deleted {
             let state = State {
@@ -89,6 +99,7 @@ impl Names {
             };
             self.set(id, state, out.now() + TOMBSTONE_LIFE);
         }
+
         let count = deleted.len();
         self.announce(out, deleted.into_iter().map(|(id, _)| id).collect());
         count

@@ -26,17 +26,19 @@ pub(super) struct Retained {
 impl Names {
     /// Takes the entries of a peer that has vanished out of the gossip, without tombstones.
     pub(crate) fn forget(&mut self, now: Now, peer: PeerName) {
-        let theirs = Vec::from_iter(
-            self.of_origin(peer)
-                .map(|(id, state)| (Arc::clone(id), state)),
-        );
+        let theirs: Vec<_> = self
+            .of_origin(peer)
+            .map(|(id, state)| (Arc::clone(id), state))
+            .collect();
         for (id, _) in &theirs {
             self.remove_entry(id);
         }
         self.pending.retain(|id, _| id.origin() != peer);
+
         if self.departing.remove(&peer) {
             return;
         }
+
         let room = MAX_ENTRIES.saturating_sub(self.retained.len());
         let until = now + RETENTION;
         for (id, state) in theirs.into_iter().take(room) {
@@ -60,14 +62,16 @@ impl Names {
                 retained.until = retained.until.min(now + RESEND_TIME);
             }
         }
+
         self.release_where(|_, retained| retained.until <= now);
     }
 
     fn release_where(&mut self, predicate: impl Fn(&Id, &Retained) -> bool) {
-        let gone = self
+        let gone: Vec<_> = self
             .retained
-            .extract_if(.., |id, retained| predicate(id, retained));
-        for (id, _) in Vec::from_iter(gone) {
+            .extract_if(.., |id, retained| predicate(id, retained))
+            .collect();
+        for (id, _) in gone {
             self.unindex_address(&id);
             self.mark_answer_changed(&id);
         }

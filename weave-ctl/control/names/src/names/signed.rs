@@ -1,4 +1,4 @@
-//! Entries in a cluster with host keys: their signatures (wire.md 13.10), and which of them count (control.md 2.10).
+//! Entries in a cluster with host keys: their signatures (wire.md 13.10), and which of them are authorized (control.md 2.10).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -30,27 +30,31 @@ impl Names {
             signed.members = members;
             return false;
         }
+
         let signatures = BTreeMap::new();
         self.signed = Some(Signed {
             members,
             signatures,
         });
         self.pending.clear();
-        let others = Vec::from_iter(
-            self.by_origin
-                .keys()
-                .copied()
-                .filter(|peer| *peer != self.local_peer),
-        );
+
+        let others: Vec<_> = self
+            .by_origin
+            .keys()
+            .copied()
+            .filter(|peer| *peer != self.local_peer)
+            .collect();
         for peer in &others {
             self.forget(out.now(), *peer);
         }
-        let own = Ids::from_iter(self.own().cloned());
+
+        let own: Ids = self.own().cloned().collect();
         let state = self.first_state(out);
         for id in &own {
             self.set(id, state, Now::ZERO);
         }
         self.announce(out, own);
+
         !others.is_empty()
     }
 
@@ -84,6 +88,7 @@ impl Names {
         let Some(Signed { members, .. }) = &self.signed else {
             return true;
         };
+
         let is_old = self
             .state(id)
             .is_some_and(|known| known == *state || known.is_later_than(*state));
@@ -115,12 +120,14 @@ impl Names {
             members,
             signatures,
         } = self.signed.as_mut()?;
+
         if id.origin() == self.local_peer && !signatures.contains_key(id) {
             signatures.insert(
                 Arc::clone(id),
                 members.sign(Subject::Name, &signed_bytes(id, state)),
             );
         }
+
         signatures.get(id).copied()
     }
 
@@ -130,10 +137,15 @@ impl Names {
             Some(earlier) => authority.changed_since(earlier),
             None => {
                 let retained = self.retained.keys().map(|id| id.origin());
-                BTreeSet::from_iter(self.by_origin.keys().copied().chain(retained))
+                self.by_origin
+                    .keys()
+                    .copied()
+                    .chain(retained)
+                    .collect::<BTreeSet<_>>()
             }
         };
         self.authority = Some(authority);
+
         let current = changed
             .iter()
             .filter_map(|origin| self.by_origin.get(origin))
@@ -142,7 +154,8 @@ impl Names {
             .retained
             .keys()
             .filter(|id| changed.contains(&id.origin()));
-        for id in Vec::from_iter(current.chain(retained).cloned()) {
+        let affected: Vec<_> = current.chain(retained).cloned().collect();
+        for id in affected {
             self.mark_answer_changed(&id);
         }
     }
@@ -155,29 +168,32 @@ impl Names {
 
     /// Returns whether an entry is answered. This host trusts its own.
     pub(super) fn counts(&self, id: &Id) -> bool {
-        let is_allowed = |authority: &Authority| authority.check(id, &self.domain).is_ok();
         id.origin() == self.local_peer
             || is_internal(id)
-            || self.authority.as_ref().is_none_or(is_allowed)
+            || self
+                .authority
+                .as_ref()
+                .is_none_or(|authority| authority.check(id, &self.domain).is_ok())
     }
 
     /// Returns whether an entry may also lead to a further address, which its own implies.
     #[must_use]
     pub fn may_lead_to(&self, id: &Id, address: IpAddr) -> bool {
-        let is_allowed =
-            |authority: &Authority| authority.check_address(id.origin(), address).is_ok();
-        id.origin() == self.local_peer || self.authority.as_ref().is_none_or(is_allowed)
+        id.origin() == self.local_peer
+            || self
+                .authority
+                .as_ref()
+                .is_none_or(|authority| authority.check_address(id.origin(), address).is_ok())
     }
 
-    /// Returns the names of a host that do not count according to `authority`, with the reasons.
+    /// Returns the names of a host that `authority` refuses, with the reasons.
     pub fn refused<'a>(
         &'a self,
         authority: &'a Authority,
         host: PeerName,
     ) -> impl Iterator<Item = (&'a Id, Refusal)> {
-        let named = self
-            .of_origin(host)
-            .filter(|(id, state)| state.is_live() && !is_internal(id));
-        named.filter_map(|(id, _)| Some((&**id, authority.check(id, &self.domain).err()?)))
+        self.of_origin(host)
+            .filter(|(id, state)| state.is_live() && !is_internal(id))
+            .filter_map(|(id, _)| Some((&**id, authority.check(id, &self.domain).err()?)))
     }
 }

@@ -17,6 +17,11 @@ pub(super) struct Withheld {
     pub(super) ids: Ids,
 }
 
+/// Returns whether an entry is a name for one of these addresses.
+fn is_affected(id: &Id, addresses: &BTreeSet<IpAddr>) -> bool {
+    !is_internal(id) && addresses.contains(&id.ip())
+}
+
 impl Names {
     pub(super) fn insert_withheld(&mut self, id: Arc<Id>) -> Result<(), NameError> {
         if self.withheld.ids.len() >= MAX_PER_ORIGIN {
@@ -33,11 +38,20 @@ impl Names {
         if addresses == self.withheld.addresses {
             return;
         }
-        let is_affected = |id: &Id| !is_internal(id) && addresses.contains(&id.ip());
-        let affected = Ids::from_iter(self.own().filter(|id| is_affected(id)).cloned());
-        self.delete_any_where(out, is_affected);
+
+        let affected: Ids = self
+            .own()
+            .filter(|id| is_affected(id, &addresses))
+            .cloned()
+            .collect();
+        self.delete_any_where(out, |id| is_affected(id, &addresses));
         self.withheld.ids.extend(affected);
-        let released = Vec::from_iter(self.withheld.ids.extract_if(.., |id| !is_affected(id)));
+
+        let released: Vec<_> = self
+            .withheld
+            .ids
+            .extract_if(.., |id| !is_affected(id, &addresses))
+            .collect();
         self.withheld.addresses = addresses;
         for id in released {
             if let Err(error) = self.insert(out, id.marked_container(), id.ip(), id.hostname()) {
