@@ -33,6 +33,27 @@ struct Grant {
     until: Now,
 }
 
+impl Grant {
+    fn is_listed_in(&self, table: &Networks) -> bool {
+        table
+            .all()
+            .iter()
+            .any(|entry| entry.network == self.definition.network)
+    }
+
+    fn has_name_of(&self, network: &Network) -> bool {
+        self.definition.network.name == network.name
+    }
+
+    fn overlaps(&self, network: &Network) -> bool {
+        self.definition
+            .network
+            .subnet
+            .range()
+            .overlaps(network.subnet.range())
+    }
+}
+
 /// Recent grants of this host.
 #[derive(Default)]
 pub(crate) struct Arbiter {
@@ -42,14 +63,8 @@ pub(crate) struct Arbiter {
 impl Arbiter {
     /// Forgets the grants that have expired, or have reached the table.
     pub(crate) fn expire(&mut self, now: Now, table: &Networks) {
-        let is_listed = |grant: &Grant| {
-            table
-                .all()
-                .iter()
-                .any(|entry| entry.network == grant.definition.network)
-        };
         self.grants
-            .retain(|grant| now < grant.until && !is_listed(grant));
+            .retain(|grant| now < grant.until && !grant.is_listed_in(table));
     }
 
     pub(crate) fn decide(
@@ -66,31 +81,31 @@ impl Arbiter {
             }
             return Verdict::Use(entry.into());
         }
-        let has_name = |grant: &Grant| grant.definition.network.name == network.name;
+
         self.grants
-            .retain(|grant| !(grant.host == host && has_name(grant)));
-        if let Some(grant) = self.grants.iter().find(|grant| has_name(grant)) {
+            .retain(|grant| !(grant.host == host && grant.has_name_of(network)));
+        if let Some(grant) = self.grants.iter().find(|grant| grant.has_name_of(network)) {
             return Verdict::Use(grant.definition.clone());
         }
+
         if !view.arbiters(network.subnet).contains(&view.own) || self.grants.len() >= MAX_NETWORKS {
             return Verdict::Retry;
         }
-        let overlaps = |grant: &Grant| {
-            grant
-                .definition
-                .network
-                .subnet
-                .range()
-                .overlaps(network.subnet.range())
-        };
-        if !view.is_available(network.subnet) || self.grants.iter().any(overlaps) {
+        if !view.is_available(network.subnet)
+            || self.grants.iter().any(|grant| grant.overlaps(network))
+        {
             return Verdict::Taken;
         }
-        let granted = self.grants.iter().filter(|grant| grant.host == host);
-        let granted = granted.map(|grant| grant.definition.network.subnet);
+
+        let granted = self
+            .grants
+            .iter()
+            .filter(|grant| grant.host == host)
+            .map(|grant| grant.definition.network.subnet);
         if view.check_limits(host, network, granted).is_err() {
             return Verdict::Retry;
         }
+
         let definition = Definition {
             created: out.unix_now(),
             network: network.clone(),

@@ -61,7 +61,7 @@ pub(crate) struct Use {
     pub(crate) holders: BTreeSet<Holder>,
 }
 
-/// Unicast. Its sender repeats a request that has no effect.
+/// Unicast between two hosts. It may be lost, so the sender repeats a request until it has an effect.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Message {
@@ -117,10 +117,14 @@ impl Records {
     /// Sets the owners of address space, and drops the records of hosts that have left.
     pub(crate) fn set_owners(&mut self, out: &dyn ChannelContext, owners: BTreeSet<PeerName>) {
         self.owners = owners;
-        let hosts = self.hosts.all().map(|record| record.peer);
-        for peer in
-            Vec::from_iter(hosts.filter(|peer| !out.is_known(*peer) && !self.outlives_peer(*peer)))
-        {
+
+        let gone: Vec<_> = self
+            .hosts
+            .all()
+            .map(|record| record.peer)
+            .filter(|peer| !out.is_known(*peer) && !self.outlives_peer(*peer))
+            .collect();
+        for peer in gone {
             self.hosts.forget(peer);
         }
     }

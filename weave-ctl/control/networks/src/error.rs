@@ -134,6 +134,7 @@ pub(crate) fn check_spec(spec: &NetworkSpec, network: &Network) -> Result<(), Ne
     if matches!(spec.gateway, GatewayChoice::At(gateway) if Some(gateway) != network.gateway) {
         return Err(NetworkError::OtherGateway(network.clone()));
     }
+
     Ok(())
 }
 
@@ -160,6 +161,7 @@ pub fn check_allocation(
     if subnet.includes(range) {
         return Ok(());
     }
+
     match networks
         .disjoint()
         .find(|entry| entry.network.subnet.overlaps(subnet))

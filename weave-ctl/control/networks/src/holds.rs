@@ -14,7 +14,7 @@ use crate::error::{NetworkError, check_spec};
 
 /// Time for which a client can keep a network before it has an address in it.
 const LEASE: Duration = Duration::from_secs(60);
-/// The same if the host already has addresses there, and so gets another one at once.
+/// Length of the lease if the host already has addresses there, and so gets another one at once.
 const SHORT_LEASE: Duration = Duration::from_secs(1);
 
 /// Uses of this host. Their subnets are disjoint.
@@ -26,9 +26,11 @@ pub(crate) struct Holds {
 
 impl Holds {
     pub(crate) fn new(uses: &[Use]) -> Self {
-        let by_network = |used: &Use| (used.definition.network.clone(), used.clone());
         Self {
-            uses: uses.iter().map(by_network).collect(),
+            uses: uses
+                .iter()
+                .map(|used| (used.definition.network.clone(), used.clone()))
+                .collect(),
             leases: BTreeMap::new(),
         }
     }
@@ -49,16 +51,18 @@ impl Holds {
     /// Returns the network that a Docker network already has. It cannot change its subnet, even if that is superseded.
     pub(crate) fn pinned(&self, spec: &NetworkSpec, holder: &Holder) -> Option<Definition> {
         let is_fixed = matches!(holder, Holder::Docker(_)) || spec.subnet.is_some();
-        let is_it = |used: &&Use| {
-            let network = &used.definition.network;
-            is_fixed
-                && network.name == spec.name
-                && used.holders.contains(holder)
-                && check_spec(spec, network).is_ok()
-        };
+        if !is_fixed {
+            return None;
+        }
+
         self.uses
             .values()
-            .find(is_it)
+            .find(|used| {
+                let network = &used.definition.network;
+                network.name == spec.name
+                    && used.holders.contains(holder)
+                    && check_spec(spec, network).is_ok()
+            })
             .map(|used| used.definition.clone())
     }
 
@@ -71,6 +75,7 @@ impl Holds {
     ) -> Result<(), NetworkError> {
         let network = definition.network.clone();
         self.add(definition, holder.clone())?;
+
         if *holder == Holder::Addresses {
             self.leases.insert(network, now + LEASE);
         } else {
@@ -86,6 +91,7 @@ impl Holds {
             used.holders.insert(holder);
             return Ok(());
         }
+
         let range = definition.network.subnet.range();
         if let Some(own) = self
             .uses
@@ -97,6 +103,7 @@ impl Holds {
         if self.uses.len() >= MAX_NETWORKS {
             return Err(NetworkError::TooMany);
         }
+
         let holders = BTreeSet::from([holder]);
         self.uses.insert(
             definition.network.clone(),
@@ -138,6 +145,7 @@ impl Holds {
                 None => others.push(cidr),
             }
         }
+
         for (network, entry) in &inhabited {
             if let Some(until) = self.leases.get_mut(*network) {
                 *until = (now + SHORT_LEASE).min(*until);
@@ -145,8 +153,9 @@ impl Holds {
             // The table has room for the network, and no other one of this host overlaps it.
             let _ = self.add(Definition::from(*entry), Holder::Addresses);
         }
+
         self.leases.retain(|_, until| now < *until);
-        let leased = BTreeSet::from_iter(self.leases.keys().cloned());
+        let leased: BTreeSet<_> = self.leases.keys().cloned().collect();
         self.release(&Holder::Addresses, |network| {
             !inhabited.contains_key(network) && !leased.contains(network)
         });
@@ -166,7 +175,7 @@ impl Holds {
                 self.remove(&entry.network.name);
 
                 // The operator has agreed neither to a subnet that another member has chosen, nor to another kind of network.
-                // The next command that names the network asks.
+                // The next command that names the network asks for that consent.
                 let other = &winner.network;
                 let is_chosen =
                     table.is_custom(other.subnet) && other.subnet != entry.network.subnet;

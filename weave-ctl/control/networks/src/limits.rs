@@ -78,6 +78,7 @@ impl Limits {
         if self.may_use(host, name) {
             return Ok(());
         }
+
         let nickname = self.members.get(host).map(|host| host.nickname.clone());
         Err(NetworkError::OutOfScope {
             host: nickname.unwrap_or_else(|| host.to_string()),
@@ -85,12 +86,13 @@ impl Limits {
         })
     }
 
-    /// Returns the part of another host's record that counts.
+    /// Returns the part of another host's record that is within the host's scope and quota.
     pub(crate) fn credible(&self, record: &UsageRecord) -> Option<UsageRecord> {
         let host = self.members.get(record.peer)?;
         let mut record = record.clone();
         let mut quota = AddressQuota::new(self.pool, host);
         record.content.nickname.clone_from(&host.nickname);
+
         record
             .content
             .uses
@@ -103,6 +105,7 @@ impl Limits {
             .content
             .occupied
             .retain(|subnet| quota.take(*subnet).is_ok());
+
         if host.role != Role::Admin {
             record.content.confirmed.clear();
         }

@@ -37,7 +37,7 @@ impl Pool {
     /// Returns all slots, in the order in which every host tries them for this name.
     pub(crate) fn slots_for(self, name: &NetworkName) -> Vec<Cidr> {
         let seed = hash(name.as_str().as_bytes());
-        let mut slots = Vec::from_iter(self.parts(self.slot_len()));
+        let mut slots: Vec<_> = self.parts(self.slot_len()).collect();
         slots.sort_by_cached_key(|slot| mix(seed ^ u64::from(slot.addr)));
         slots
     }
@@ -69,8 +69,9 @@ impl Subnets {
 impl FromIterator<Cidr> for Subnets {
     fn from_iter<I: IntoIterator<Item = Cidr>>(subnets: I) -> Self {
         // Two subnets overlap only if one contains the other, so the larger ones go first.
-        let mut sorted = Vec::from_iter(subnets);
+        let mut sorted: Vec<_> = subnets.into_iter().collect();
         sorted.sort_by_key(|subnet| subnet.prefix_len);
+
         let mut union = Self::default();
         for subnet in sorted {
             if !union.overlaps(subnet) {

@@ -18,7 +18,7 @@ const PRIVATE_BLOCKS: [Cidr; 4] = [
 const PUBLIC_SIZE: u64 = 1 << 19;
 /// Prefix length of the part of a block that even the smallest subnet counts as.
 const SMALLEST_UNIT: u8 = 24;
-/// For a host with a scope, that part is a sixteenth of the block: so many bits longer than its prefix.
+/// For a host with a scope, that part is a sixteenth of the block: its prefix is this many bits longer than the block's.
 const SIXTEENTH_BITS: u8 = 4;
 
 const fn block(first: Ipv4Addr, prefix_len: u8) -> Cidr {

@@ -1,4 +1,7 @@
-//! Composition of the parts, and their interface to the node.
+//! Registry of named networks, which is this crate's interface to the node.
+//!
+//! `Registry` owns the gossiped records, this host's holds, the pending requests and the arbiter, and derives the table of networks
+//! from the records. `View` is the read-only snapshot on which requests and the arbiter base their decisions.
 
 use std::borrow::Cow;
 use std::collections::BTreeSet;
@@ -54,16 +57,16 @@ impl Config {
         }
     }
 
-    /// Returns whether a record's network counts. A host whose default subnet is too large still keeps the others' networks apart.
+    /// Returns whether a subnet from a host's record is accepted. A host whose default subnet is too large still keeps the others' networks apart.
     fn accepts(&self, table: &Networks, subnet: Cidr) -> bool {
-        let upper_half = || network::halves(self.range).map(|[_, upper]| upper);
-        let half = network::free_half(self.range, self.default_subnet).or_else(upper_half);
+        let half = network::free_half(self.range, self.default_subnet)
+            .or_else(|| network::halves(self.range).map(|[_, upper]| upper));
         is_subnet(subnet)
             && (table.admits(subnet) || half.is_some_and(|half| half.includes(subnet)))
     }
 }
 
-/// What the parts may read while they decide.
+/// Read-only snapshot of the registry and the address ring, for deciding requests and proposals.
 pub(crate) struct View<'a> {
     pub(crate) own: PeerName,
     pub(crate) range: Cidr,
@@ -120,6 +123,7 @@ impl View<'_> {
         if !is_subnet(subnet) || !self.table.admits(subnet) {
             return None;
         }
+
         match self.pool {
             Some(pool) if pool.0.includes(subnet) => ring.owner(pool.slot_at(subnet.addr).addr),
             _ => ring.owner(subnet.addr),
@@ -129,7 +133,7 @@ impl View<'_> {
     /// Returns the hosts that may decide about a subnet, the preferred one first. A user can't fall back on another subnet
     /// than a custom one, so there each owner of addresses stands in for the arbiter.
     pub(crate) fn arbiters(&self, subnet: Cidr) -> Vec<PeerName> {
-        let mut all = Vec::from_iter(self.arbiter(subnet));
+        let mut all: Vec<_> = self.arbiter(subnet).into_iter().collect();
         if !all.is_empty() && self.table.is_custom(subnet) {
             all.extend(self.owners(subnet));
         }
@@ -156,7 +160,8 @@ impl View<'_> {
 
     /// Returns whether a subnet is free, or has containers but no network. The latter happens after a loss of data.
     pub(crate) fn is_available(&self, subnet: Cidr) -> bool {
-        !self.taken.overlaps(subnet) || self.taken.has(subnet) && self.overlapping(subnet).is_none()
+        !self.taken.overlaps(subnet)
+            || (self.taken.has(subnet) && self.overlapping(subnet).is_none())
     }
 
     /// Returns the arbiter of a subnet and the owners of its addresses, possibly more than once.
@@ -171,7 +176,7 @@ impl View<'_> {
     }
 }
 
-/// Named networks of one host. Events only leave notes; [`Self::poll`] does the work once for all of them.
+/// Named networks of one host. Events are only recorded; [`Self::poll`] does the work once for all of them.
 pub struct Registry {
     config: Config,
     records: Records,
@@ -208,6 +213,7 @@ impl Registry {
             settled_at: now,
             poll_at: Some(now),
         };
+
         registry.rebuild_table();
         registry
     }
@@ -241,8 +247,8 @@ impl Registry {
 
     /// Returns the records to save, with `None` for those to remove.
     pub fn take_unsaved(&mut self) -> Vec<(PeerName, Option<String>)> {
-        let hosts = std::mem::take(&mut self.unsaved).into_iter();
-        hosts
+        std::mem::take(&mut self.unsaved)
+            .into_iter()
             .map(|peer| (peer, self.records.hosts.line(peer).map(str::to_owned)))
             .collect()
     }
@@ -262,6 +268,7 @@ impl Registry {
         {
             limits.check_scope(self.config.name, name)?;
         }
+
         if let Request::Remove(name) = &request
             && self
                 .table
@@ -271,6 +278,7 @@ impl Registry {
         {
             return Err(NetworkError::Unknown(name.clone()));
         }
+
         self.requests.add(now, id, request);
         self.poll_at = Some(now);
         Ok(())
@@ -331,6 +339,7 @@ impl Registry {
         let now = out.now();
         self.records.set_owners(out, allocator.ring().owners());
         self.recover(now, allocator);
+
         // Messages of this host to itself are handled in the next round.
         loop {
             self.update_table(now);
@@ -342,6 +351,7 @@ impl Registry {
                 break;
             }
         }
+
         let retry_at = self.has_requests().then_some(now + RETRY_INTERVAL);
         self.poll_at = retry_at.into_iter().chain(self.holds.next_deadline()).min();
         let view = self.view(now, allocator);
@@ -397,6 +407,7 @@ impl Registry {
                 Message::Remove(_) => {}
             }
         }
+
         for (to, message) in self.requests.advance(out, &view, &mut self.holds) {
             self.records.send(out, to, message);
         }
@@ -409,6 +420,7 @@ impl Registry {
         let others = self
             .holds
             .follow_addresses(now, &self.table, allocator.addresses_in_use());
+
         let mut occupied = BTreeSet::new();
         for cidr in others {
             let single = Cidr {
@@ -419,6 +431,7 @@ impl Registry {
             let mut candidates = [cidr.network(), single].into_iter();
             occupied.extend(candidates.find(|subnet| self.table.admits(*subnet)));
         }
+
         let is_admin = self
             .limits
             .as_ref()
@@ -451,18 +464,28 @@ impl Registry {
     }
 
     fn rebuild_table(&mut self) {
-        let credible = |record| match &self.limits {
-            Some(limits) if !self.is_own(record) => limits.credible(record).map(Cow::Owned),
-            _ => Some(Cow::Borrowed(record)),
-        };
-        let records = Vec::from_iter(self.records.hosts.all().filter_map(credible));
+        let records: Vec<_> = self
+            .records
+            .hosts
+            .all()
+            .filter_map(|record| match &self.limits {
+                Some(limits) if !self.is_own(record) => limits.credible(record).map(Cow::Owned),
+                _ => Some(Cow::Borrowed(record)),
+            })
+            .collect();
+
         let has_host_keys = self.limits.is_some();
         let empty = self.config.table(has_host_keys, Vec::new());
-        let accepts = |subnet| self.config.accepts(&empty, subnet);
-        let entries = table::entries(records.iter().map(AsRef::as_ref), accepts, self.config.name);
+        let entries = table::entries(
+            records.iter().map(AsRef::as_ref),
+            |subnet| self.config.accepts(&empty, subnet),
+            self.config.name,
+        );
+
         let subnets = entries.iter().map(|entry| entry.network.subnet);
         let occupied = records.iter().flat_map(|record| &record.content.occupied);
         self.taken = Arc::new(subnets.chain(occupied.copied()).collect());
+
         let table = self.config.table(has_host_keys, entries);
         if table != *self.table {
             log_new_conflicts(&self.table, &table);
@@ -473,16 +496,17 @@ impl Registry {
 }
 
 fn log_new_conflicts(old: &Networks, new: &Networks) {
-    for entry in new
+    let conflicts = new
         .all()
         .iter()
-        .filter(|entry| entry.state != State::Active && !entry.local.is_empty())
-    {
-        if !old
+        .filter(|entry| entry.state != State::Active && !entry.local.is_empty());
+
+    for entry in conflicts {
+        let is_known = old
             .all()
             .iter()
-            .any(|known| known.network == entry.network && known.state == entry.state)
-        {
+            .any(|known| known.network == entry.network && known.state == entry.state);
+        if !is_known {
             tracing::warn!(
                 network = %entry.network.name,
                 subnet = %entry.network.subnet,

@@ -1,4 +1,7 @@
 //! Requests of this host's clients that may have to wait for other hosts (control.md 11.3, 11.5).
+//!
+//! `Requests` advances each pending request at every poll. To create a network, it chooses a subnet and proposes it to that subnet's
+//! arbiter, and moves on to another one if the arbiter refuses or does not answer.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -17,7 +20,6 @@ use crate::arbiter::Verdict;
 use crate::channel::{Definition, Message};
 use crate::error::{NetworkError, check_spec};
 use crate::holds::Holds;
-use crate::limits::Limits;
 use crate::pool::{Pool, is_subnet};
 use crate::registry::View;
 
@@ -101,6 +103,7 @@ impl Requests {
         if self.pending.len() >= MAX_NETWORKS {
             return self.answers.push((id, Err(NetworkError::TooMany)));
         }
+
         let pending = Pending {
             request,
             since: now,
@@ -142,10 +145,14 @@ impl Requests {
             search, send_at, ..
         } in self.pending.values_mut()
         {
-            let is_answered = |open: &Proposal| open.arbiter == from && open.network == *proposed;
-            if !search.proposal.as_ref().is_some_and(is_answered) {
+            let is_answered = search
+                .proposal
+                .as_ref()
+                .is_some_and(|open| open.arbiter == from && open.network == *proposed);
+            if !is_answered {
                 continue;
             }
+
             match verdict {
                 Verdict::Use(definition) if definition.network.name == proposed.name => {
                     search.granted = Some(definition.clone());
@@ -169,6 +176,7 @@ impl Requests {
     ) -> Vec<(PeerName, Message)> {
         let now = out.now();
         self.silent.retain(|_, until| now < *until);
+
         let mut messages = Vec::new();
         for (id, mut pending) in std::mem::take(&mut self.pending) {
             if let Some(arbiter) = pending
@@ -177,8 +185,9 @@ impl Requests {
             {
                 self.silent.insert(arbiter, now + SILENT_TIME);
             }
+
             let responds =
-                |peer| peer == view.own || out.is_known(peer) && !self.silent.contains_key(&peer);
+                |peer| peer == view.own || (out.is_known(peer) && !self.silent.contains_key(&peer));
             match pending.step(now, view, &responds, holds) {
                 Err(error) => self.answers.push((id, Err(error))),
                 Ok(Step::Done(network)) => self.answers.push((id, Ok(network))),
@@ -190,15 +199,16 @@ impl Requests {
                 Ok(Step::Wait) => drop(self.pending.insert(id, pending)),
             }
         }
+
         messages
     }
 }
 
 /// Returns the time for which a host's verdict is waited for.
 fn verdict_timeout(out: &dyn ChannelContext, arbiter: PeerName) -> Duration {
-    let is_weave_neighbour =
-        || !out.is_weave_net(arbiter) && out.membership().neighbours.contains(&arbiter);
-    if out.locked_keys().is_some() || is_weave_neighbour() {
+    let runs_weave = out.locked_keys().is_some()
+        || (!out.is_weave_net(arbiter) && out.membership().neighbours.contains(&arbiter));
+    if runs_weave {
         SLOW_ARBITER_TIMEOUT
     } else {
         ARBITER_TIMEOUT
@@ -242,12 +252,14 @@ impl Pending {
                 else {
                     return self.create(now, view, responds, &spec, &routes);
                 };
+
                 let network = definition.network.clone();
                 check_spec(&spec, &network)?;
                 if !holds.has(&network) {
                     check_routes(view, network.subnet, &routes)?;
                     check_accepted(view, &spec, &network)?;
                 }
+
                 view.check_limits(view.own, &network, std::iter::empty())?;
                 holds.hold(now, definition, &holder)?;
                 Ok(Step::Done(Some(network)))
@@ -261,11 +273,12 @@ impl Pending {
         if let Some(entry) = view.table.named(name.as_str()) {
             return Some(entry.into());
         }
-        let granted = self.search.granted.clone();
-        // The arbiter's word is not enough to put containers into the subnet of another network.
-        let is_free = |subnet| view.limits.is_none() || view.overlapping(subnet).is_none();
-        granted.filter(|granted| {
-            view.arbiter(granted.network.subnet).is_some() && is_free(granted.network.subnet)
+
+        self.search.granted.clone().filter(|granted| {
+            let subnet = granted.network.subnet;
+            // The arbiter's word is not enough to put containers into the subnet of another network.
+            view.arbiter(subnet).is_some()
+                && (view.limits.is_none() || view.overlapping(subnet).is_none())
         })
     }
 
@@ -288,6 +301,7 @@ impl Pending {
                 return Err(NetworkError::Occupied(subnet));
             }
         }
+
         if view.table.all().len() >= MAX_NETWORKS {
             return Err(NetworkError::TooMany);
         }
@@ -321,12 +335,14 @@ impl Pending {
                 .search
                 .choose(view, pool, responds, &spec.name, routes)?,
         };
+
         view.arbiter(subnet).ok_or(NetworkError::NoRing)?;
         let arbiter = view
             .arbiters(subnet)
             .into_iter()
-            .find(|host| responds(*host));
-        let arbiter = arbiter.ok_or_else(|| unconfirmed(view, subnet, responds))?;
+            .find(|host| responds(*host))
+            .ok_or_else(|| unconfirmed(view, subnet, responds))?;
+
         let network = Network {
             name: spec.name.clone(),
             subnet,
@@ -336,7 +352,9 @@ impl Pending {
         if network.gateway.is_some() && network.gateway_address().is_none() {
             return Err(NetworkError::InvalidGateway(subnet));
         }
+
         view.check_limits(view.own, &network, std::iter::empty())?;
+
         let earlier = self
             .search
             .proposal
@@ -356,9 +374,10 @@ impl Pending {
             .all()
             .iter()
             .filter(|entry| entry.network.name == name);
-        let hosts = Vec::from_iter(entries.flat_map(|entry| &entry.users));
-        let users = Vec::from_iter(hosts.iter().copied().filter_map(describe_use));
+        let hosts: Vec<_> = entries.flat_map(|entry| &entry.users).collect();
+        let users: Vec<_> = hosts.iter().copied().filter_map(describe_use).collect();
         let is_overdue = now >= self.since + REMOVE_TIMEOUT;
+
         if hosts.is_empty() {
             Ok(Step::Done(None))
         } else if users.is_empty()
@@ -418,24 +437,30 @@ impl Search {
         }
 
         slots.retain(|slot| view.arbiter(*slot).is_some_and(responds));
-        let rank = |slot: &Cidr| {
-            // An unreachable host with addresses in the slot may have returned to the network that had it last.
-            let is_doubtful = !view.owners(*slot).all(responds);
-            let is_slow = self.prefers_own && view.arbiter(*slot) != Some(view.own);
-            let distrust =
-                |limits: &Limits| view.owners(*slot).map(|owner| limits.distrust(owner)).max();
-            let is_routed = check_routes(view, *slot, routes).is_err();
-            (
-                is_routed,
-                is_doubtful,
-                is_slow,
-                view.limits.as_ref().map(distrust),
-            )
-        };
         slots
             .into_iter()
-            .min_by_key(rank)
+            .min_by_key(|slot| self.rank(view, *slot, responds, routes))
             .ok_or(NetworkError::Exhausted(pool.0))
+    }
+
+    /// Returns the sort key of a free slot. The lowest is the best choice.
+    fn rank(
+        &self,
+        view: &View<'_>,
+        slot: Cidr,
+        responds: Responds<'_>,
+        routes: &[Route],
+    ) -> (bool, bool, bool, Option<Option<u8>>) {
+        // An unreachable host with addresses in the slot may have returned to the network that had it last.
+        let is_doubtful = !view.owners(slot).all(responds);
+        let is_slow = self.prefers_own && view.arbiter(slot) != Some(view.own);
+        let is_routed = check_routes(view, slot, routes).is_err();
+        let distrust = view
+            .limits
+            .as_ref()
+            .map(|limits| view.owners(slot).map(|owner| limits.distrust(owner)).max());
+
+        (is_routed, is_doubtful, is_slow, distrust)
     }
 }
 
@@ -467,6 +492,7 @@ fn check_given(view: &View<'_>, Pool(pool): Pool, subnet: Cidr) -> Result<(), Ne
             NetworkError::Reserved(subnet)
         });
     }
+
     if let Some(network) = view.overlapping(subnet) {
         let network = network.clone();
         return Err(NetworkError::Overlap { subnet, network });
@@ -489,6 +515,7 @@ fn check_routes(view: &View<'_>, subnet: Cidr, routes: &[Route]) -> Result<(), N
         ..subnet
     };
     let mut foreign = specific.filter(|route| route.destination != reservation);
+
     match foreign.find(|route| route.destination.overlaps(subnet)) {
         Some(route) if view.table.is_external(subnet) => {
             let route = route.clone();
@@ -510,12 +537,11 @@ fn check_accepted(
         .all()
         .iter()
         .filter(|entry| entry.network == *network);
-    let is_admin = |user: &User| {
+    let has_admin = entries.flat_map(|entry| &entry.users).any(|user| {
         view.limits
             .as_ref()
             .is_some_and(|limits| limits.is_admin(user.peer))
-    };
-    let has_admin = entries.flat_map(|entry| &entry.users).any(is_admin);
+    });
     if has_admin || !view.table.is_custom(network.subnet) {
         return Ok(());
     }

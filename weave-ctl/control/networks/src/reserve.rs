@@ -8,7 +8,7 @@ use weave_mesh::channel::ChannelContext;
 use weave_mesh::reconcile::mix;
 use weave_types::address::Cidr;
 use weave_types::name::PeerName;
-use weave_types::network::{Entry, State};
+use weave_types::network::State;
 
 use crate::pool::Pool;
 use crate::registry::View;
@@ -26,24 +26,29 @@ pub(crate) fn needs(out: &dyn ChannelContext, view: &View<'_>, allocator: &Alloc
     let Some((pool, ring)) = view.pool.zip(view.ring) else {
         return needs;
     };
-    let permanent = ring.entries.iter().filter(|entry| entry.lessor.is_none());
-    let hosts = BTreeSet::from_iter(permanent.map(|entry| entry.peer))
-        .len()
-        .max(1) as u64;
+
+    let permanent: BTreeSet<_> = ring
+        .entries
+        .iter()
+        .filter(|entry| entry.lessor.is_none())
+        .map(|entry| entry.peer)
+        .collect();
+    let hosts = permanent.len().max(1) as u64;
     let is_keeper = |subnet: Cidr, keepers: u64| {
         // A static address in a custom subnet needs its owner, which should be a host of that network.
         pool.0.includes(subnet)
             && !allocator.is_ephemeral()
             && mix(view.own.as_u64() ^ u64::from(subnet.addr)) % hosts < keepers
     };
-    let is_kept = |entry: &&Entry| {
+
+    let kept = view.table.all().iter().filter(|entry| {
         entry.state == State::Active
             && view.may_use(view.own, &entry.network.name)
             && (is_keeper(entry.network.subnet, KEEPERS) || !entry.local.is_empty())
-    };
-    let kept = view.table.all().iter().filter(is_kept);
+    });
     needs.subnets.extend(kept.map(|entry| entry.network.subnet));
     needs.subnets.push(allocator.default_subnet());
+
     if is_keeper(pool.0, SLOT_KEEPERS) {
         let free = FreeSlots::count(view, pool);
         let reserve = reserve_size(pool, hosts);
@@ -51,6 +56,7 @@ pub(crate) fn needs(out: &dyn ChannelContext, view: &View<'_>, allocator: &Alloc
         needs.kept = free.first_own.map(Cidr::range);
         needs.wanted = free.block_to_ask_for(out, view, pool, reserve);
     }
+
     needs
 }
 

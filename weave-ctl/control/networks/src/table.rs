@@ -10,7 +10,7 @@ use weave_types::network::{Entry, MAX_NETWORKS, Network, State, User};
 use crate::channel::{Definition, UsageRecord};
 use crate::pool::Subnets;
 
-/// Returns the networks that the records name, as far as `accepts` their subnets. `own` is this host.
+/// Returns the networks that the records name, if `accepts` approves their subnets or this host uses them. `own` is this host.
 pub(crate) fn entries<'a>(
     records: impl Iterator<Item = &'a UsageRecord>,
     accepts: impl Fn(Cidr) -> bool,
@@ -23,6 +23,7 @@ pub(crate) fn entries<'a>(
             let oldest = confirmed.entry(network).or_insert(*created);
             *oldest = (*oldest).min(*created);
         }
+
         for used in &record.content.uses {
             let network = &used.definition.network;
             let entry = entries.entry(network).or_insert_with(|| Entry {
@@ -43,7 +44,8 @@ pub(crate) fn entries<'a>(
             }
         }
     }
-    let mut entries = Vec::from_iter(entries.into_values());
+
+    let mut entries: Vec<_> = entries.into_values().collect();
     // This host's networks stay apart whatever its options or other hosts say.
     entries.retain(|entry| !entry.local.is_empty() || accepts(entry.network.subnet));
     for entry in &mut entries {
@@ -52,6 +54,7 @@ pub(crate) fn entries<'a>(
             .copied()
             .unwrap_or(entry.created);
     }
+
     entries.sort_by_key(|entry| (!confirmed.contains_key(&entry.network), entry.created));
     mark_conflicts(&mut entries);
     entries.sort_by_key(|entry| entry.local.is_empty());
@@ -68,6 +71,7 @@ fn mark_conflicts(entries: &mut [Entry]) {
             entry.state = State::Blocked;
             continue;
         }
+
         subnets.insert(entry.network.subnet);
         if !names.insert(entry.network.name.clone()) {
             entry.state = State::Superseded;
