@@ -30,10 +30,18 @@ struct Layout {
     subnets_in_use: BTreeSet<Cidr>,
 }
 
+/// Returns whether the container with this ID is attached with the address of `wanted`, whatever its prefix length.
+fn is_attached_with(containers: &[(String, Vec<Cidr>)], id: &str, wanted: Cidr) -> bool {
+    containers
+        .iter()
+        .filter(|(other, _)| other == id)
+        .any(|(_, cidrs)| cidrs.iter().any(|cidr| cidr.addr == wanted.addr))
+}
+
 /// Allocator of this host.
 pub(crate) struct Addresses {
     allocator: Allocator,
-    /// Requests that wait for the allocator, each with whether its address is told before it is saved.
+    /// Requests that wait for the allocator, each with whether its address may be returned before it is saved.
     waiting: BTreeMap<RequestId, Timing>,
     /// Parts of the range that this host owned when it was last asked.
     own_ranges: Vec<Cidr>,
@@ -86,21 +94,18 @@ impl Addresses {
         out: &mut dyn ChannelContext,
         containers: &[(String, Vec<Cidr>)],
     ) {
-        let has_address = |id: &str, addr| {
-            let mut all = containers.iter().filter(|(other, _)| other == id);
-            all.any(|(_, cidrs)| cidrs.iter().any(|cidr| cidr.addr == addr))
-        };
         let all = containers.iter();
         for (id, cidr) in all.flat_map(|(id, cidrs)| cidrs.iter().map(move |cidr| (id, *cidr))) {
             // An address that is recorded for another owner normally belongs to the same container under another ID,
             // given by Weave Net 2 or an API client. It is a real conflict only if both are attached with this address.
             let owner = self.allocator.owner_of(cidr.addr);
-            if let Some(owner) =
-                owner.filter(|owner| owner.id != *id && !has_address(&owner.id, cidr.addr))
+            if let Some(owner) = owner
+                .filter(|owner| owner.id != *id && !is_attached_with(containers, &owner.id, cidr))
             {
                 tracing::debug!(%cidr, container = %id, owner = %owner.id, "the address is already recorded");
                 continue;
             }
+
             let options = ClaimOptions {
                 // Otherwise recovered addresses would never be released (control.md 1.12).
                 is_container: is_docker_id(id),
@@ -108,6 +113,7 @@ impl Addresses {
             };
             self.allocator.claim(out, NO_CLIENT, id, cidr, options);
         }
+
         self.allocator.on_attached_claimed(out);
     }
 
@@ -139,6 +145,7 @@ impl Addresses {
                 }
                 (None, _) => continue,
             };
+
             let result = match reply {
                 ipam::Reply::Allocated(cidr) => Ok(cidr.into()),
                 ipam::Reply::Done => Ok(Reply::Done(())),
@@ -149,6 +156,7 @@ impl Addresses {
             };
             answers.push(((request, result), timing));
         }
+
         answers
     }
 
@@ -159,14 +167,14 @@ impl Addresses {
 
     /// Returns the parts of the range that this host owns, if they have changed since the last call.
     pub(crate) fn take_own_ranges(&mut self) -> Option<Vec<Cidr>> {
-        let ranges = Vec::from_iter(
-            self.allocator
-                .our_ranges()
-                .into_iter()
-                .flat_map(Range::cidrs),
-        );
-        (std::mem::replace(&mut self.own_ranges, ranges) != self.own_ranges)
-            .then(|| self.own_ranges.clone())
+        let ranges: Vec<_> = self
+            .allocator
+            .our_ranges()
+            .into_iter()
+            .flat_map(Range::cidrs)
+            .collect();
+        let earlier = std::mem::replace(&mut self.own_ranges, ranges);
+        (earlier != self.own_ranges).then(|| self.own_ranges.clone())
     }
 
     /// Returns whether the owners of the range, or the subnets in use on this host, have changed since the last call.

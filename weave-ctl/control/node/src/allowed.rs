@@ -14,7 +14,7 @@ use weave_types::network::Networks;
 /// Shortest prefix of a grant that stands for floating addresses. A wider one is for a router, and is shared with its owners.
 const FLOATING_PREFIX_LEN: u8 = 28;
 
-/// State from which the table follows.
+/// State from which the allowed addresses are derived.
 pub(crate) struct Sources<'a> {
     pub(crate) members: &'a Members,
     pub(crate) allocator: Option<&'a Allocator>,
@@ -26,6 +26,7 @@ impl Sources<'_> {
     pub(crate) fn derive(&self) -> AllowedAddresses {
         let mut allowed = AllowedAddresses::default();
         let floating = self.floating();
+
         for (range, owner) in self.allocator.into_iter().flat_map(Allocator::owned_ranges) {
             let Some(host) = self.members.get(owner) else {
                 continue;
@@ -38,6 +39,7 @@ impl Sources<'_> {
                 .owners
                 .extend(prefixes.map(|prefix| (prefix, owner)));
         }
+
         for host in self.members.all() {
             let granted = host
                 .grants
@@ -47,6 +49,7 @@ impl Sources<'_> {
             allowed
                 .grants
                 .extend(granted.map(|prefix| (host.name, prefix)));
+
             let hidden = self
                 .foreign_subnets(host)
                 .chain(self.unused_subnets(host))
@@ -55,6 +58,7 @@ impl Sources<'_> {
                 .hidden
                 .extend(hidden.map(|prefix| (host.name, prefix)));
         }
+
         allowed.broadcasts = self.broadcasts();
         allowed
     }
@@ -86,8 +90,9 @@ impl Sources<'_> {
                 .flat_map(|part| without(part, hole))
                 .collect();
         }
+
         let implied = ipv4(&parts).flat_map(|subnet| self.both_families(subnet));
-        Vec::from_iter(implied.chain(parts.iter().copied()))
+        implied.chain(parts.iter().copied()).collect()
     }
 
     /// Returns the subnets of the named networks that a host may not use, ascending.
@@ -103,32 +108,41 @@ impl Sources<'_> {
 
     /// Returns the subnets of this host's external networks that another host doesn't use, and so wouldn't keep apart.
     fn unused_subnets(&self, host: &Host) -> impl Iterator<Item = Cidr> {
-        let external = self.networks.external();
-        let unused = external.filter(|entry| entry.users.iter().all(|user| user.peer != host.name));
-        unused.map(|entry| entry.network.subnet)
+        self.networks
+            .external()
+            .filter(|entry| entry.users.iter().all(|user| user.peer != host.name))
+            .map(|entry| entry.network.subnet)
     }
 
     /// Returns the floating addresses. Only the hosts that were granted one may use it, whichever member gets it in the ring.
     fn floating(&self) -> BTreeSet<Cidr> {
-        let granted = Vec::from_iter(
-            self.members
-                .all()
-                .flat_map(|host| host.grants.addresses.iter().copied()),
-        );
-        let is_whole_network = |prefix: &Cidr| {
-            let network = self.networks.at(prefix.ip());
-            network.is_some_and(|entry| entry.network.subnet.prefix_len >= prefix.prefix_len)
-        };
-        let small = ipv4(&granted).filter(|prefix| prefix.prefix_len >= FLOATING_PREFIX_LEN);
-        small.filter(|prefix| !is_whole_network(prefix)).collect()
+        let granted: Vec<_> = self
+            .members
+            .all()
+            .flat_map(|host| host.grants.addresses.iter().copied())
+            .collect();
+
+        ipv4(&granted)
+            .filter(|prefix| {
+                prefix.prefix_len >= FLOATING_PREFIX_LEN && !self.is_whole_network(*prefix)
+            })
+            .collect()
+    }
+
+    /// Returns whether a prefix covers all of the named network at its address.
+    fn is_whole_network(&self, prefix: Cidr) -> bool {
+        self.networks
+            .at(prefix.ip())
+            .is_some_and(|entry| entry.network.subnet.prefix_len >= prefix.prefix_len)
     }
 
     /// Returns the parts of a host's range without floating addresses, and without the networks outside its scope.
     fn usable(&self, host: &Host, mut range: Range, floating: &BTreeSet<Cidr>) -> Vec<Range> {
-        let mut holes = BTreeSet::from_iter(self.foreign_subnets(host).map(Cidr::range));
+        let mut holes: BTreeSet<_> = self.foreign_subnets(host).map(Cidr::range).collect();
         if host.role != Role::Admin {
             holes.extend(floating.iter().map(|subnet| subnet.range()));
         }
+
         let mut parts = Vec::new();
         for hole in holes {
             if hole.overlaps(range) {
@@ -137,24 +151,29 @@ impl Sources<'_> {
                 range.start = hole.end.min(range.end);
             }
         }
+
         parts.push(range);
         parts
     }
 
     fn broadcasts(&self) -> BTreeSet<Ipv4Addr> {
         let own = self.members.credentials().own().into_iter();
-        let granted = Vec::from_iter(own.flat_map(|host| host.grants.addresses.iter().copied()));
-        let allocator = self.allocator.into_iter();
-        let used = allocator.flat_map(|one| one.addresses_in_use().chain([one.default_subnet()]));
+        let granted: Vec<_> = own
+            .flat_map(|host| host.grants.addresses.iter().copied())
+            .collect();
+        let used = self.allocator.into_iter().flat_map(|allocator| {
+            allocator
+                .addresses_in_use()
+                .chain([allocator.default_subnet()])
+        });
         let named = self
             .networks
             .in_force()
             .filter(|entry| !entry.local.is_empty());
-        let subnets = used
-            .chain(named.map(|entry| entry.network.subnet))
-            .chain(ipv4(&granted));
-        let subnets = subnets.filter(|subnet| subnet.prefix_len <= 30);
-        subnets
+
+        used.chain(named.map(|entry| entry.network.subnet))
+            .chain(ipv4(&granted))
+            .filter(|subnet| subnet.prefix_len <= 30)
             .map(|subnet| Ipv4Addr::from(subnet.addr | !subnet.netmask()))
             .collect()
     }

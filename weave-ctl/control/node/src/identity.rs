@@ -56,6 +56,7 @@ impl PeerIdentity {
             identity.since = now;
             identity.instance = rng.random_range(1..=u64::MAX);
         }
+
         identity.short_id = identity
             .short_id()
             .map(ShortId::get)
@@ -81,6 +82,7 @@ impl PeerIdentity {
         if self.renamed.is_some() && now.saturating_sub(self.since) < MIN_RENAME_INTERVAL {
             return None;
         }
+
         Some(Self {
             renamed: Some(format!(
                 "renamed from {}: {why}, which happens with clones of one machine",

@@ -1,4 +1,4 @@
-//! TCP connections, as far as the mesh does not know them: their addresses and keys, and their flow control.
+//! State of TCP connections that the mesh does not track: their addresses and keys, and their flow control.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -115,12 +115,13 @@ impl Links {
 
     /// Counts a held message as being written. Returns `false` if the connection has ended.
     pub(crate) fn release(&mut self, conn: ConnId) -> bool {
-        let link = self.by_conn.get_mut(&conn);
-        link.map(|link| {
-            link.held = link.held.saturating_sub(1);
-            link.unsent += 1;
-        })
-        .is_some()
+        let Some(link) = self.by_conn.get_mut(&conn) else {
+            return false;
+        };
+
+        link.held = link.held.saturating_sub(1);
+        link.unsent += 1;
+        true
     }
 
     /// Forgets a held message that will not be sent.

@@ -75,7 +75,7 @@ impl Content for Subscriptions {
         })
     }
 
-    /// The clock makes it higher than the versions of an earlier daemon, as a rule.
+    /// The first version is derived from the clock, so that it is normally higher than those of an earlier daemon.
     fn first_version(unix_now: i64) -> u64 {
         unix_now.unsigned_abs() << 20
     }
@@ -127,11 +127,15 @@ impl Multicast {
         if !std::mem::take(&mut self.is_stale) {
             return None;
         }
-        let current = mesh.peers().filter_map(|peer| {
-            let record = self.hosts.get(peer.name)?;
-            (record.uid == peer.uid).then_some((peer.name, record.groups.as_ref()?))
-        });
-        let current: BTreeMap<PeerName, &Groups> = current.collect();
+
+        let current: BTreeMap<PeerName, &Groups> = mesh
+            .peers()
+            .filter_map(|peer| {
+                let record = self.hosts.get(peer.name)?;
+                (record.uid == peer.uid).then_some((peer.name, record.groups.as_ref()?))
+            })
+            .collect();
+
         let mut filters = Filters::new();
         let mut unfiltered = BTreeSet::new();
         for (to, via) in mesh.flood_branches() {
@@ -144,7 +148,11 @@ impl Multicast {
             }
         }
         filters.retain(|via, _| !unfiltered.contains(via));
-        (filters != self.filters).then(|| self.filters.clone_from(&filters))?;
+
+        if filters == self.filters {
+            return None;
+        }
+        self.filters.clone_from(&filters);
         Some(filters)
     }
 }

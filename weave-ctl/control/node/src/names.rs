@@ -1,5 +1,8 @@
 //! WeaveDNS names (control.md 2.3): their registration, the answers that follow from them, and their keys in the store. A
 //! name lasts until the user removes it, or until its container ends.
+//!
+//! `NameTable` wraps the gossiped table of names and tracks what has to be saved. It reports changed answers as a `ZoneUpdate`,
+//! which the daemon applies to the zone of the DNS server.
 
 pub(crate) mod remote;
 
@@ -61,6 +64,15 @@ fn implied(range: Option<&Ipv6Range>, addr: Ipv4Addr) -> Option<Ipv6Addr> {
     range?.implied(cidr).map(|address| address.ip())
 }
 
+/// Returns whether an event of the runtime shows that a container has ended.
+fn has_ended(life: &ContainerLife, container: &str) -> bool {
+    match life {
+        ContainerLife::Died(id) => container == id,
+        ContainerLife::Running { ids, .. } => ids.iter().all(|id| id != container),
+        ContainerLife::Started(_) | ContainerLife::Destroyed(_) => false,
+    }
+}
+
 /// Changed answers of the DNS server.
 #[derive(Debug, Default)]
 pub struct ZoneUpdate {
@@ -80,6 +92,7 @@ impl ZoneUpdate {
         if let Some(gaps) = self.gaps {
             zone.gaps = gaps;
         }
+
         for (name, answers) in self.names {
             zone.set(&name, answers);
         }
@@ -148,12 +161,14 @@ impl NameTable {
                 self.removed.insert(key);
                 continue;
             };
-            // Weave Net has saved no scope. Runtimes tell it when their containers are looked at.
+
+            // Names that Weave Net has saved have no scope. The runtime supplies it later, when the container is inspected.
             let (owner, scope) = NameScope::split(container);
             let marked = match scope {
                 NameScope::WeaveNet => NameScope::Plain.mark(owner),
                 _ => container.to_owned(),
             };
+
             if Tags::of(container).is_some_and(|tags| tags.is_unready) {
                 self.unready.insert(owner.to_owned());
             }
@@ -162,16 +177,19 @@ impl NameTable {
                 self.unsaved
                     .insert(self::key(&marked, addr, hostname), Some(Value::Bool(true)));
             }
+
             if let Err(error) = self.names.register(out, &marked, addr, hostname) {
                 tracing::warn!(%error, %hostname, "cannot register a name again");
             }
             self.restored
                 .extend(is_docker_id(owner).then(|| owner.to_owned()));
         }
+
         if let Some(range) = self.ipv6 {
             // Cannot fail: the table is new, so it is not full.
             let _ = self.names.register_range(out, range);
         }
+
         // The changes need not be saved, because the names have just come from the store.
         self.names.take_changes();
     }
@@ -192,6 +210,7 @@ impl NameTable {
         {
             return Ok(());
         }
+
         self.names
             .register(out, &marked, addr, name)
             .map_err(RequestError::bad)
@@ -240,6 +259,7 @@ impl NameTable {
     pub(crate) fn remove(&mut self, out: &mut dyn ChannelContext, filter: &Filter) {
         self.collect_changes();
         self.names.remove(out, filter);
+
         for (id, _) in self.names.take_changes() {
             let key = key(id.marked_container(), id.ip(), id.hostname());
             let is_marked = is_docker_id(id.container());
@@ -251,11 +271,6 @@ impl NameTable {
 
     /// Removes the names of containers that have ended.
     pub(crate) fn on_container(&mut self, out: &mut dyn ChannelContext, life: &ContainerLife) {
-        let has_ended = |container: &str| match life {
-            ContainerLife::Died(id) => container == id,
-            ContainerLife::Running { ids, .. } => ids.iter().all(|id| id != container),
-            ContainerLife::Started(_) | ContainerLife::Destroyed(_) => false,
-        };
         match life {
             ContainerLife::Died(id) => self.names.remove_container(out, id),
             ContainerLife::Running { ids, first: false } => {
@@ -264,21 +279,18 @@ impl NameTable {
             // Only names from an earlier run are checked against the first list. Others may be newer than the list.
             ContainerLife::Running { first: true, .. } => {
                 let restored = std::mem::take(&mut self.restored);
-                for id in restored.iter().filter(|id| has_ended(id)) {
+                for id in restored.iter().filter(|id| has_ended(life, id)) {
                     self.names.remove_container(out, id);
                 }
             }
             ContainerLife::Started(_) | ContainerLife::Destroyed(_) => return,
         }
-        self.unready.retain(|id| !has_ended(id));
-        let is_obsolete = |key: &String| {
-            decode(key).is_none_or(|(container, ..)| has_ended(NameScope::split(container).0))
-        };
-        self.unsaved.extend(
-            self.removed
-                .extract_if(.., is_obsolete)
-                .map(|key| (key, None)),
-        );
+
+        self.unready.retain(|id| !has_ended(life, id));
+        let obsolete = self.removed.extract_if(.., |key| {
+            decode(key).is_none_or(|(container, ..)| has_ended(life, NameScope::split(container).0))
+        });
+        self.unsaved.extend(obsolete.map(|key| (key, None)));
     }
 
     /// Takes the AAAA records from names whose containers lack the implied IPv6 address.
@@ -287,9 +299,9 @@ impl NameTable {
         out: &mut dyn ChannelContext,
         present: &BTreeSet<Ipv6Addr>,
     ) {
-        let lacks =
-            |addr| implied(self.ipv6.as_ref(), addr).is_some_and(|ip| !present.contains(&ip));
-        self.names.mark_ipv4_only(out, lacks);
+        self.names.mark_ipv4_only(out, |addr| {
+            implied(self.ipv6.as_ref(), addr).is_some_and(|ip| !present.contains(&ip))
+        });
     }
 
     /// Sets the peers to which a route leads.
@@ -328,67 +340,56 @@ impl NameTable {
         if !unreachable.is_empty() {
             names.update_origins(&unreachable);
         }
+
         let mut changed = names.take_changed_answers();
-        let is_remote = |peer: &PeerName| *peer != self.own;
         for name in &changed.names {
-            let origins = names.answers(name).map(Id::origin).filter(is_remote);
+            let origins = names
+                .answers(name)
+                .map(Id::origin)
+                .filter(|peer| *peer != self.own);
             self.remote.set_origins(now, name, origins.collect());
         }
         for addr in &changed.addrs {
-            let origin = names.reverse(*addr).map(Id::origin).filter(is_remote);
+            let origin = names
+                .reverse(*addr)
+                .map(Id::origin)
+                .filter(|peer| *peer != self.own);
             self.remote
-                .set_origins(now, &addr.to_string(), BTreeSet::from_iter(origin));
+                .set_origins(now, &addr.to_string(), origin.into_iter().collect());
         }
+
         let gaps = self.remote.take_gaps(now);
         if changed == ChangedAnswers::default() && gaps.is_none() {
             return None;
         }
+
         if changed.has_ipv6_ranges() {
             let ranges = names.ipv6_ranges();
             let peers = ranges.keys().chain(self.ipv6_ranges.keys()).copied();
-            let differ = |peer: &PeerName| ranges.get(peer) != self.ipv6_ranges.get(peer);
-            names.update_origins(&peers.filter(differ).collect());
+            let differing = peers.filter(|peer| ranges.get(peer) != self.ipv6_ranges.get(peer));
+            names.update_origins(&differing.collect());
             changed
                 .names
                 .append(&mut names.take_changed_answers().names);
             self.ipv6_ranges = ranges;
         }
+
         let mut update = ZoneUpdate {
             gaps,
-            members: names
+            members: self
+                .names
                 .authority()
                 .map(|authority| Arc::clone(&authority.members)),
             ..ZoneUpdate::default()
         };
+
         for name in &changed.names {
-            let answers = names.answers(name).map(|id| {
-                let origin = id.origin();
-                let (addr, ipv6) = match id.ip() {
-                    IpAddr::V4(addr) if names.is_ipv4_only(id) => (Some(addr), None),
-                    IpAddr::V4(addr) => {
-                        let implied = implied(self.ipv6_ranges.get(&origin), addr);
-                        (
-                            Some(addr),
-                            implied.filter(|ip| names.may_lead_to(id, (*ip).into())),
-                        )
-                    }
-                    IpAddr::V6(addr) => (None, Some(addr)),
-                };
-                let local = origin == self.own;
-                Answer {
-                    addr,
-                    ipv6,
-                    origin,
-                    local,
-                    reachable: local || self.remote.is_reachable(origin),
-                    scope: id.scope(),
-                    tags: id.tags(),
-                }
-            });
+            let answers = self.names.answers(name).map(|id| self.answer(id));
             update.names.push((name.to_string(), answers.collect()));
         }
+
         for addr in changed.addrs {
-            let entry = names.reverse(addr).cloned();
+            let entry = self.names.reverse(addr).cloned();
             // This host's IPv6 range is used for all addresses: peers should have the same one, and `weave doctor`
             // reports those that do not.
             if let IpAddr::V4(addr) = addr
@@ -398,7 +399,35 @@ impl NameTable {
             }
             update.addresses.push((addr, entry));
         }
+
         Some(update)
+    }
+
+    /// Returns the DNS answer for a live entry, with the IPv6 address that an IPv4 address implies.
+    fn answer(&self, id: &Id) -> Answer {
+        let origin = id.origin();
+        let (addr, ipv6) = match id.ip() {
+            IpAddr::V4(addr) if self.names.is_ipv4_only(id) => (Some(addr), None),
+            IpAddr::V4(addr) => {
+                let implied = implied(self.ipv6_ranges.get(&origin), addr);
+                (
+                    Some(addr),
+                    implied.filter(|ip| self.names.may_lead_to(id, (*ip).into())),
+                )
+            }
+            IpAddr::V6(addr) => (None, Some(addr)),
+        };
+
+        let local = origin == self.own;
+        Answer {
+            addr,
+            ipv6,
+            origin,
+            local,
+            reachable: local || self.remote.is_reachable(origin),
+            scope: id.scope(),
+            tags: id.tags(),
+        }
     }
 }
 

@@ -28,7 +28,7 @@ use std::time::Duration;
 
 use rand::rngs::SmallRng;
 use rand::{RngExt as _, SeedableRng as _};
-use weave_ipam::allocator::{self, Allocator, Changes, Persisted};
+use weave_ipam::allocator::{self, Allocator, Changes};
 use weave_ipam::mode::InitMode;
 use weave_membership::passwords::Passwords;
 use weave_membership::roster::{Applicant, SecretKey};
@@ -167,6 +167,10 @@ pub struct Node {
     out: Vec<Output>,
 }
 
+fn is_due(time: Time, deadline: Option<Now>) -> bool {
+    deadline.is_some_and(|at| at <= time.now)
+}
+
 impl Node {
     /// Creates a node from its settings and the saved state.
     ///
@@ -179,6 +183,7 @@ impl Node {
             PeerIdentity::for_name(known, config.paths.name, time.unix_ms / 1000, &mut rng);
         let name = identity.name;
         let uid = rng.random_range(1..=u64::MAX);
+
         let settings = mesh::Config {
             name,
             nickname: config.nickname.clone(),
@@ -195,6 +200,7 @@ impl Node {
         if config.paths.has_sleeve {
             mesh.set_full_mesh_limit(config.full_mesh_limit);
         }
+
         mesh.restore_known_peers(
             saved
                 .prefixed(KNOWN_PEERS_KEY)?
@@ -209,19 +215,24 @@ impl Node {
                     .unwrap_or_default(),
             );
         }
+
         let mut hold: Option<RestoreHold> = saved.prefixed(RestoreHold::KEY)?.remove("");
         // The roster is saved apart from the other data, so it can outlive the hold.
         if matches!(&config.host_key, HostKey::Saved(ours) if ours.is_restored) {
             hold.get_or_insert_default();
         }
+
         let mut saving = Saving::default();
-        let has_old_name =
-            |earlier: &mut Persisted| identity.renamed.is_some() && earlier.peer != name;
-        if let Some(earlier) = saved.addresses.take_if(has_old_name) {
+        let has_new_name = identity.renamed.is_some();
+        if let Some(earlier) = saved
+            .addresses
+            .take_if(|earlier| has_new_name && earlier.peer != name)
+        {
             let renamed = saved.addresses.insert(earlier.renamed(name));
             let changes = Changes::all(renamed.clone());
             saving.start(Save::LearntAddresses(changes), Then::Nothing);
         }
+
         let addresses = config.addresses.as_ref().map(|addresses| {
             let settings = allocator::Config {
                 name,
@@ -245,19 +256,20 @@ impl Node {
             }
             Addresses::new(allocator)
         });
+
         let domain = config.domain.as_ref();
-        let mut ranges = Vec::from_iter(
-            config
-                .addresses
-                .iter()
-                .map(|addresses| addresses.range.into()),
-        );
+        let mut ranges: Vec<IpNetwork> = config
+            .addresses
+            .iter()
+            .map(|addresses| addresses.range.into())
+            .collect();
         ranges.extend(config.ipv6.map(|range| IpNetwork::V6(range.prefix())));
         mesh.configure_addresses(AddressSettings {
             advertised: config.advertised.clone(),
             container_ranges: ranges.clone(),
             is_authenticated: config.paths.is_encrypted,
         });
+
         let remote = RemoteNames::restore(time.now, saved.prefixed(remote::PREFIX)?, ranges);
         let nickname = config.nickname.clone();
         let parts = Parts {
@@ -275,21 +287,31 @@ impl Node {
                 std::mem::take(&mut config.host_key),
             ),
         };
+
         let mut gossip = Gossip::new(mesh, parts);
         gossip.parts.trust.is_on_hold = hold.is_some();
         let names = saved.prefixed(names::PREFIX)?;
         gossip.names(time, |table, out| table.restore(out, names));
+
         let targets = TargetChange::Connect(std::mem::take(&mut config.targets));
         let has_password = config.passwords.is_some();
-        let restore_nodes = |spare| kubernetes::Nodes::restore(&saved, name, spare, has_password);
         let mut node = Self {
-            nodes: config.node_key.take().map(restore_nodes).transpose()?,
+            nodes: config
+                .node_key
+                .take()
+                .map(|spare| kubernetes::Nodes::restore(&saved, name, spare, has_password))
+                .transpose()?,
             stage: Stage::Starting {
                 connect_until: time.now + MAX_CONNECT_TIME,
                 knows_attached: config.addresses.is_none(),
                 delayed: Vec::new(),
             },
-            out: Vec::from_iter(config.addresses.is_some().then_some(Output::FindAttached)),
+            out: config
+                .addresses
+                .is_some()
+                .then_some(Output::FindAttached)
+                .into_iter()
+                .collect(),
             paths: Paths::new(
                 time.now,
                 config.paths.clone(),
@@ -315,6 +337,7 @@ impl Node {
             next_tick: time.now + TICK,
             save_peers_at: time.now,
         };
+
         node.update_path_credentials();
         node.exclude_deleted_nodes(time);
         node.output_networks();
@@ -366,6 +389,7 @@ impl Node {
             } => knows_attached.then_some(connect_until),
             Stage::Running | Stage::Renamed => None,
         };
+
         let deadlines = [
             Some(self.next_tick),
             self.is_allowed_stale.then_some(Now::ZERO),
@@ -447,6 +471,7 @@ impl Node {
             Input::Cancel(id) => self.cancel(id),
             Input::Stop { will_restart } => return self.stop(time, will_restart),
         }
+
         // A revocation takes effect before the next message is read.
         self.follow_roster(time);
         self.gossip.follow_delegations(time);
@@ -469,11 +494,13 @@ impl Node {
             self.settle(time);
             self.serve_indirect(time);
             self.paths.flush(time.now, &mut self.gossip.mesh);
+
             self.announce_allowed();
             let Gossip { mesh, parts, .. } = &mut self.gossip;
             let is_sent_to_each = self.paths.is_end_to_end() && !mesh.is_partial();
             let filters = parts.multicast.take_filters(mesh, is_sent_to_each);
             self.out.extend(filters.map(Output::Multicast));
+
             for (from, message) in parts.unicast.received.drain(..) {
                 self.out.push(Output::Unicast(from, message));
             }
@@ -483,6 +510,7 @@ impl Node {
                 self.saving.update(names.remote.take_due(time.now));
                 self.saving.update(names.take_unsaved());
             }
+
             let is_started = matches!(self.stage, Stage::Running);
             let (policy, context) = self.gossip.policy(time);
             self.saving
@@ -490,12 +518,19 @@ impl Node {
             self.gossip.send_policy(time);
             self.settle(time);
         }
+
         self.commit(time);
-        let given = || self.gossip.mesh.target_addresses();
-        if given().ne(self.given_peers.iter().copied()) {
-            self.given_peers = given().collect();
+
+        if self
+            .gossip
+            .mesh
+            .target_addresses()
+            .ne(self.given_peers.iter().copied())
+        {
+            self.given_peers = self.gossip.mesh.target_addresses().collect();
             self.out.push(Output::GivenPeers(self.given_peers.clone()));
         }
+
         let saves = self.saving.take_saves(time.now, self.gossip.mesh.targets());
         self.out.extend(saves.into_iter().map(Output::Save));
     }
@@ -510,8 +545,10 @@ impl Node {
         ids: impl IntoIterator<Item = RequestId>,
         result: Result<(), RequestError>,
     ) {
-        let answer = |id| Output::Answer(id, result.clone().map(Reply::Done));
-        self.out.extend(ids.into_iter().map(answer));
+        self.out.extend(
+            ids.into_iter()
+                .map(|id| Output::Answer(id, result.clone().map(Reply::Done))),
+        );
     }
 
     /// Runs the delayed requests if the start is complete.
@@ -532,26 +569,31 @@ impl Node {
     }
 
     fn run_timers(&mut self, time: Time) {
-        let is_due = |deadline: Option<Now>| deadline.is_some_and(|at| at <= time.now);
-        if is_due(self.gossip.mesh.next_deadline()) {
+        if is_due(time, self.gossip.mesh.next_deadline()) {
             self.gossip.handle(time, mesh::Input::Tick);
         }
         self.paths.tick(time.now, &self.gossip.mesh);
-        if is_due(Some(self.save_peers_at)) {
+
+        if self.save_peers_at <= time.now {
             self.save_known_peers(time);
         }
-        if is_due(self.gossip.allocator().and_then(Allocator::next_deadline)) {
+        if is_due(
+            time,
+            self.gossip.allocator().and_then(Allocator::next_deadline),
+        ) {
             self.gossip.with_allocator(time, Allocator::on_deadline);
         }
-        if !is_due(Some(self.next_tick)) {
+        if time.now < self.next_tick {
             return;
         }
+
         // Aligned with the heartbeats, which wake the daemon anyway.
         self.next_tick = next_multiple(time.now, TICK);
         for conn in self.links.stuck(time.now) {
             let why = "the peer does not read, and other connections wait for the memory";
             self.close(time, conn, ConnectionError::other(why));
         }
+
         self.update_attached_addresses();
         self.expire_leases(time);
         self.gossip.with_allocator(time, Allocator::tick);
@@ -560,13 +602,14 @@ impl Node {
             .names(time, |names, out| names.channel().tick(out));
         self.gossip.multicast(time, Multicast::tick);
         self.gossip.with_networks(time, Registry::tick);
+
         self.announce_own_addresses(time);
         self.tick_roster(time);
         self.give_notice(time, Occasion::Tick);
         self.update_claim();
-        if self.gossip.allocator().is_some_and(Allocator::has_ring)
-            && !std::mem::replace(&mut self.is_member_saved, true)
-        {
+
+        if self.gossip.allocator().is_some_and(Allocator::has_ring) && !self.is_member_saved {
+            self.is_member_saved = true;
             self.saving
                 .start(Save::Membership(self.identity.name), Then::Member);
         }
@@ -597,6 +640,7 @@ impl Node {
         {
             open.extend(delayed.into_iter().map(|(id, _)| id));
         }
+
         self.save_known_peers(time);
         self.save_credentials();
         if let Some(names) = &mut self.gossip.parts.names {
@@ -605,6 +649,7 @@ impl Node {
         }
         self.saving
             .update(self.gossip.parts.policy.take_unsaved(time));
+
         if !will_restart {
             self.answer_all(open, Err(RequestError::Stopping));
             self.gossip

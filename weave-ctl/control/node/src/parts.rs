@@ -1,4 +1,7 @@
 //! The mesh with the parts that gossip over it. A part can send only while the mesh lends it its channel.
+//!
+//! `Parts` holds the state behind each gossip channel. `Gossip` pairs it with the mesh, has one helper for each part that runs a
+//! closure with that part's channel, and queues the mesh's outputs for the node.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -49,12 +52,14 @@ pub(crate) struct Parts {
 impl Channels for Parts {
     fn names(&self) -> Vec<&'static str> {
         // A host without address allocation uses the takeover channel to say that it leaves.
-        let mut names = Vec::from_iter(self.addresses.is_some().then_some(allocator::CHANNEL));
+        let mut names = Vec::new();
+        names.extend(self.addresses.is_some().then_some(allocator::CHANNEL));
         names.push(takeover_channel::CHANNEL);
         names.extend(self.networks.is_some().then_some(weave_networks::CHANNEL));
         names.extend(self.names.is_some().then_some(names::CHANNEL));
         names.extend([policy::CHANNEL, multicast::CHANNEL]);
         names.extend([unicast::CHANNEL, indirect::CHANNEL, restore::CHANNEL]);
+
         names.extend(self.trust.is_enabled().then_some(trust::CHANNEL));
         let has_delegations = self.trust.is_enabled() && self.addresses.is_some();
         names.extend(has_delegations.then_some(delegations::CHANNEL));
@@ -109,7 +114,7 @@ impl Gossip {
         );
     }
 
-    /// Sends a message to a neighbour, past the channels.
+    /// Sends a message to a neighbour, bypassing the channels.
     pub(crate) fn send(&mut self, time: Time, conn: ConnId, message: Message) {
         self.handle(time, Input::Send { conn, message });
     }
@@ -123,7 +128,7 @@ impl Gossip {
         self.mesh.poll_send(conn, time.unix_s(), &mut self.parts)
     }
 
-    /// Returns whether a message of the peer `own` may tell of changes of the allocator.
+    /// Returns whether a message of the peer `own` may reveal changes of the allocator.
     pub(crate) fn tells_of_addresses(own: PeerName, body: &[u8]) -> bool {
         [
             allocator::CHANNEL,
@@ -176,6 +181,7 @@ impl Gossip {
         {
             self.with_allocator(time, Allocator::follow_delegations);
         }
+
         if self
             .allocator()
             .is_some_and(|allocator| allocator.delegations().has_unsent())
@@ -247,6 +253,7 @@ impl Gossip {
         let owners = self.owners();
         let mesh = &self.mesh;
         let policies = &self.parts.policy.channel().records;
+
         let around = Surroundings {
             networks,
             now,
@@ -302,6 +309,7 @@ impl Gossip {
                 allocator.on_takeover_message(out, from, message)
             });
         }
+
         let allocator = self.parts.addresses.as_mut().map(Addresses::allocator_mut);
         for (to, message) in allocator.map_or_else(Vec::new, Allocator::take_takeover_messages) {
             self.send_takeover(time, to, &message);

@@ -69,6 +69,7 @@ impl Keyring {
             proofs,
             knows_key: false,
         };
+
         let is_accepted = self.compare(&remote) != PasswordMatch::Different;
         self.remotes.extend(is_accepted.then_some((conn, remote)));
         is_accepted
@@ -90,7 +91,7 @@ impl Keyring {
         let remote = self
             .remotes
             .get_mut(&conn)
-            .filter(|one| !one.is_weave_net)?;
+            .filter(|remote| !remote.is_weave_net)?;
         remote.proofs.update(&self.passwords.as_ref()?.current)
     }
 
@@ -99,7 +100,7 @@ impl Keyring {
         let remote = self
             .remotes
             .get_mut(&conn)
-            .filter(|one| !one.is_weave_net)?;
+            .filter(|remote| !remote.is_weave_net)?;
         (!std::mem::replace(&mut remote.knows_key, true)).then(|| remote.proofs.prove_key(key))
     }
 
@@ -109,10 +110,14 @@ impl Keyring {
     }
 
     fn compare(&self, remote: &Remote) -> PasswordMatch {
-        let has = |password| remote.proofs.remote_has(password);
         match &self.passwords {
-            Some(passwords) if has(&passwords.current) => PasswordMatch::Same,
-            Some(passwords) if passwords.previous.as_ref().is_some_and(has) => {
+            Some(passwords) if remote.proofs.remote_has(&passwords.current) => PasswordMatch::Same,
+            Some(passwords)
+                if passwords
+                    .previous
+                    .as_ref()
+                    .is_some_and(|previous| remote.proofs.remote_has(previous)) =>
+            {
                 PasswordMatch::Previous
             }
             _ => PasswordMatch::Different,
@@ -134,14 +139,20 @@ impl Keyring {
         if new.is_empty() {
             return Err(RequestError::bad("the new password is empty"));
         }
-        let weave_net = self.remotes.values().filter(|remote| remote.is_weave_net);
-        let weave_net: Vec<&str> = weave_net.map(|remote| remote.label.as_str()).collect();
+
+        let weave_net: Vec<&str> = self
+            .remotes
+            .values()
+            .filter(|remote| remote.is_weave_net)
+            .map(|remote| remote.label.as_str())
+            .collect();
         if !weave_net.is_empty() {
             return Err(RequestError::BadRequest(format!(
                 "these hosts run Weave Net, which accepts only one password and would be locked out: {}",
                 weave_net.join(", ")
             )));
         }
+
         if new != passwords.current {
             *passwords = passwords.change_to(new);
             tracing::info!("the password was changed; the previous one is still accepted");
@@ -164,8 +175,13 @@ impl Keyring {
                 "{text}'weave password finish --force' disconnects them."
             )));
         }
-        let differs = |conn: &ConnId| self.password_of(*conn) != Some(PasswordMatch::Same);
-        let others = self.remotes.keys().copied().filter(differs).collect();
+
+        let others = self
+            .remotes
+            .keys()
+            .copied()
+            .filter(|conn| self.password_of(*conn) != Some(PasswordMatch::Same))
+            .collect();
         self.passwords = self.passwords.as_ref().map(Passwords::finish_change);
         tracing::info!("the previous password is no longer accepted");
         Ok((PasswordFinished { changed: true }, others))
@@ -173,21 +189,24 @@ impl Keyring {
 
     /// Returns the progress of a change; `None` if none is in progress here or at a neighbour.
     pub(crate) fn progress(&self) -> Option<PasswordChange> {
-        let labels = |wanted| {
-            let remotes = self
-                .remotes
-                .values()
-                .filter(|one| self.compare(one) == wanted);
-            let mut labels: Vec<String> = remotes.map(|remote| remote.label.clone()).collect();
-            labels.sort();
-            labels
-        };
         let change = PasswordChange {
             begun: self.passwords.as_ref()?.previous.is_some(),
-            previous: labels(PasswordMatch::Previous),
-            different: labels(PasswordMatch::Different),
+            previous: self.labels_with(PasswordMatch::Previous),
+            different: self.labels_with(PasswordMatch::Different),
         };
         (change.begun || !change.is_complete()).then_some(change)
+    }
+
+    /// Returns the sorted labels of the neighbours whose password compares with this host's as `wanted`.
+    fn labels_with(&self, wanted: PasswordMatch) -> Vec<String> {
+        let mut labels: Vec<String> = self
+            .remotes
+            .values()
+            .filter(|remote| self.compare(remote) == wanted)
+            .map(|remote| remote.label.clone())
+            .collect();
+        labels.sort();
+        labels
     }
 }
 

@@ -202,16 +202,18 @@ impl Policy {
         let mut records = Records::restore(own, time.unix_ms, lines.values().map(String::as_str));
         records.run = uid;
         let objects = saved.prefixed::<Value>(OBJECT_PREFIX)?;
+
         let mut unsaved = Updates::new();
         // Kubernetes needs no such flag, because no rule is written before the API server has listed its objects.
         let documents_lost = config.inherited == Some(InheritedRules::Documents)
             && !config.is_kubernetes
             && (saved.values.contains_key(LOST_KEY)
-                || objects.is_empty() && !records.knows_documents());
+                || (objects.is_empty() && !records.knows_documents()));
         unsaved.insert(
             LOST_KEY.to_owned(),
             documents_lost.then_some(Value::Bool(true)),
         );
+
         let result = Enforcement {
             is_enabled: config.inherited.is_some(),
             ..Enforcement::default()
@@ -222,6 +224,7 @@ impl Policy {
             BTreeMap::new()
         };
         let cluster = Cluster::restore(objects.values());
+
         Ok(Self {
             history: History::restore(saved)?,
             earlier: reuse::saved_holders(&cluster, &records),
@@ -296,7 +299,7 @@ impl Policy {
 
     /// Follows a change of the named networks.
     pub(crate) fn set_networks(&mut self, networks: &Networks) {
-        let unjoined = Vec::from_iter(networks.unjoined().cloned());
+        let unjoined: Vec<_> = networks.unjoined().cloned().collect();
         let unjoined =
             (!unjoined.is_empty()).then(|| Networks::new(None, networks.ipv6(), unjoined));
         self.revision += u64::from(self.members.unjoined != unjoined);
@@ -366,6 +369,7 @@ impl Policy {
                 directory
                     .problems
                     .extend(directory.publish(&mut self.channel.records, context.time));
+
                 for problem in directory
                     .problems
                     .iter()
@@ -374,6 +378,7 @@ impl Policy {
                     self.errors += 1;
                     tracing::warn!(error = %problem, "policy file refused; its earlier documents stay in force");
                 }
+
                 self.directory = Some(directory);
             }
             PolicyInput::Cluster(update) => {
@@ -403,6 +408,7 @@ impl Policy {
         let records = &mut self.channel.records;
         let unix_ms = context.time.unix_ms;
         let mut subject = Subject::Changes;
+
         match request {
             PolicyRequest::View => return Ok(Some(Box::new(self.view(context)).into())),
             PolicyRequest::HasSynced => return Ok(Some(self.cluster.has_synced().into())),
@@ -454,6 +460,7 @@ impl Policy {
             }
             PolicyRequest::TakeForHost(addresses) => subject = Subject::HostAddresses(addresses),
         }
+
         self.answer_when_enforced(context, id, subject);
         Ok(None)
     }
@@ -469,33 +476,36 @@ impl Policy {
         if is_tick {
             self.tick(context);
         }
+
         self.publish_forwarding(context);
         self.collect_changes(context.time);
         self.collect_confirmations();
         if self.last.revision != self.revision {
             self.remember_new_holders(context);
         }
+
         if self.documents_lost
             && self.channel.has_received
             && self.channel.records.knows_documents()
         {
             self.documents_found();
         }
-        // Names have no revision.
-        if self.ports.is_scanned()
-            && (is_tick
-                || self
-                    .sources
-                    .as_ref()
-                    .is_none_or(|(at, _)| *at != self.revision))
-        {
+
+        // The free sources also depend on DNS names, whose changes start no revision, so they are recomputed with each tick too.
+        let are_sources_stale = self
+            .sources
+            .as_ref()
+            .is_none_or(|(at, _)| *at != self.revision);
+        if self.ports.is_scanned() && (is_tick || are_sources_stale) {
             self.update_sources(context, out);
         }
+
         if self.ports.take_first_scan() && self.last.result.is_enabled {
             out.push(Output::Policy(PolicyOutput::Adopt(Box::new(
                 self.world(context),
             ))));
         }
+
         if self.last.revision != self.revision
             && self.enforcing.is_none()
             && is_started
@@ -508,6 +518,7 @@ impl Policy {
             let receipts = self.channel.take_receipts();
             self.confirm(receipts);
         }
+
         self.answer_waiters(context, out);
         self.unsaved.extend(self.history.take_changes());
         if !self.unsaved.is_empty() && (is_tick || self.has_rules()) {
@@ -538,6 +549,7 @@ impl Policy {
     fn tick(&mut self, context: &Context<'_>) {
         let Time { now, unix_ms, .. } = context.time;
         self.last_tick = now;
+
         let may_withdraw = self.channel.records.may_administer();
         let departed =
             self.members
@@ -551,12 +563,14 @@ impl Policy {
                 self.forget_host(context.time, host);
             }
         }
+
         let has_changed =
             self.members
                 .review(context, &mut self.channel.records, &mut self.unsaved);
         self.repeat_questions(context);
         let is_retry_due = self.last.result.first_error().is_some() && self.last.at + RETRY <= now;
         self.revision += u64::from(has_changed || is_retry_due);
+
         if self.next_sweep <= now {
             self.next_sweep = now + SWEEP;
             self.channel.records.expire(unix_ms);
@@ -580,15 +594,18 @@ impl Policy {
         if !ports.is_empty() || is_contradicted {
             self.publish_containers(time);
         }
+
         if is_contradicted
             && let Some(directory) = &self.directory
             && let Some(why) = directory.publish(&mut self.channel.records, time)
         {
             tracing::warn!(error = %why, "cannot publish the policy directory");
         }
+
         let records = self.channel.records.take_changes();
         let objects = self.cluster.take_changes();
         self.revision += (ports.len() + records.len() + objects.len()) as u64;
+
         for (name, value) in ports {
             self.unsaved.insert(format!("{PORT_PREFIX}{name}"), value);
         }

@@ -1,4 +1,7 @@
 //! The node's part of the report. The daemon adds what only the kernel and its other parts know.
+//!
+//! `Sources` borrows the parts of the node and converts their state to the types of the API. The resulting `NodeReport` also has
+//! the keys with which the daemon looks up the state of the data path.
 
 mod paths;
 pub(crate) mod refused;
@@ -17,20 +20,21 @@ use weave_api_types::{
 };
 use weave_ipam::allocator::CHANNEL;
 use weave_mesh::ConnId;
-use weave_mesh::channel_traffic::ChannelTraffic;
 use weave_mesh::core::Mesh;
 use weave_mesh::events::Sent;
 use weave_mesh::gossip::TOPOLOGY;
 use weave_mesh::handshake::{CLASSIC, KEYS};
 use weave_mesh::status::{ConnectionStatus, Retry};
+use weave_mesh::summary::ConnectionSummary;
 use weave_names::authority::Authority;
-use weave_names::entry::{Id, State as NameState};
+use weave_names::entry::Id;
 use weave_paths::forwarding::Overlay;
 use weave_paths::sleeve::SLEEVE;
 use weave_paths::{FASTDP, PathStatus, Paths};
 use weave_types::address::IpNetwork;
 use weave_types::fallback::Fallback;
 use weave_types::name::{PeerName, ShortId};
+use weave_types::network::Networks;
 
 use crate::parts::Gossip;
 use crate::passwords::Keyring;
@@ -91,6 +95,7 @@ impl Sources<'_> {
         let ipam = gossip.addresses(self.time, |addresses, out| {
             addresses.allocator().report(out)
         });
+
         let (trust, around) = gossip.trust_with_surroundings(self.time);
         let mut cluster = trust.report(&around, self.lease_left);
         let ours = trust.credentials().cloned();
@@ -100,12 +105,14 @@ impl Sources<'_> {
         {
             cluster.refused = refused::Refusals::of_this_host(&gossip.parts, authority);
         }
+
         let trees = (detail == Detail::All).then(|| gossip.mesh.broadcast_routes());
         let trees = trees.unwrap_or_default().into_iter();
         let broadcast_routes = trees.map(|(source, tree)| weave_api_types::BroadcastRoute {
             source: source.to_string(),
             via: tree.to.iter().map(ToString::to_string).collect(),
         });
+
         let mesh = &gossip.mesh;
         let mtu = self.paths.mtu();
         let statuses = mesh.connections_status(self.time.now);
@@ -114,12 +121,14 @@ impl Sources<'_> {
         let (connections, paths) = statuses
             .map(|status| self.connection(gossip, status))
             .unzip();
+
         let waits_for_ring = gossip
             .allocator()
             .is_some_and(|allocator| !allocator.has_ring());
         let is_data_lost =
             self.identity.had_ring && self.identity.renamed.is_none() && waits_for_ring;
         let is_locked = ours.as_ref().is_some_and(|ours| ours.is_locked());
+
         let report = Report {
             ready: true,
             version: weave_types::VERSION.to_owned(),
@@ -154,19 +163,24 @@ impl Sources<'_> {
                 connection_limit: self.config.conn_limit as u64,
                 is_data_lost,
                 restore: self.restore.clone(),
-                problems: Vec::from_iter(
-                    is_data_lost.then(|| weave_api_types::waiting::DATA_LOST.to_owned()),
-                ),
+                problems: is_data_lost
+                    .then(|| weave_api_types::waiting::DATA_LOST.to_owned())
+                    .into_iter()
+                    .collect(),
                 ..Process::default()
             }),
             ..Report::default()
         };
+
         let short_ids = mesh
             .peers()
             .filter_map(|peer| Some((mesh.short_id_of(peer.name)?.get().into(), peer.name)));
-        let holders = (detail == Detail::All).then(|| gossip.parts.policy.container_names());
-        let holders = holders.into_iter().flatten();
-        let holders = holders.map(|((_, address), name)| (address, name.to_owned()));
+        let holders = (detail == Detail::All)
+            .then(|| gossip.parts.policy.container_names())
+            .into_iter()
+            .flatten()
+            .map(|((_, address), name)| (address, name.to_owned()));
+
         NodeReport {
             report,
             detail,
@@ -180,30 +194,27 @@ impl Sources<'_> {
     fn router(&self, mesh: &Mesh, detail: Detail) -> Router {
         let all = detail == Detail::All;
         let now = self.time.now;
-        let nickname = |name| mesh.peer(name).map_or("", |peer| &peer.nickname).to_owned();
-        let connection =
-            |c: &weave_mesh::summary::ConnectionSummary| weave_api_types::PeerConnection {
-                name: c.name.to_string(),
-                nick_name: nickname(c.name),
-                address: c.remote_addr.clone(),
-                outbound: c.outbound,
-                established: c.established,
-            };
+
         let peers = mesh.peers().map(|peer| weave_api_types::Peer {
             name: peer.name.to_string(),
             nick_name: peer.nickname.clone(),
             uid: peer.uid,
             short_id: peer.short_id.map_or(0, ShortId::get),
             version: peer.version,
-            connections: Vec::from_iter(
-                peer.connections.iter().take_while(|_| all).map(connection),
-            ),
+            connections: peer
+                .connections
+                .iter()
+                .take_while(|_| all)
+                .map(|link| peer_connection(mesh, link))
+                .collect(),
         });
+
         let routes = mesh.unicast_routes().take_while(|_| all);
         let unicast_routes = routes.map(|(dest, via)| weave_api_types::UnicastRoute {
             dest: dest.to_string(),
             via: via.map_or_else(|| "00:00:00:00:00:00".to_owned(), |via| via.to_string()),
         });
+
         let collisions = mesh
             .collisions(now)
             .map(|collision| weave_api_types::Collision {
@@ -214,11 +225,13 @@ impl Sources<'_> {
                 outcome: collision.outcome.to_string(),
                 resolves_itself: collision.outcome.resolves_itself(),
             });
+
         let overlays = self.config.paths.overlays().into_iter();
         let diagnostics = overlays.map(|overlay| match overlay {
             FASTDP => (FASTDP.to_owned(), json!({ "Vports": null, "Flows": null })),
             _ => (SLEEVE.to_owned(), Value::Null),
         });
+
         Router {
             protocol: "weave".to_owned(),
             encryption: self.config.paths.is_encrypted,
@@ -226,7 +239,7 @@ impl Sources<'_> {
             peer_discovery: self.config.discovery,
             public_addresses: mesh.public_addresses(),
             name: self.identity.name.to_string(),
-            nick_name: nickname(self.identity.name),
+            nick_name: nickname_or_empty(mesh, self.identity.name),
             port: self.config.paths.port,
             peers: peers.collect(),
             unicast_routes: unicast_routes.collect(),
@@ -261,6 +274,7 @@ impl Sources<'_> {
             .as_ref()
             .map(ToString::to_string)
             .unwrap_or_default();
+
         let info = match (status.state, &status.remote) {
             (State::Established | State::Pending, Some((name, nickname))) => {
                 let (sealed, overlay) =
@@ -274,6 +288,7 @@ impl Sources<'_> {
             (State::Retrying, _) => error,
             _ => String::new(),
         };
+
         let mut connection = Connection {
             address: status.address.to_string(),
             outbound: status.outbound,
@@ -291,10 +306,12 @@ impl Sources<'_> {
                 retry_seconds: wait.map(|wait| wait.as_secs()),
             }),
         };
+
         let (Some(conn), Some((name, nickname)), Some(path)) = (status.conn, status.remote, path)
         else {
             return (connection, None);
         };
+
         // Weave Net closes a connection after an address allocation conflict, so users look for the conflict here.
         let conflict = gossip
             .allocator()
@@ -306,6 +323,7 @@ impl Sources<'_> {
         if failure.is_some() {
             connection.state = State::Pending;
         }
+
         let mut reason = failure.or_else(|| path.detour.clone());
         if reason.is_none() && path.name != FASTDP {
             reason = path.fallback.as_ref().map(ToString::to_string);
@@ -317,11 +335,13 @@ impl Sources<'_> {
                 Transport::Stack
             }
         });
+
         let password = self.keyring.password_of(conn);
         let mut remote = self.remote(name, nickname, path.clone());
         if path.failure.is_none() {
             self.add_other_route(&mut remote, &gossip.mesh, name, status.address.ip());
         }
+
         let attrs = [
             ("name", json!(path.name)),
             ("mtu", json!(path.mtu)),
@@ -342,6 +362,7 @@ impl Sources<'_> {
         ];
         let attrs = attrs.into_iter().filter(|(_, value)| !value.is_null());
         connection.attrs = Some(attrs.map(|(key, value)| (key.to_owned(), value)).collect());
+
         let fast_path = if path.has_fast_path {
             gossip.mesh.short_id_of(name)
         } else {
@@ -379,33 +400,20 @@ impl Sources<'_> {
             domain: names.domain().to_owned(),
             ..weave_api_types::Dns::default()
         };
+
         if detail == Detail::Metrics {
-            let ours = |(id, state): &(&Id, NameState)| {
-                id.origin() == self.identity.name && state.tombstone == 0
-            };
-            dns.own_live = Some(names.names().filter(ours).count());
+            let own_live = names
+                .names()
+                .filter(|(id, state)| id.origin() == self.identity.name && state.tombstone == 0);
+            dns.own_live = Some(own_live.count());
             return Some(dns);
         }
+
         let containers = gossip.parts.policy.container_names();
-        // This host doesn't answer with these, but `compose setup` must see where services run before it joins their networks.
+        // This host doesn't answer with names on networks that it has not joined, but `compose setup` must see where services run before it joins their networks.
         let networks = gossip.networks();
-        let is_on_unjoined = |id: &Id| {
-            let entry = id
-                .tags()
-                .network
-                .and_then(|network| networks.named(network.name.as_str()));
-            let host = self
-                .authority
-                .as_ref()
-                .and_then(|all| all.members.get(id.origin()));
-            let may_run = |project| host.is_some_and(|host| host.may_run(project));
-            id.scope().project().is_none_or(may_run)
-                && entry.is_some_and(|entry| {
-                    !networks.applies(entry)
-                        && entry.users.iter().any(|user| user.peer == id.origin())
-                })
-        };
-        for (id, state) in names.names_including(is_on_unjoined) {
+
+        for (id, state) in names.names_including(|id| self.is_on_unjoined_network(&networks, id)) {
             let container = containers.get(&(id.origin(), id.ip()));
             dns.entries.push(weave_api_types::DnsEntry {
                 hostname: id.hostname().to_owned(),
@@ -419,35 +427,78 @@ impl Sources<'_> {
                 tombstone: state.tombstone,
             });
         }
+
         drop_redundant_tombstones(&mut dns.entries);
         Some(dns)
+    }
+
+    /// Returns whether an entry is on a network that its origin uses and this host has not joined, and is within the origin's scope.
+    fn is_on_unjoined_network(&self, networks: &Networks, id: &Id) -> bool {
+        let entry = id
+            .tags()
+            .network
+            .and_then(|network| networks.named(network.name.as_str()));
+        let host = self
+            .authority
+            .as_ref()
+            .and_then(|all| all.members.get(id.origin()));
+        let is_in_scope = id
+            .scope()
+            .project()
+            .is_none_or(|project| host.is_some_and(|host| host.may_run(project)));
+
+        is_in_scope
+            && entry.is_some_and(|entry| {
+                !networks.applies(entry) && entry.users.iter().any(|user| user.peer == id.origin())
+            })
+    }
+}
+
+fn nickname_or_empty(mesh: &Mesh, name: PeerName) -> String {
+    mesh.peer(name).map_or("", |peer| &peer.nickname).to_owned()
+}
+
+fn peer_connection(mesh: &Mesh, link: &ConnectionSummary) -> weave_api_types::PeerConnection {
+    weave_api_types::PeerConnection {
+        name: link.name.to_string(),
+        nick_name: nickname_or_empty(mesh, link.name),
+        address: link.remote_addr.clone(),
+        outbound: link.outbound,
+        established: link.established,
     }
 }
 
 /// Leaves one entry for a name whose tags have changed, as they do while its container stops. The report doesn't show tags.
 fn drop_redundant_tombstones(entries: &mut Vec<weave_api_types::DnsEntry>) {
-    let key = |entry: &weave_api_types::DnsEntry| {
-        [
-            &entry.hostname,
-            &entry.origin,
-            &entry.container_id,
-            &entry.address,
-        ]
-        .map(String::clone)
-    };
-    let live = entries.iter().filter(|entry| entry.tombstone == 0);
-    let mut shown = BTreeSet::from_iter(live.map(key));
-    entries.retain(|entry| entry.tombstone == 0 || shown.insert(key(entry)));
+    let mut shown: BTreeSet<_> = entries
+        .iter()
+        .filter(|entry| entry.tombstone == 0)
+        .map(dns_entry_key)
+        .collect();
+    entries.retain(|entry| entry.tombstone == 0 || shown.insert(dns_entry_key(entry)));
+}
+
+fn dns_entry_key(entry: &weave_api_types::DnsEntry) -> [String; 4] {
+    [
+        &entry.hostname,
+        &entry.origin,
+        &entry.container_id,
+        &entry.address,
+    ]
+    .map(String::clone)
+}
+
+fn volume(sent: Sent) -> weave_api_types::Volume {
+    weave_api_types::Volume {
+        messages: sent.messages,
+        bytes: sent.bytes,
+    }
 }
 
 /// Returns the counters of gossip.
 fn traffic(gossip: &Gossip) -> weave_api_types::Gossip {
-    let volume = |sent: Sent| weave_api_types::Volume {
-        messages: sent.messages,
-        bytes: sent.bytes,
-    };
     let refused = gossip.mesh.counters();
-    let channel = |(name, traffic): (&'static str, &ChannelTraffic)| {
+    let channels = gossip.mesh.gossip_traffic().map(|(name, traffic)| {
         let sent = traffic
             .sent()
             .map(|(kind, sent)| (kind.to_owned(), volume(sent)));
@@ -461,35 +512,34 @@ fn traffic(gossip: &Gossip) -> weave_api_types::Gossip {
             },
         };
         (name.to_owned(), channel)
-    };
+    });
+
     weave_api_types::Gossip {
-        channels: gossip.mesh.gossip_traffic().map(channel).collect(),
+        channels: channels.collect(),
         refused: refused.named().map(|(why, n)| (why.to_owned(), n)).into(),
     }
 }
 
 fn networks(gossip: &Gossip) -> Vec<NamedNetwork> {
     let names = LazyCell::new(|| gossip.parts.policy.container_names());
-    let affected_host = |peer: PeerName, subnet: IpNetwork| {
-        let inside = names.range((peer, subnet.network())..=(peer, subnet.broadcast()));
-        AffectedHost {
-            peer: peer.to_string(),
-            containers: inside.map(|(_, name)| (*name).to_owned()).collect(),
-        }
-    };
+
     let mut networks = Vec::new();
     for entry in gossip.networks().all() {
         let subnet = entry.network.subnet;
         let state = NetworkState::from(entry.state);
         let mut affected = Vec::new();
         if state != NetworkState::Active {
-            affected.extend(
-                entry
-                    .users
-                    .iter()
-                    .map(|user| affected_host(user.peer, subnet.into())),
-            );
+            affected.extend(entry.users.iter().map(|user| {
+                let subnet: IpNetwork = subnet.into();
+                let inside =
+                    names.range((user.peer, subnet.network())..=(user.peer, subnet.broadcast()));
+                AffectedHost {
+                    peer: user.peer.to_string(),
+                    containers: inside.map(|(_, name)| (*name).to_owned()).collect(),
+                }
+            }));
         }
+
         networks.push(NamedNetwork {
             name: entry.network.name.to_string(),
             subnet,
@@ -498,5 +548,6 @@ fn networks(gossip: &Gossip) -> Vec<NamedNetwork> {
             affected,
         });
     }
+
     networks
 }

@@ -92,14 +92,15 @@ impl Saved {
     ) -> Result<BTreeMap<String, T>, InvalidValue> {
         let from = self.values.range(prefix.to_owned()..);
         let found = from.map_while(|(key, value)| Some((key, key.strip_prefix(prefix)?, value)));
-        let parse = |(key, rest, value): (&String, &str, &Value)| match T::deserialize(value) {
-            Ok(value) => Ok((rest.to_owned(), value)),
-            Err(error) => Err(InvalidValue {
-                key: key.clone(),
-                error,
-            }),
-        };
-        found.map(parse).collect()
+        found
+            .map(|(key, rest, value)| match T::deserialize(value) {
+                Ok(value) => Ok((rest.to_owned(), value)),
+                Err(error) => Err(InvalidValue {
+                    key: key.clone(),
+                    error,
+                }),
+            })
+            .collect()
     }
 }
 
@@ -200,7 +201,7 @@ impl Saving {
     pub(crate) fn retry(&mut self, request: Option<RequestId>) {
         match self.started.back_mut() {
             Some(Then::Retried(waiting)) => waiting.extend(request),
-            _ => self.start(Save::Retry, Then::Retried(Vec::from_iter(request))),
+            _ => self.start(Save::Retry, Then::Retried(request.into_iter().collect())),
         }
     }
 
@@ -232,6 +233,7 @@ impl Saving {
             }
             _ => {}
         }
+
         self.failure = failure.map(|why| (why, now + RETRY_INTERVAL));
     }
 
@@ -249,22 +251,22 @@ impl Saving {
             *retry_at = now + RETRY_INTERVAL;
             self.retry(None);
         }
+
         let has_updates = !self.updates.0.is_empty() || !self.updates.1.is_empty();
-        if has_updates
-            && !self
-                .started
-                .iter()
-                .any(|then| matches!(then, Then::Updated(_)))
-        {
+        let is_updating = self
+            .started
+            .iter()
+            .any(|then| matches!(then, Then::Updated(_)));
+        if has_updates && !is_updating {
             let (updates, waiting) = std::mem::take(&mut self.updates);
             self.start(Save::Updates(updates), Then::Updated(waiting));
         }
-        if !self
+
+        let is_retargeting = self
             .started
             .iter()
-            .any(|then| matches!(then, Then::Retarget(..)))
-            && let Some((request, change)) = self.retargets.pop_front()
-        {
+            .any(|then| matches!(then, Then::Retarget(..)));
+        if !is_retargeting && let Some((request, change)) = self.retargets.pop_front() {
             let targets = targets.map(str::to_owned);
             let targets = match &change {
                 TargetChange::Forget(gone) => targets.filter(|text| !gone.contains(text)).collect(),
@@ -276,6 +278,7 @@ impl Saving {
             };
             self.start(Save::Targets(targets), Then::Retarget(request, change));
         }
+
         std::mem::take(&mut self.new)
     }
 }

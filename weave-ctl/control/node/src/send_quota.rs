@@ -41,15 +41,11 @@ impl SendQuota {
 
     /// Counts a queued message against the quota.
     pub(crate) fn add(&mut self, now: Now, conn: ConnId, size: usize) {
-        let new = || Unsent {
+        let unsent = self.unsent.entry(conn).or_insert_with(|| Unsent {
             sizes: VecDeque::new(),
             since: now,
-        };
-        self.unsent
-            .entry(conn)
-            .or_insert_with(new)
-            .sizes
-            .push_back(size);
+        });
+        unsent.sizes.push_back(size);
         self.bytes += size;
     }
 
@@ -79,9 +75,15 @@ impl SendQuota {
 
     /// Returns the connections to close because they block others: no message was sent for [`SEND_TIMEOUT`].
     pub(crate) fn stuck(&self, now: Now) -> Vec<ConnId> {
-        let late = |unsent: &Unsent| !self.waiting.is_empty() && unsent.since + SEND_TIMEOUT <= now;
-        let stuck = self.unsent.iter().filter(|(_, unsent)| late(unsent));
-        stuck.map(|(conn, _)| *conn).collect()
+        if self.waiting.is_empty() {
+            return Vec::new();
+        }
+
+        self.unsent
+            .iter()
+            .filter(|(_, unsent)| unsent.since + SEND_TIMEOUT <= now)
+            .map(|(conn, _)| *conn)
+            .collect()
     }
 }
 

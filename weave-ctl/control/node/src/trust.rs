@@ -110,7 +110,7 @@ impl Trust {
             unannounced: Keys::new(),
             unsent: Keys::new(),
             is_changed: is_saved,
-            // One of the copies may be missing.
+            // Saved credentials are written again at the start, because one of their copies may be missing.
             is_unsaved: is_saved,
             is_on_disk: is_saved,
             is_key_saved: is_saved,
@@ -170,16 +170,20 @@ impl Trust {
     /// Takes a later roster. Returns the keys of the new records.
     fn replace(&mut self, roster: Roster) -> Keys {
         // An expired host keeps its admission, which it presents to join again. Its lease has ended anyway.
-        let is_listed = |ours: &Arc<Credentials>| roster.hosts().contains_key(&ours.key.public());
-        if self.key.is_ephemeral() && !self.credentials().is_some_and(is_listed) {
+        let is_listed = self
+            .credentials()
+            .is_some_and(|ours| roster.hosts().contains_key(&ours.key.public()));
+        if self.key.is_ephemeral() && !is_listed {
             return Keys::new();
         }
+
         let new = &roster.keys() - &self.keys();
         if let HostKey::Spare(key) = &self.key {
             let fingerprint = roster.root().fingerprint();
             tracing::info!(%fingerprint, "the cluster moves to host keys");
             self.key = HostKey::Saved(Arc::new(Credentials::new(key.clone(), roster.clone())));
         }
+
         if let Some(credentials) = self.change() {
             credentials.roster = roster;
         }
@@ -232,8 +236,10 @@ impl Trust {
         {
             self.sign(&seen);
         }
+
         let unsent = std::mem::take(&mut self.unsent);
         self.broadcast(out, unsent);
+
         self.is_changed = false;
         self.members = self.credentials().cloned().map(Members::new).map(Arc::new);
         self.members.clone()
@@ -268,6 +274,7 @@ impl Trust {
             let new = self.replace(roster);
             self.unsent.extend(new);
         }
+
         let key = key.map(|(key, _)| key);
         match self.objection(name, key) {
             _ if self.is_clone => Err("this host is a clone of another one"),
@@ -319,8 +326,10 @@ impl Trust {
 
     /// Asks the admins for an admission, if this host has none yet.
     pub(crate) fn enrol(&self, out: &mut dyn ChannelContext) {
-        let is_waiting = |ours: &&Arc<Credentials>| self.is_key_saved && ours.own().is_none();
-        if let Some(ours) = self.credentials().filter(is_waiting) {
+        if let Some(ours) = self
+            .credentials()
+            .filter(|ours| self.is_key_saved && ours.own().is_none())
+        {
             let request = ours.key.sign(Purpose::Enrolment, &self.own);
             for admin in ours.roster.admins() {
                 // The request is repeated with each tick.
@@ -339,33 +348,37 @@ impl Trust {
         owners: &BTreeSet<PeerName>,
     ) -> Result<(), Refusal> {
         let ours = self.credentials().ok_or(Refusal::UnknownToken)?;
-        let invitation = ours.invitations.iter().find(|one| one.id == id);
-        let invitation = invitation.ok_or(Refusal::UnknownToken)?;
+        let invitation = ours
+            .invitations
+            .iter()
+            .find(|invitation| invitation.id == id)
+            .ok_or(Refusal::UnknownToken)?;
         if invitation.check(now, &ours.roster)? == 0 {
             return Err(Refusal::NoFreeUse);
         }
+
         let admin = invitation.is_admin;
         let label = format!("{}({})", host.name, host.nickname);
-        let is_plain = |c: char| c.is_alphanumeric() || "-_.".contains(c);
-        match () {
-            () if self.is_clone || !ours.roster.is_admin(ours.key.public()) => {
-                return Err(Refusal::NotAdmin);
-            }
-            () if self.is_on_hold => return Err(Refusal::NotSaved),
-            // Every host joins with a new key.
-            () if ours.roster.hosts().contains_key(&key) => return Err(Refusal::Unacceptable),
-            () if ours.roster.names().contains(&host.name) => return Err(Refusal::NameTaken),
-            () if owners.contains(&host.name)
-                && !invitation.may_inherit(&ours.roster, host.name) =>
-            {
-                return Err(Refusal::NameOwnsAddresses);
-            }
-            // Messages suggest commands with this name, which admins paste into a shell.
-            () if host.nickname.starts_with('-') || !host.nickname.chars().all(is_plain) => {
-                return Err(Refusal::Nickname);
-            }
-            () => {}
+        if self.is_clone || !ours.roster.is_admin(ours.key.public()) {
+            return Err(Refusal::NotAdmin);
         }
+        if self.is_on_hold {
+            return Err(Refusal::NotSaved);
+        }
+        // Every host joins with a new key.
+        if ours.roster.hosts().contains_key(&key) {
+            return Err(Refusal::Unacceptable);
+        }
+        if ours.roster.names().contains(&host.name) {
+            return Err(Refusal::NameTaken);
+        }
+        if owners.contains(&host.name) && !invitation.may_inherit(&ours.roster, host.name) {
+            return Err(Refusal::NameOwnsAddresses);
+        }
+        if !is_safe_in_shell(&host.nickname) {
+            return Err(Refusal::Nickname);
+        }
+
         let admission = Statement::Admit {
             key,
             host,
@@ -384,9 +397,18 @@ impl Trust {
         if !self.sign(&admission) {
             return Err(Refusal::Unacceptable);
         }
+
         tracing::info!(host = %label, key = %format_args!("{key:.16}"), "a host has joined");
         Ok(())
     }
+}
+
+/// Returns whether a nickname is harmless as a shell argument. Messages suggest commands with it, which admins paste into a shell.
+fn is_safe_in_shell(nickname: &str) -> bool {
+    !nickname.starts_with('-')
+        && nickname
+            .chars()
+            .all(|c| c.is_alphanumeric() || "-_.".contains(c))
 }
 
 impl RecordSet for Trust {
@@ -426,6 +448,7 @@ impl RecordSet for Trust {
         let Some(roster) = next else {
             return Default::default();
         };
+
         let new = self.replace(roster);
         (new.clone(), new)
     }
@@ -450,22 +473,24 @@ impl RecordSet for Trust {
         {
             return self.on_confirmation_message(out, signer, message);
         }
+
         if self.lease_messages.len() < MAX_LEASE_MESSAGES
             && let Ok(message) = serde_json::from_slice(payload)
             && let Some(signer) = Purpose::Lease.signer(&String::from_utf8_lossy(payload))
         {
             return self.lease_messages.push((signer, message));
         }
-        let is_open =
-            |ours: &&Arc<Credentials>| !ours.is_locked() && ours.roster.is_admin(ours.key.public());
-        if let Some(roster) = self.credentials().filter(is_open).map(|ours| &ours.roster)
+
+        if let Some(ours) = self.credentials()
+            && !ours.is_locked()
+            && ours.roster.is_admin(ours.key.public())
             && let Ok(host) = serde_json::from_slice::<Applicant>(payload)
             && !self.is_on_hold
             && (host.name == from && out.is_known(from))
             && let Some(key) = Purpose::Enrolment.signer(&String::from_utf8_lossy(payload))
-            && !roster.hosts().contains_key(&key)
+            && !ours.roster.hosts().contains_key(&key)
         {
-            if roster.names().contains(&from) {
+            if ours.roster.names().contains(&from) {
                 self.mismatched.insert(from);
             } else {
                 self.sign(&Statement::admit_member(key, host));

@@ -1,5 +1,5 @@
-//! Channels whose messages are not state. One has the questions that hosts ask each other, and their answers (control.md 9.1),
-//! which the node only carries.
+//! Gossip channels that carry single messages instead of replicated state. One of them carries the questions that hosts ask each
+//! other, and their answers (control.md 9.1), which the node passes on without reading them.
 
 use std::sync::Arc;
 

@@ -42,7 +42,7 @@ struct Wait {
     ends: Now,
 }
 
-/// See the module documentation.
+/// Reachability of the other peers, and the subjects that are expected from them after a start.
 pub(crate) struct RemoteNames {
     /// Allocation ranges.
     ranges: Vec<IpNetwork>,
@@ -71,6 +71,7 @@ impl RemoteNames {
             progress_at: now,
             ends,
         };
+
         Self {
             ranges,
             routed: BTreeSet::new(),
@@ -98,15 +99,18 @@ impl RemoteNames {
             .copied()
             .filter(|peer| !self.is_reachable(*peer))
             .collect();
+
         if let Some(wait) = &mut self.wait
             && !routed.is_subset(&self.routed)
         {
             wait.progress_at = now;
         }
+
         self.away.retain(|peer, _| !routed.contains(peer));
         let lost = self.routed.difference(&routed);
         self.away
             .extend(lost.map(|peer| (*peer, now + RESTART_TIME)));
+
         self.routed = routed;
         self.save_peers();
         new
@@ -114,8 +118,11 @@ impl RemoteNames {
 
     /// Returns the peers that have become unreachable.
     pub(super) fn expire(&mut self, now: Now) -> BTreeSet<PeerName> {
-        let expired = self.away.extract_if(.., |_, until| *until <= now);
-        let expired = BTreeSet::from_iter(expired.map(|(peer, _)| peer));
+        let expired: BTreeSet<_> = self
+            .away
+            .extract_if(.., |_, until| *until <= now)
+            .map(|(peer, _)| peer)
+            .collect();
         if !expired.is_empty() {
             self.save_peers();
         }
@@ -135,10 +142,12 @@ impl RemoteNames {
                 *arrived = origins;
                 return;
             }
+
             wait.expected.remove(subject);
             wait.progress_at = now;
             self.is_published = false;
         }
+
         if self.saved.len() < MAX_SUBJECTS || self.saved.contains_key(subject) {
             self.save(subject, origins);
         }
@@ -149,6 +158,7 @@ impl RemoteNames {
         if !self.away.is_empty() {
             return Some(wait.ends);
         }
+
         let pause = if wait.expected.is_empty() {
             SETTLE_TIME
         } else {
@@ -168,6 +178,7 @@ impl RemoteNames {
         } else if self.is_published {
             return None;
         }
+
         self.is_published = true;
         let Some(wait) = &self.wait else {
             return Some(Gaps::Nothing);
@@ -193,6 +204,7 @@ impl RemoteNames {
         if self.saved.get(subject).unwrap_or(&BTreeSet::new()) == &origins {
             return;
         }
+
         let key = format!("{PREFIX}{subject}");
         if origins.is_empty() {
             self.unsaved.insert(key, None);

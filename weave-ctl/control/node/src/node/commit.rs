@@ -19,6 +19,7 @@ impl Node {
         // Messages are encoded before the changes are taken, so that the save covers everything they contain.
         let mut messages = self.take_messages(time);
         let is_busy = self.saving.holds_output();
+
         let mut addresses = self.gossip.parts.addresses.as_mut();
         let answers = addresses.as_deref_mut().map(Addresses::take_answers);
         for ((id, result), timing) in answers.unwrap_or_default() {
@@ -28,7 +29,10 @@ impl Node {
                 self.held.answers.push((id, result))
             }
         }
-        let is_paused = addresses.iter().any(|one| one.allocator().is_read_only());
+
+        let is_paused = addresses
+            .iter()
+            .any(|addresses| addresses.allocator().is_read_only());
         let mut changes = if is_busy {
             None
         } else {
@@ -39,23 +43,27 @@ impl Node {
             self.gossip.parts.policy.ring_changed();
             self.addresses_changed(time);
         }
+
         // A paused allocator changes nothing by itself: these changes came from other peers.
         if is_paused && let Some(changes) = changes.take() {
             self.saving
                 .start(Save::LearntAddresses(changes), Then::Nothing);
         }
+
         if !is_busy && changes.is_none() {
             let mut held = std::mem::take(&mut self.held);
             held.messages.append(&mut messages);
             self.release(held);
             return self.pause_allocator();
         }
+
         while !messages.is_empty() {
             for (conn, body) in messages {
                 self.send_or_hold(time, conn, body);
             }
             messages = self.take_messages(time);
         }
+
         if let Some(changes) = changes {
             let held = std::mem::take(&mut self.held);
             self.saving
@@ -69,6 +77,7 @@ impl Node {
         if matches!(self.stage, Stage::Stopped) {
             return messages;
         }
+
         for conn in self.links.take_writable() {
             let first = messages.len();
             while self.links.has_room(conn, messages.len() - first)
@@ -81,7 +90,7 @@ impl Node {
         messages
     }
 
-    /// Sends a message while the allocator has unsaved changes, unless it may tell of them. Messages that wait leave
+    /// Sends a message while the allocator has unsaved changes, unless it may reveal them. Messages that wait leave
     /// their room to later ones, so that a hanging disk never blocks a connection.
     fn send_or_hold(&mut self, time: Time, conn: ConnId, body: Vec<u8>) {
         if !Gossip::tells_of_addresses(self.identity.name, &body) {
@@ -125,14 +134,13 @@ impl Node {
             }
             (Then::Credentials(waiting), _) => self.on_credentials_saved(time, waiting, why),
             (Then::Tell(id, reply), result) => {
-                let not_saved = |failure: SaveFailure| {
+                let result = result.map(|()| reply).map_err(|failure| {
                     RequestError::Internal(format!(
                         "the change is in force but cannot be saved, so this host may accept the previous password after a \
                          restart; repeat the command once this is fixed: {}",
                         failure.why
                     ))
-                };
-                let result = result.map(|()| reply).map_err(not_saved);
+                });
                 self.out.push(Output::Answer(id, result));
             }
             (Then::Member, result) => self.is_member_saved = result.is_ok(),
@@ -149,6 +157,7 @@ impl Node {
         self.gossip.mesh.discard_unsent(CHANNEL);
         self.gossip.mesh.discard_unsent(delegations::CHANNEL);
         self.pause_allocator();
+
         let answered = first
             .answers
             .into_iter()
@@ -156,9 +165,12 @@ impl Node {
             .map(|(id, _)| id);
         let refused = answered.chain(waiting.into_iter().flatten());
         self.answer_all(refused, Err(IpamError::NotSaved.into()));
+
         for (conn, body) in first.messages.into_iter().chain(second.messages) {
-            let tells = |channel| has_local_state(&body, self.identity.name, channel);
-            if !tells(CHANNEL) && !tells(delegations::CHANNEL) {
+            let tells_of_addresses = [CHANNEL, delegations::CHANNEL]
+                .into_iter()
+                .any(|channel| has_local_state(&body, self.identity.name, channel));
+            if !tells_of_addresses {
                 self.send(conn, body);
             } else {
                 self.links.discard(time.now, conn);
@@ -189,6 +201,7 @@ impl Node {
             // Addresses in use could not be recorded meanwhile.
             self.out.push(Output::FindAttached);
         }
+
         self.saving.set_failure(time.now, failure);
     }
 }

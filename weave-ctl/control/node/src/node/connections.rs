@@ -33,6 +33,7 @@ fn version_advice(features: &Features) -> String {
     } else {
         "the peer"
     };
+
     format!(
         "the peer speaks protocol version {theirs}, and this host version {ours}: upgrade weave on {older}"
     )
@@ -61,6 +62,7 @@ impl Node {
         };
         let admitted =
             admitted.and_then(|()| self.admit_node(time, &done).map_err(ConnectionError::other));
+
         if let Err(error) = admitted {
             self.keyring.remove(done.conn);
             self.gossip.parts.trust.remove(done.conn);
@@ -80,8 +82,10 @@ impl Node {
             };
             return self.gossip.handle(time, failed);
         }
+
         // The peer may have shown its own admission, after which its name is no longer excluded.
         self.follow_roster(time);
+
         // The overlays are not encrypted if both ends trust the network between them (wire.md 2.7).
         let is_trusted = handshake.is_trusted && done.features.trusted && !done.is_over_udp;
         let key = if is_trusted { None } else { handshake.session };
@@ -128,16 +132,21 @@ impl Node {
     /// Closes connections whose local address has gone. The peers are dialled again from another address, without
     /// waiting for a TCP timeout.
     pub(super) fn on_host_addresses(&mut self, time: Time, addresses: BTreeSet<IpAddr>) {
-        let is_gone = |(_, local): &(ConnId, IpAddr)| {
-            !addresses.contains(local) && !is_link_local(*local) && !local.is_unspecified()
-        };
-        for (conn, local) in Vec::from_iter(self.links.local_addresses().filter(is_gone)) {
+        let gone: Vec<_> = self
+            .links
+            .local_addresses()
+            .filter(|(_, local)| {
+                !addresses.contains(local) && !is_link_local(*local) && !local.is_unspecified()
+            })
+            .collect();
+        for (conn, local) in gone {
             self.close(
                 time,
                 conn,
                 ConnectionError::other(format!("this host no longer has the address {local}")),
             );
         }
+
         self.gossip.parts.policy.set_host_addresses(addresses);
         self.announce_own_addresses(time);
     }
@@ -186,6 +195,7 @@ impl Node {
             )]);
             self.save_peers_at = time.now + SAVE_PEERS_INTERVAL;
         }
+
         if let Some(peers) = self.gossip.mesh.take_known_peers() {
             self.saving
                 .update([(KNOWN_PEERS_KEY.to_owned(), Some(serde_json::json!(peers)))]);

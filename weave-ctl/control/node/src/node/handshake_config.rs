@@ -16,25 +16,38 @@ use crate::{ConnectionCommand, HandshakeConfig, Output, Time};
 impl Node {
     /// Updates the claim to the peer name in the mesh and in handshakes.
     pub(super) fn update_claim(&mut self) {
-        let owns_space = |allocator: &Allocator| allocator.ring().owns(self.identity.name);
         let claim = Claim {
             standing: self.gossip.mesh.standing(),
-            stake: match () {
-                // Of two hosts with one key, one has to give way.
-                () if self.config.is_name_given && !self.has_bound_name() => Stake::Chosen,
-                // A restored copy gives way to an original that still runs.
-                () if self.hold.is_some() => Stake::Nothing,
-                () if self.gossip.parts.policy.ports().iter().next().is_some() => Stake::Containers,
-                () if self.gossip.allocator().is_some_and(owns_space) => Stake::Space,
-                () => Stake::Nothing,
-            },
+            stake: self.name_stake(),
             since: self.identity.since,
             instance: self.identity.instance,
             uid: self.gossip.mesh.own().map_or(0, |own| own.uid),
         };
+
         if self.claim.replace(claim) != Some(claim) {
             self.gossip.mesh.set_claim(claim);
             self.publish_handshake_config();
+        }
+    }
+
+    /// Returns what this host would lose by giving up its peer name.
+    fn name_stake(&self) -> Stake {
+        if self.config.is_name_given && !self.has_bound_name() {
+            // A name that is bound to a key is excluded, because one of two hosts with the same key has to give way.
+            Stake::Chosen
+        } else if self.hold.is_some() {
+            // A restored copy gives way to an original that still runs.
+            Stake::Nothing
+        } else if self.gossip.parts.policy.ports().iter().next().is_some() {
+            Stake::Containers
+        } else if self
+            .gossip
+            .allocator()
+            .is_some_and(|allocator| allocator.ring().owns(self.identity.name))
+        {
+            Stake::Space
+        } else {
+            Stake::Nothing
         }
     }
 
@@ -73,6 +86,7 @@ impl Node {
         }
         extra.extend(self.claim.iter().flat_map(Claim::features));
         extra.extend(self.gossip.mesh.lost_connections());
+
         let mut features = Features {
             name: self.identity.name,
             nickname: self.config.nickname.clone(),
@@ -84,6 +98,7 @@ impl Node {
             extra,
         };
         self.paths.features(&mut features);
+
         HandshakeConfig {
             features,
             passwords: self.keyring.passwords().cloned(),
@@ -107,6 +122,7 @@ impl Node {
             self.gossip.parts.trust.is_clone = true;
             return self.gossip.handle(time, weave_mesh::core::Input::Shutdown);
         }
+
         let Some(mut next) = self
             .identity
             .successor(why, time.unix_ms / 1000, &mut self.rng)
@@ -116,6 +132,7 @@ impl Node {
                 "This host took its name less than an hour ago and keeps it for now; choose one with --name"
             );
         };
+
         next.had_ring |= self.gossip.allocator().is_some_and(Allocator::has_ring);
         tracing::warn!(peer = %next.name, reason = %why, "This host takes a new peer name");
         self.saving.update([next.update()]);

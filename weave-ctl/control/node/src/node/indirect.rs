@@ -5,7 +5,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use weave_paths::message::Message;
-use weave_types::Now;
 use weave_types::name::PeerName;
 
 use super::{Node, TICK};
@@ -31,23 +30,27 @@ pub(super) enum Occasion {
 impl Node {
     pub(super) fn send_to_indirect(&mut self, time: Time, to: PeerName, message: Message) {
         let text = serde_json::to_string(&message).unwrap_or_default();
-        // The paths repeat what gets lost.
+        // The message may be dropped, because the paths retransmit lost ones.
         if !self.gossip.mesh.has_room_for_unicast(to, text.len()) {
             return;
         }
+
         self.gossip
             .with(time, CHANNEL, |_, out| drop(out.unicast(to, text.into())));
     }
 
-    /// Passes received messages to the paths, and tells these whether keys are end to end.
+    /// Passes received messages to the paths, and tells them whether keys are end to end.
     pub(super) fn serve_indirect(&mut self, time: Time) {
         let parts = &mut self.gossip.parts;
         let roster = parts.trust.locked();
-        let is_noticed = |at: Now| time.now < at + NOTICE_LIFETIME;
-        let has_older_hosts =
-            parts.indirect.notice_at.is_some_and(is_noticed) || self.paths.has_older_neighbour();
+        let has_older_hosts = parts
+            .indirect
+            .notice_at
+            .is_some_and(|at| time.now < at + NOTICE_LIFETIME)
+            || self.paths.has_older_neighbour();
         self.paths
             .set_end_to_end(roster.is_some() || !has_older_hosts);
+
         for (from, bytes) in parts.indirect.received.drain(..) {
             if let Ok(message) = serde_json::from_slice(&bytes)
                 && self.gossip.mesh.peer(from).is_some()
@@ -66,6 +69,7 @@ impl Node {
             Occasion::Event => NOTICE_INTERVAL,
         };
         let count = mesh.peer_count();
+
         if self.config.paths.is_encrypted
             && self.paths.has_older_neighbour()
             && mesh.peers().any(|peer| peer.connections.len() + 1 < count)

@@ -75,10 +75,12 @@ impl Nodes {
                 list: None,
                 deleted: VecDeque::new(),
             });
+
         if state.name != name {
             state.name = name;
             state.key = spare;
         }
+
         Ok(Self {
             state,
             has_password,
@@ -105,6 +107,7 @@ impl Nodes {
             return (!self.is_open_at_first)
                 .then_some("the API server has not listed the nodes yet");
         };
+
         if list.has_name(peer.name) {
             let is_genuine = !self.has_password || list.has_identity(peer.name, peer.key);
             (!is_genuine).then_some("the peer lacks the key of the Kubernetes node with its name")
@@ -119,7 +122,8 @@ impl Nodes {
     fn set_list(&mut self, list: &NodeList) -> (BTreeSet<PeerName>, Vec<(ConnId, &'static str)>) {
         let earlier = self.state.list.replace(list.clone()).unwrap_or_default();
         let gone = earlier.identities.difference(&list.identities);
-        let mut evicted = BTreeSet::from_iter(gone.map(|identity| identity.name));
+        let mut evicted: BTreeSet<_> = gone.map(|identity| identity.name).collect();
+
         let mut unwelcome = Vec::new();
         let mut welcome = BTreeSet::from([self.state.name]);
         for (conn, peer) in &self.neighbours {
@@ -130,6 +134,7 @@ impl Nodes {
                 welcome.insert(peer.name);
             }
         }
+
         let evicted = &evicted - &welcome;
         let deleted = &mut self.state.deleted;
         for name in &evicted {
@@ -137,6 +142,7 @@ impl Nodes {
         }
         deleted.retain(|name| !list.has_name(*name));
         deleted.truncate(MAX_DELETED);
+
         (evicted, unwelcome)
     }
 
@@ -164,6 +170,7 @@ impl Node {
         let Some(nodes) = &mut self.nodes else {
             return Ok(());
         };
+
         let name = done.features.name;
         let proof = done.features.extra.get(FEATURE);
         let peer = Neighbour {
@@ -174,12 +181,14 @@ impl Node {
         if let Some(why) = nodes.objection(&peer) {
             return Err(why);
         }
+
         nodes.neighbours.insert(done.conn, peer);
         // A node has returned to Weave Net, or a host outside Kubernetes has been allowed.
         if nodes.state.deleted.contains(&name) {
             nodes.state.deleted.retain(|deleted| *deleted != name);
             self.exclude_deleted_nodes(time);
         }
+
         Ok(())
     }
 
@@ -193,10 +202,12 @@ impl Node {
         if nodes.state.list.as_ref() == Some(list) {
             return Some(own);
         }
+
         let (evicted, unwelcome) = nodes.set_list(list);
         for (conn, why) in unwelcome {
             self.close(time, conn, ConnectionError::other(why));
         }
+
         if !evicted.is_empty() {
             self.paths.distrust_inherited();
         }
@@ -204,6 +215,7 @@ impl Node {
             tracing::info!(peer = %name, "disconnecting a peer that is not a node of the cluster any more");
             self.cut_off(time, name);
         }
+
         self.exclude_deleted_nodes(time);
         self.update_path_credentials();
         Some(own)

@@ -70,17 +70,20 @@ impl Node {
                 self.gossip.send_lease_message(time, sender.name, answer);
             }
         }
+
         let mut allowed = AddressUse::Unlimited;
         if self.hold.is_some() {
             allowed = AddressUse::Forbidden;
         } else if let Some(lessor) = self.lessor() {
-            let send = |request| self.gossip.send_lease_message(time, lessor, request);
-            self.leases.lessee.renew(time.since_boot, send);
+            self.leases.lessee.renew(time.since_boot, |request| {
+                self.gossip.send_lease_message(time, lessor, request)
+            });
             if self.leases.lessee.is_overdue(time.since_boot) {
                 // A host on the route may have failed, which its neighbours can take longer to notice than the lease lasts.
                 self.paths
                     .require_connection(time.now, &self.gossip.mesh, lessor);
             }
+
             self.check_lease(time);
             allowed = if self.lease_left(time).is_zero() {
                 AddressUse::Forbidden
@@ -95,6 +98,7 @@ impl Node {
                 }
             };
         }
+
         if self.leases.announced.as_ref() != Some(&allowed) {
             log_change(self.leases.announced.as_ref(), &allowed);
             self.leases.announced = Some(allowed.clone());
@@ -104,13 +108,21 @@ impl Node {
 
     /// Publishes no name for an address that this host may not use, as its clients would reach a stranger.
     pub(super) fn withhold_names(&mut self, time: Time) {
-        let unusable = self.allocator().map(Allocator::unusable_addresses);
-        let unusable = unusable.into_iter().flatten();
-        let addresses = unusable
+        let addresses = self
+            .allocator()
+            .map(Allocator::unusable_addresses)
+            .into_iter()
+            .flatten()
             .map(|address| Ipv4Addr::from(address).into())
             .collect();
         self.gossip
             .names(time, |names, out| names.channel().withhold(out, addresses));
+    }
+
+    /// Returns the hash of the ranges that the ring assigns to a peer; `None` if address allocation is disabled.
+    pub(super) fn space_fingerprint(&self, peer: PeerName) -> Option<u64> {
+        self.allocator()
+            .map(|allocator| allocator.fingerprint_of(peer))
     }
 
     fn on_lease_message(
@@ -120,21 +132,18 @@ impl Node {
         signer: PublicKey,
         message: Message,
     ) -> Option<Message> {
-        let space_of = |name| {
-            self.allocator()
-                .map(|allocator| allocator.fingerprint_of(name))
-        };
         let Some(lease) = ours.own()?.lease else {
             let host = ours.roster.member(signer)?;
             host.lease
                 .filter(|lease| lease.lessor == ours.key.public())?;
-            let space = space_of(host.name);
+            let space = self.space_fingerprint(host.name);
             let ticket = self.rng.random();
             return self
                 .leases
                 .lessor
                 .on_message(time.now, signer, message, (ticket, space));
         };
+
         match message {
             _ if signer != lease.lessor => None,
             Message::Grant {
@@ -143,7 +152,7 @@ impl Node {
                 space,
             } => {
                 // A lessor without an allocator takes nothing over.
-                let both = space.zip(space_of(self.identity.name));
+                let both = space.zip(self.space_fingerprint(self.identity.name));
                 let agrees = both.is_none_or(|(theirs, ours)| theirs == ours);
                 let lessee = &mut self.leases.lessee;
                 lessee.on_grant(time.since_boot, (asked, ticket), lease.absence(), agrees)
@@ -176,9 +185,11 @@ impl Node {
         if trust.shut_out().is_some() || trust.is_on_hold {
             return;
         }
+
         let Some(ours) = trust.credentials() else {
             return;
         };
+
         let lessees = ours.roster.lessees(ours.key.public());
         let lessees = lessees.map(|(key, lease)| (key, lease.absence()));
         let expired = self.leases.lessor.expired(time.now, lessees);

@@ -82,12 +82,15 @@ impl Node {
                 self.gossip
                     .handle(time, mesh::Input::Keys(Arc::<Members>::clone(&members)));
             }
+
             self.publish_handshake_config();
             for conn in self.gossip.parts.trust.connections() {
                 self.prove_key(time, conn);
             }
+
             self.evict(time);
             self.update_path_credentials();
+
             let mut is_incomplete = self.gossip.parts.policy.set_credentials(time, credentials);
             if members.is_locked() {
                 let lacks = self.gossip.addresses(time, |addresses, out| {
@@ -99,16 +102,19 @@ impl Node {
                 is_incomplete |= self.gossip.names(time, |names, out| {
                     names.channel().set_members(out, Arc::clone(&members))
                 }) == Some(true);
+
                 if let Some(networks) = &mut self.gossip.parts.networks {
                     networks.set_members(time.now, members);
                 }
                 // The first table of allowed addresses must have the external networks.
                 self.output_networks();
             }
+
             if is_incomplete {
                 self.gossip.handle(time, mesh::Input::Reconcile);
             }
         }
+
         self.effects.has_restored = true;
         // Changes that arrive during a save go into the next one.
         if !self.saving.saves_credentials() {
@@ -155,17 +161,21 @@ impl Node {
         else {
             return Ok(());
         };
+
         let refused = Refusals::of_all_hosts(&self.gossip.parts, &authority);
         if refused.is_empty() {
             return Ok(());
         }
-        let describe = |Refused { what, command, .. }| {
-            format!(
-                "\n  {what}: {}",
-                command.unwrap_or_else(|| "add it on an admin instead".to_owned())
-            )
-        };
-        let listed = String::from_iter(refused.into_iter().map(describe));
+
+        let listed: String = refused
+            .into_iter()
+            .map(|Refused { what, command, .. }| {
+                format!(
+                    "\n  {what}: {}",
+                    command.unwrap_or_else(|| "add it on an admin instead".to_owned())
+                )
+            })
+            .collect();
         Err(format!(
             "after the lock, hosts would refuse what lacks a grant:{listed}\nRun these commands, or 'weave lock --force'."
         ))
@@ -186,9 +196,11 @@ impl Node {
         if !self.is_allowed_stale {
             return;
         }
+
         // Later changes are compared with the layout from which this table is derived.
         self.check_layout();
         self.is_allowed_stale = false;
+
         let members = self.gossip.parts.trust.locked_members().cloned();
         let allowed = members.as_ref().map(|members| self.derive_allowed(members));
         if let Some(names) = &mut self.gossip.parts.names
@@ -198,6 +210,7 @@ impl Node {
                 .channel()
                 .set_authority(Authority { members, allowed });
         }
+
         if self.allowed.as_ref() != Some(&allowed) {
             if let Some(allowed) = &allowed {
                 self.gossip.parts.policy.set_allowed(Arc::clone(allowed));
@@ -213,6 +226,7 @@ impl Node {
         let Some(ours) = ours.filter(|ours| ours.is_locked()).cloned() else {
             return;
         };
+
         let evicted = ours.roster.evicted();
         let mut new = &evicted - &self.effects.evicted;
         let expired = self.effects.follow_ephemeral(&ours.roster);
@@ -220,23 +234,30 @@ impl Node {
             self.effects.uninformed.clone_from(&self.effects.ephemeral);
         }
         new.extend(&expired);
+
         for (conn, name, why) in self.gossip.parts.trust.unwelcome() {
             tracing::info!(peer = %name, error = %why, "disconnecting");
             self.close(time, conn, ConnectionError::other(why));
             new.insert(name);
         }
+
         if self.effects.has_restored && !new.is_empty() {
             self.paths.distrust_inherited();
         }
+
         for name in new {
             let known = self.cut_off(time, name);
-            let targets = known.iter().flat_map(|at| self.gossip.mesh.direct_at(*at));
-            let targets = Vec::from_iter(targets.map(str::to_owned));
+            let targets: Vec<_> = known
+                .iter()
+                .flat_map(|at| self.gossip.mesh.direct_at(*at))
+                .map(str::to_owned)
+                .collect();
             if !targets.is_empty() && (evicted.contains(&name) || expired.contains(&name)) {
                 self.saving
                     .retarget(INTERNAL, TargetChange::Forget(targets));
             }
         }
+
         if evicted != self.effects.evicted || !expired.is_empty() {
             self.gossip
                 .handle(time, mesh::Input::ForgetAddresses(&evicted | &expired));
@@ -294,13 +315,15 @@ impl Node {
         {
             tracing::error!(error = %why, "cannot save the key and the roster");
         }
+
         self.effects.has_failed = failure.is_some();
         self.gossip.parts.trust.is_on_disk =
             failure.is_none() && !self.gossip.parts.trust.is_unsaved;
-        if failure.is_none() && !std::mem::replace(&mut self.gossip.parts.trust.is_key_saved, true)
-        {
+        if failure.is_none() && !self.gossip.parts.trust.is_key_saved {
+            self.gossip.parts.trust.is_key_saved = true;
             self.gossip.trust(time, |trust, out| trust.enrol(out));
         }
+
         for client in waiting {
             self.out.push(match (client, &failure) {
                 (Waiting::Request(id, reply), None) => Output::Answer(id, Ok(reply)),
@@ -320,6 +343,7 @@ impl Node {
     pub(super) fn tick_roster(&mut self, time: Time) {
         self.gossip.parts.trust.is_unsaved |= self.effects.has_failed;
         self.gossip.trust(time, |trust, out| trust.enrol(out));
+
         let Effects {
             uninformed,
             ephemeral,
@@ -327,6 +351,7 @@ impl Node {
         } = &mut self.effects;
         uninformed
             .retain(|name| ephemeral.contains(name) && self.gossip.mesh.peer(*name).is_none());
+
         let owners = self.gossip.owners();
         let abandoned = &owners & &self.effects.evicted;
         let is_heir = !abandoned.is_empty() && self.hold.is_none() && self.is_heir(&owners);
@@ -335,6 +360,7 @@ impl Node {
         } else {
             0
         };
+
         if self.effects.settled > SETTLED_TICKS
             && let Some(peer) = abandoned.first()
         {
@@ -350,20 +376,20 @@ impl Node {
     fn is_heir(&self, owners: &BTreeSet<PeerName>) -> bool {
         let roster = self.gossip.parts.trust.locked();
         let members = roster.map(|roster| roster.names()).unwrap_or_default();
-        let admins = BTreeSet::from_iter(
-            roster
-                .into_iter()
-                .flat_map(Roster::admins)
-                .map(|admin| admin.name),
-        );
+        let admins: BTreeSet<_> = roster
+            .into_iter()
+            .flat_map(Roster::admins)
+            .map(|admin| admin.name)
+            .collect();
         let members = &members - &self.effects.ephemeral;
         let owners = &(owners - &self.effects.ephemeral);
-        let is_present = |peer: &&PeerName| self.mesh().peer(**peer).is_some();
+
+        let mesh = self.mesh();
         let mut others = members
             .union(owners)
             .filter(|peer| !self.effects.evicted.contains(peer));
-        others.all(|peer| is_present(&peer) || self.mesh().has_left(*peer))
+        others.all(|peer| mesh.peer(*peer).is_some() || mesh.has_left(*peer))
             && self.effects.uninformed.is_empty()
-            && admins.iter().find(is_present) == Some(&self.identity.name)
+            && admins.iter().find(|admin| mesh.peer(**admin).is_some()) == Some(&self.identity.name)
     }
 }

@@ -20,6 +20,7 @@ pub(super) fn restore(
     let Some(addresses) = &config.addresses else {
         return Ok(None);
     };
+
     let settings = Config {
         name: config.paths.name,
         nickname: config.nickname.clone(),
@@ -27,7 +28,7 @@ pub(super) fn restore(
         default_subnet: addresses.default_subnet,
         ipv6: config.ipv6,
     };
-    let records = Vec::from_iter(saved.prefixed::<String>(PREFIX)?.into_values());
+    let records: Vec<_> = saved.prefixed::<String>(PREFIX)?.into_values().collect();
     Ok(Some(Registry::new(time.now, settings, &records)))
 }
 
@@ -78,11 +79,13 @@ impl Node {
         if self.networks_deadline().is_none_or(|at| time.now < at) {
             return;
         }
+
         self.update_attached_addresses();
         if self.wants_ring() {
             self.gossip
                 .with_allocator(time, |allocator, out| allocator.prepare_ring(out));
         }
+
         let needs = self.gossip.with(time, CHANNEL, |parts, out| {
             let allocator = parts.addresses.as_ref()?.allocator();
             Some(parts.networks.as_mut()?.poll(out, allocator))
@@ -91,6 +94,7 @@ impl Node {
             self.gossip
                 .with_allocator(time, |allocator, out| allocator.balance(out, &needs));
         }
+
         self.output_networks();
     }
 
@@ -101,6 +105,7 @@ impl Node {
         else {
             return false;
         };
+
         let has_joined =
             self.gossip.parts.trust.locked().is_some() && self.mesh().peers().nth(1).is_some();
         registry.table().pool().is_some()
@@ -114,6 +119,7 @@ impl Node {
         else {
             return;
         };
+
         addresses
             .allocator_mut()
             .set_networks(Arc::clone(registry.table()));
@@ -122,10 +128,12 @@ impl Node {
             parts.policy.set_networks(&table);
             self.out.push(Output::Networks(table));
         }
+
         for (peer, record) in registry.take_unsaved() {
             let value = record.map(serde_json::Value::String);
             self.saving.update([(format!("{PREFIX}{peer}"), value)]);
         }
+
         for (id, answer) in registry.take_answers() {
             let reply = answer.map(|network| network.map_or(Reply::Done(()), Reply::Network));
             self.out

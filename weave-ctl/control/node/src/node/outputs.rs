@@ -83,6 +83,7 @@ impl Node {
                 let Some((local, remote, key)) = self.links.start(conn) else {
                     return;
                 };
+
                 self.connection(ConnectionCommand::Start(conn));
                 let new = NewConnection {
                     conn,
@@ -95,6 +96,7 @@ impl Node {
                     is_over_udp: self.gossip.mesh.is_over_udp(conn),
                 };
                 self.paths.add(time.now, &self.gossip.mesh, new);
+
                 self.prove_password(time, conn);
                 self.prove_key(time, conn);
             }
@@ -128,6 +130,7 @@ impl Node {
                     networks.topology_changed(time.now);
                 }
                 self.gossip.parts.multicast.topology_changed();
+
                 let reachable = self
                     .gossip
                     .mesh
@@ -136,6 +139,7 @@ impl Node {
                     .collect();
                 self.gossip
                     .names(time, |names, out| names.set_reachable(out, reachable));
+
                 self.announce_known_peers();
                 self.give_notice(time, Occasion::Event);
             }
@@ -151,6 +155,7 @@ impl Node {
                         id,
                     ))));
                 self.paths.topology_changed();
+
                 self.identity.short_id = Some(id.get());
                 if matches!(self.stage, Stage::Starting { .. } | Stage::Running) {
                     self.saving.update([self.identity.update()]);

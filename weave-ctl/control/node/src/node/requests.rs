@@ -1,4 +1,7 @@
 //! Requests: which part executes each, and what its answer waits for.
+//!
+//! `Node::execute` dispatches each request and returns when it may be answered: at once, after the changes that it depends on are
+//! saved, or whenever the part that has taken it over answers.
 
 use std::net::Ipv4Addr;
 
@@ -9,7 +12,6 @@ use weave_ipam::takeover_channel::TakeoverMessage;
 use weave_ipam::{IfReachable, OwnerKind};
 use weave_mesh::channel::ChannelContext;
 use weave_mesh::crypto::Password;
-use weave_mesh::summary::PeerSummary;
 use weave_names::entry::NameScope;
 use weave_names::names::Filter;
 use weave_networks::{check_allocation, check_claim};
@@ -48,6 +50,7 @@ impl Node {
             }
             _ => self.execute(time, id, request),
         };
+
         match when {
             Ok(When::Now(reply)) => self.out.push(Output::Answer(id, Ok(reply))),
             Ok(When::AddressesSaved(result)) => self.held.answers.push((id, result)),
@@ -77,6 +80,7 @@ impl Node {
         request: Request,
     ) -> Result<When, RequestError> {
         self.check_hold(&request)?;
+
         match request {
             Request::Allocate {
                 owner,
@@ -94,6 +98,7 @@ impl Node {
                         .and_then(|entry| entry.network.gateway);
                     preference.excluded.extend(gateway);
                 }
+
                 let timing = if early {
                     Timing::BeforeSave
                 } else {
@@ -107,6 +112,7 @@ impl Node {
                 if owner == EXPOSE {
                     preference.last = self.gossip.parts.policy.unfit_for_bridge();
                 }
+
                 self.ask_allocator(time, id, timing, |allocator, out| {
                     let subnet = subnet.unwrap_or(allocator.default_subnet());
                     allocator.allocate_preferring(out, id, &owner, (subnet, preference), kind);
@@ -224,6 +230,7 @@ impl Node {
                     workload.map(|workload| NameScope::of(&workload.namespace))
                 });
                 let scope = scope.unwrap_or_default();
+
                 let parts = &self.gossip.parts;
                 let network = self.networks().at(addr).map(|entry| entry.network.clone());
                 let container = parts.policy.ports().workload_at(addr).cloned();
@@ -240,9 +247,13 @@ impl Node {
                 Ok(When::Updated)
             }
             Request::Names => {
-                let table = self.gossip.parts.names.iter();
-                let all = table.flat_map(|table| table.names().names());
-                let all = all.map(|(id, state)| (id.clone(), state));
+                let all = self
+                    .gossip
+                    .parts
+                    .names
+                    .iter()
+                    .flat_map(|table| table.names().names())
+                    .map(|(id, state)| (id.clone(), state));
                 Ok(When::Now(Reply::Names(all.collect())))
             }
             Request::Policy(request) => {
@@ -342,6 +353,7 @@ impl Node {
             );
             Ok(())
         });
+
         for addr in released {
             let filter = Filter {
                 container: Some(owner.to_owned()),
@@ -362,6 +374,7 @@ impl Node {
             self.gossip
                 .send_takeover(time, Some(other), &TakeoverMessage::Left { peer });
         }
+
         if self.allocator().is_none() {
             return Ok(When::Now(().into()));
         }
@@ -388,12 +401,16 @@ impl Node {
         {
             return Err(IpamError::NotAdmin.into());
         }
-        let is_match =
-            |known: &PeerSummary| known.nickname == peer || known.name.to_string() == peer;
-        if !self.mesh().peers().any(is_match) {
+
+        let is_known = self
+            .mesh()
+            .peers()
+            .any(|known| known.nickname == peer || known.name.to_string() == peer);
+        if !is_known {
             // Stops dialling the peer, even if it has no address space to take over.
             self.gossip.mesh.mark_left(peer);
         }
+
         if self.allocator().is_none() {
             return Ok(When::Now(Reply::Removed(None)));
         }
@@ -430,6 +447,7 @@ impl Node {
         let Some(passwords) = self.keyring.passwords().cloned() else {
             return When::Now(reply);
         };
+
         self.publish_handshake_config();
         self.update_path_credentials();
         self.saving

@@ -56,7 +56,7 @@ impl RestoreHold {
     }
 }
 
-/// `uid` is that of the restored host's process, which tells it from an original that still runs.
+/// Message of the restore channel. `uid` is that of the restored host's process, which distinguishes it from an original that still runs.
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "lowercase", tag = "kind")]
 enum Message {
@@ -79,39 +79,38 @@ impl Node {
                 self.on_restore_message(time, from, &message);
             }
         }
+
         let Some(hold) = self.hold.as_mut().filter(|hold| hold.ask_at <= time.now) else {
             return;
         };
         hold.ask_at = time.now + ASK_INTERVAL;
+
         let uid = self.mesh().own().map_or(0, |own| own.uid);
         let (_, awaited) = self.agreed_and_awaited();
         for peer in awaited {
             self.send_restore_message(time, peer, &Message::Ask { uid });
         }
+
         if self.has_caught_up() {
             self.end_hold(time);
         }
     }
 
     fn on_restore_message(&mut self, time: Time, from: PeerName, message: &Message) {
-        let space_of = |peer| {
-            self.allocator()
-                .map(|allocator| allocator.fingerprint_of(peer))
-        };
-        let has_uid = |peer, uid| self.mesh().peer(peer).is_some_and(|known| known.uid == uid);
         let own = self.identity.name;
+
         match *message {
-            Message::Ask { uid } if self.hold.is_none() && has_uid(from, uid) => {
+            Message::Ask { uid } if self.hold.is_none() && self.has_uid(from, uid) => {
                 let answer = Message::Answer {
                     uid,
                     roster: self.roster_hash(),
-                    space: space_of(from),
+                    space: self.space_fingerprint(from),
                 };
                 self.send_restore_message(time, from, &answer);
             }
-            Message::Answer { uid, roster, space } if has_uid(own, uid) => {
+            Message::Answer { uid, roster, space } if self.has_uid(own, uid) => {
                 let is_same_space = space
-                    .zip(space_of(own))
+                    .zip(self.space_fingerprint(own))
                     .is_none_or(|(theirs, ours)| theirs == ours);
                 if is_same_space
                     && self.mesh().peer(from).is_some()
@@ -125,6 +124,11 @@ impl Node {
         }
     }
 
+    /// Returns whether a peer is in the topology with this process UID.
+    fn has_uid(&self, peer: PeerName, uid: u64) -> bool {
+        self.mesh().peer(peer).is_some_and(|known| known.uid == uid)
+    }
+
     fn send_restore_message(&mut self, time: Time, to: PeerName, message: &Message) {
         if self.mesh().peer(to).is_some() {
             let payload = json!(message).to_string().into();
@@ -135,7 +139,8 @@ impl Node {
 
     fn roster_hash(&self) -> u64 {
         let keys = self.gossip.parts.trust.keys();
-        hash(&Vec::from_iter(keys.into_iter().flat_map(u64::to_be_bytes)))
+        let bytes: Vec<u8> = keys.into_iter().flat_map(u64::to_be_bytes).collect();
+        hash(&bytes)
     }
 
     /// Returns the hosts that may know what this one has forgotten: those that have agreed, and the rest.
@@ -143,7 +148,8 @@ impl Node {
         let Some(hold) = &self.hold else {
             return Default::default();
         };
-        let mut hosts = BTreeSet::from_iter(self.mesh().peers().map(|peer| peer.name));
+
+        let mut hosts: BTreeSet<_> = self.mesh().peers().map(|peer| peer.name).collect();
         if let Some(members) = self.gossip.parts.trust.locked_members() {
             hosts.retain(|peer| members.get(*peer).is_some());
             let permanent = members.all().filter(|host| host.lease.is_none());
@@ -151,6 +157,7 @@ impl Node {
         } else {
             hosts.extend(&hold.hosts | &self.gossip.owners());
         }
+
         hosts.retain(|peer| *peer != self.identity.name && !self.mesh().has_left(*peer));
         hosts
             .into_iter()
@@ -163,6 +170,7 @@ impl Node {
             .hold
             .iter()
             .flat_map(|hold| hold.hosts.intersection(&agreed));
+
         let trust = &self.gossip.parts.trust;
         // A crash must not leave the old state on the disk without the hold.
         let is_roster_saved = trust.credentials().is_none() || trust.is_on_disk;
@@ -184,6 +192,7 @@ impl Node {
         let Some(progress) = self.restore_progress() else {
             return Ok(());
         };
+
         self.saving.check()?;
         if let Some(why) = self.gossip.parts.trust.shut_out() {
             return Err(RequestError::bad(why));
@@ -191,6 +200,7 @@ impl Node {
         if !force && progress.needs_force() {
             return Err(refusal(&progress));
         }
+
         self.end_hold(time);
         Ok(())
     }
@@ -205,6 +215,7 @@ impl Node {
             Request::Depart | Request::RemovePeer { .. } => true,
             _ => false,
         };
+
         match self.restore_progress() {
             Some(progress) if needs_current_state => Err(refusal(&progress)),
             _ => Ok(()),
@@ -215,16 +226,27 @@ impl Node {
     #[must_use]
     pub fn restore_progress(&self) -> Option<RestoreProgress> {
         self.hold.as_ref()?;
-        let members = self.gossip.parts.trust.members();
-        let nickname = |peer| match members.and_then(|members| members.get(peer)) {
-            Some(host) => host.nickname.clone(),
-            None => report_name(self.mesh(), peer),
-        };
+
         let (agreed, awaited) = self.agreed_and_awaited();
         Some(RestoreProgress {
-            answered: agreed.into_iter().map(nickname).collect(),
-            awaited: awaited.into_iter().map(nickname).collect(),
+            answered: agreed
+                .into_iter()
+                .map(|peer| self.host_nickname(peer))
+                .collect(),
+            awaited: awaited
+                .into_iter()
+                .map(|peer| self.host_nickname(peer))
+                .collect(),
         })
+    }
+
+    /// Returns a host's nickname from the roster, or else its name as the mesh reports it.
+    fn host_nickname(&self, peer: PeerName) -> String {
+        let members = self.gossip.parts.trust.members();
+        match members.and_then(|members| members.get(peer)) {
+            Some(host) => host.nickname.clone(),
+            None => report_name(self.mesh(), peer),
+        }
     }
 }
 

@@ -5,7 +5,6 @@ use std::sync::Arc;
 use weave_ipam::allocator::Allocator;
 use weave_policy::document::Document;
 use weave_policy::gossip::Receipts;
-use weave_policy::records::Endpoint;
 use weave_policy::world::{LocalPort, World};
 use weave_types::address::IpNetwork;
 
@@ -16,7 +15,7 @@ use super::{
 use crate::Output;
 
 impl Policy {
-    /// Returns the documents from hosts. In Kubernetes none count, because they would get round its access control.
+    /// Returns the documents from hosts. In Kubernetes they are ignored, because they would bypass its access control.
     fn published(&self) -> impl Iterator<Item = &Arc<Document>> {
         let all = if self.is_kubernetes {
             None
@@ -48,19 +47,20 @@ impl Policy {
     pub(super) fn knows_sources(&mut self, context: &Context<'_>) -> bool {
         if self.directory.is_none()
             || !self.ports.is_scanned()
-            || self.is_kubernetes && !self.cluster.is_known()
+            || (self.is_kubernetes && !self.cluster.is_known())
         {
             return false;
         }
+
         let now = context.time.now;
-        let is_alone = || context.mesh.membership(now).neighbours.is_empty();
         let known_from = *self.known_from.get_or_insert_with(|| {
-            if is_alone() {
+            if context.mesh.membership(now).neighbours.is_empty() {
                 now
             } else {
                 now + DOCUMENTS_TIMEOUT
             }
         });
+
         let awaits_labels = now < known_from + LABELS_TIMEOUT
             && !self.last.result.is_enabled
             && self.has_policies()
@@ -82,18 +82,23 @@ impl Policy {
             .subnets
             .extend(world.ipv6.map(|range| IpNetwork::V6(range.prefix())));
         world.documents.extend(self.published().cloned());
+
         let settled = cluster.fill(&mut world);
-        // A node tells of a new pod before the API server does. It cannot contradict the API server.
-        let counts = |endpoint: &Endpoint| {
-            !settled.is_claimed_by(endpoint) && !cluster.has_addresses(endpoint)
-        };
-        for endpoint in self.members.remote_containers(context, records, counts) {
+        // A node reports a new pod before the API server does, but its report is ignored where it contradicts the API server.
+        let remote = self
+            .members
+            .remote_containers(context, records, |endpoint| {
+                !settled.is_claimed_by(endpoint) && !cluster.has_addresses(endpoint)
+            });
+        for endpoint in remote {
             world.set_holder(&endpoint.addresses, cluster.holder(&endpoint).as_ref());
             world.set_unfiltered(&endpoint.addresses, &endpoint.unfiltered);
         }
+
         self.members.add_unjoined(context, records, &mut world);
         self.members
             .add_limited_hosts(self.own, records, &mut world);
+
         for (ifindex, port) in self.ports.iter() {
             let holder = self.enforced_holder(ifindex);
             let addresses = port.addresses();
@@ -108,6 +113,7 @@ impl Policy {
                     .published
                     .extend(bound.map(|published| (*published, *address)));
             }
+
             let local = LocalPort {
                 workload: holder.map(|holder| holder.workload),
                 addresses,
@@ -116,18 +122,21 @@ impl Policy {
             };
             world.ports.insert(ifindex, local);
         }
+
         self.add_secondary_ports(&mut world);
         members::add_published_ports(context, records, &mut world);
+
         // A container must not escape its rules by losing its labels, or the interface that has them.
         let primary = self.ports.iter().map(|(_, port)| &port.info);
         let mut all = primary.chain(self.others.ports.values().map(|(info, _)| info));
-        let is_unknown = |ifindex| {
-            world
-                .ports
-                .get(ifindex)
-                .is_some_and(|port| port.workload.is_none())
-        };
-        world.has_lost_labels = all.any(|info| info.was_restricted && is_unknown(&info.ifindex));
+        world.has_lost_labels = all.any(|info| {
+            info.was_restricted
+                && world
+                    .ports
+                    .get(&info.ifindex)
+                    .is_some_and(|port| port.workload.is_none())
+        });
+
         world.finish()
     }
 
@@ -139,6 +148,7 @@ impl Policy {
             ..Attempt::default()
         };
         let receipts = self.channel.take_receipts();
+
         if self.documents_lost {
             attempt.result.is_enabled = true;
             attempt.result.failure = Some(DOCUMENTS_LOST.to_owned());
@@ -148,6 +158,7 @@ impl Policy {
             attempt.quarantined = self.add_quarantines(context, &mut world);
             attempt.world = Arc::new(world);
             self.earlier = Arc::clone(&attempt.world);
+
             out.push(Output::Policy(PolicyOutput::Enforce(Snapshot {
                 world: Arc::clone(&attempt.world),
                 ports: self.filtered_ports(),
@@ -164,6 +175,7 @@ impl Policy {
                 out.push(Output::Policy(PolicyOutput::Unused));
             }
         }
+
         self.finish(attempt, receipts);
     }
 
@@ -175,6 +187,7 @@ impl Policy {
                 tracing::error!(error = %why, "cannot enforce network policy");
             }
         }
+
         self.last = attempt;
         self.confirm(receipts);
     }

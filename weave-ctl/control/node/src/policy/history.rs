@@ -73,6 +73,7 @@ impl History {
         if entry.holders.contains(&new) || entry.holders.contains(&None) {
             return;
         }
+
         entry.holders.push(new);
         if entry.holders.len() > MAX_HOLDERS {
             entry.holders = vec![None];
@@ -88,22 +89,21 @@ impl History {
         workload: Option<&Workload>,
     ) -> Vec<Identity> {
         let own = workload.and_then(identity);
-        let holders = self
-            .entries
+        self.entries
             .get(&address)
             .into_iter()
-            .flat_map(|entry| &entry.holders);
-        let others = holders.filter(|holder| holder.is_none() || **holder != own);
-        others.cloned().collect()
+            .flat_map(|entry| &entry.holders)
+            .filter(|holder| holder.is_none() || **holder != own)
+            .cloned()
+            .collect()
     }
 
     /// Returns the addresses that have had a container since they were last assigned.
     pub(super) fn held(&self) -> impl Iterator<Item = IpAddr> {
-        let held = self
-            .entries
+        self.entries
             .iter()
-            .filter(|(_, entry)| !entry.holders.is_empty());
-        held.map(|(address, _)| *address)
+            .filter(|(_, entry)| !entry.holders.is_empty())
+            .map(|(address, _)| *address)
     }
 
     /// Returns the addresses that some host may still attribute to an earlier container.
@@ -132,7 +132,7 @@ impl History {
     ) {
         let entry = self.entries.entry(claim.address).or_default();
         entry.unconfirmed.extend(concerned);
-        entry.holders = Vec::from_iter(workload.map(identity));
+        entry.holders = workload.map(identity).into_iter().collect();
         entry.instance = Some(claim.instance);
         entry.changed_at = unix_ms;
         self.changes.insert(claim.address);
@@ -153,6 +153,7 @@ impl History {
                 claims.entry(*host).or_default().extend(claim);
             }
         }
+
         claims
     }
 
@@ -175,6 +176,7 @@ impl History {
                 has_changed = true;
             }
         }
+
         has_changed
     }
 
@@ -184,18 +186,20 @@ impl History {
         if self.entries.len() <= MAX_ADDRESSES + in_use.len() {
             return;
         }
-        let rank = |(address, entry): (&IpAddr, &Entry)| {
-            let importance = (!entry.unconfirmed.is_empty(), entry.instance.is_some());
-            (importance, entry.changed_at, *address)
-        };
-        let unused = self
+
+        let mut ranked: Vec<_> = self
             .entries
             .iter()
-            .filter(|(address, _)| !in_use.contains(address));
-        let mut ranked = Vec::from_iter(unused.map(rank));
+            .filter(|(address, _)| !in_use.contains(address))
+            .map(|(address, entry)| {
+                let importance = (!entry.unconfirmed.is_empty(), entry.instance.is_some());
+                (importance, entry.changed_at, *address)
+            })
+            .collect();
         ranked.sort_unstable();
-        // An eighth more, so that the sorting is rare.
+        // The table shrinks to seven eighths of its limit, so that sorting is rarely needed.
         ranked.truncate(ranked.len() - MAX_ADDRESSES / 8 * 7);
+
         for (_, _, address) in ranked {
             self.entries.remove(&address);
             self.changes.insert(address);
@@ -204,13 +208,12 @@ impl History {
 
     /// Returns the values to save.
     pub(super) fn take_changes(&mut self) -> Updates {
-        let saved = |address| {
-            let value = self.entries.get(&address).map(|entry| json!(entry));
-            (format!("{PREFIX}{address}"), value)
-        };
         std::mem::take(&mut self.changes)
             .into_iter()
-            .map(saved)
+            .map(|address| {
+                let value = self.entries.get(&address).map(|entry| json!(entry));
+                (format!("{PREFIX}{address}"), value)
+            })
             .collect()
     }
 }

@@ -66,13 +66,14 @@ impl Policy {
         let since = earlier
             .map(|(_, other)| other.since.saturating_add(1))
             .fold(context.time.unix_ms, u64::max);
+
         self.ports.label(ifindex, labelling, since);
         self.remember_port(ifindex);
     }
 
     /// Labels the ports of pods that are known by their addresses only.
     pub(super) fn find_pods(&mut self, context: &Context<'_>) {
-        let found = self
+        let found: Vec<_> = self
             .ports
             .unlabelled()
             .filter_map(|(ifindex, _, labelling)| {
@@ -82,8 +83,10 @@ impl Policy {
                 let mut pod = self.cluster.endpoint_with(addresses)?;
                 pod.addresses.clone_from(addresses);
                 Some((ifindex, pod))
-            });
-        for (ifindex, pod) in Vec::from_iter(found) {
+            })
+            .collect();
+
+        for (ifindex, pod) in found {
             self.label(context, ifindex, Labelling::Known(pod));
         }
     }
@@ -95,12 +98,14 @@ impl Policy {
         if self.has_policies() {
             given.extend(self.history.doubtful());
         }
+
         let standing = self.members.standing(context);
         for (host, address) in self.members.remote_addresses(&self.channel.records) {
             if standing(host) != Standing::Stranger {
                 given.insert(address);
             }
         }
+
         for (id, state) in context.names.into_iter().flat_map(Names::names) {
             let is_of_container =
                 id.scope() == NameScope::WeaveNet && id.container() != "weave:extern";
@@ -108,6 +113,7 @@ impl Policy {
                 given.insert(id.ip());
             }
         }
+
         given
     }
 }

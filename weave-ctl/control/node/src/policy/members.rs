@@ -97,6 +97,7 @@ impl Members {
         let review = records.review(self.standing(context));
         self.dropped_documents += review.dropped_documents;
         self.is_stale = false;
+
         for (host, _) in context
             .mesh
             .unicast_routes()
@@ -106,13 +107,15 @@ impl Members {
                 unsaved.insert(format!("{PREFIX}{host}"), Some(Value::Bool(true)));
             }
         }
+
         // A member that is away has this standing as long as any of its records exists.
-        let is_gone = |host: &PeerName| {
+        let gone = self.hosts.extract_if(.., |host| {
             context.mesh.peer(*host).is_none() && records.standing(*host) == Standing::Stranger
-        };
-        for host in self.hosts.extract_if(.., is_gone) {
+        });
+        for host in gone {
             unsaved.insert(format!("{PREFIX}{host}"), None);
         }
+
         review.has_changed
     }
 
@@ -129,18 +132,20 @@ impl Members {
         let now = context.time.now;
         let hosts = records.hosts();
         let owners = context.owners();
+
         self.owners.retain(|host| hosts.contains_key(host));
         self.owners
             .extend(owners.iter().filter(|host| hosts.contains_key(host)));
+
         let mut silent_before = std::mem::take(&mut self.silent_since);
         let mut departed = Vec::new();
         for (host, run) in &hosts {
             let has_departed = match mesh.peer(*host) {
                 None => {
-                    mesh.has_left(*host) || self.owners.contains(host) && !owners.contains(host)
+                    mesh.has_left(*host) || (self.owners.contains(host) && !owners.contains(host))
                 }
                 Some(_) if mesh.is_weave_net(*host) => true,
-                // Only a neighbour says what it runs.
+                // Only neighbours announce their implementation. Another host may run Weave Net if its new daemon publishes nothing.
                 Some(peer) if is_in_use && ![0, peer.uid].contains(run) => {
                     let since = silent_before.remove(host).unwrap_or(now);
                     self.silent_since.insert(*host, since);
@@ -152,6 +157,7 @@ impl Members {
                 departed.push(*host);
             }
         }
+
         departed
     }
 
@@ -177,6 +183,7 @@ impl Members {
             .map(Roster::scoped_members)
             .unwrap_or_default();
         limited.remove(&own);
+
         for (space, owner) in self.allowed.iter().flat_map(|allowed| &allowed.owners) {
             if let Some(host) = limited.get(owner) {
                 world.limit(*space, &host.nickname, &host.grants.projects);
@@ -189,10 +196,12 @@ impl Members {
         let Some(networks) = &self.unjoined else {
             return;
         };
+
         let limited = records
             .locked()
             .map(Roster::scoped_members)
             .unwrap_or_default();
+
         for (host, endpoint) in records.remote_endpoints() {
             let may_run = limited
                 .get(&host)
@@ -237,11 +246,13 @@ impl Members {
         records: &'a Records,
         counts: impl Fn(&Endpoint) -> bool,
     ) -> Vec<Cow<'a, Endpoint>> {
-        let owner = |address| self.owner(context, address);
         records.credible_endpoints(
             context.time.unix_ms,
             self.standing(context),
-            (owner, self.allowed.as_deref()),
+            (
+                |address| self.owner(context, address),
+                self.allowed.as_deref(),
+            ),
             counts,
         )
     }
@@ -252,27 +263,35 @@ pub(super) fn add_published_ports(context: &Context<'_>, records: &Records, worl
     if !world.has_admin_denials() {
         return;
     }
+
     let mut hosts = BTreeMap::new();
     for (host, endpoint) in records
         .remote_endpoints()
-        .filter(|(_, one)| !one.published.is_empty())
+        .filter(|(_, endpoint)| !endpoint.published.is_empty())
     {
         // Only the claim that has won counts.
-        let holds = |address: &&IpAddr| {
+        let held = endpoint.addresses.iter().find(|address| {
             let mut holders = world
                 .holders
                 .get(address)
                 .into_iter()
                 .chain(world.unjoined.get(address));
             holders.any(|holder| holder.instance == endpoint.since)
-        };
-        if let Some(&server) = endpoint.addresses.iter().find(holds) {
+        });
+        if let Some(&server) = held {
             let addresses = hosts
                 .entry(host)
                 .or_insert_with(|| underlay_addresses(context, records, host));
             world.add_published_elsewhere(addresses, server, &endpoint.published);
         }
     }
+}
+
+fn is_admin(roster: &Roster, name: PeerName) -> bool {
+    roster
+        .hosts()
+        .values()
+        .any(|host| host.name == name && host.is_member() && host.role == Role::Admin)
 }
 
 /// Returns the addresses of a host. Its own word counts only if it may change policies anyway, or it could close any server.
@@ -282,13 +301,7 @@ fn underlay_addresses(
     host: PeerName,
 ) -> BTreeSet<IpAddr> {
     let mut all = context.mesh.observed_addresses_of(host);
-    let is_admin = |roster: &Roster| {
-        roster
-            .hosts()
-            .values()
-            .any(|one| one.name == host && one.is_member() && one.role == Role::Admin)
-    };
-    if records.locked().is_none_or(is_admin) {
+    if records.locked().is_none_or(|roster| is_admin(roster, host)) {
         all.extend(context.mesh.addresses_of(host));
     }
     all.iter().map(SocketAddr::ip).collect()

@@ -1,4 +1,7 @@
 //! Ports of this host's containers, each with the labels of its container.
+//!
+//! `Ports` follows the ports that the kernel reports, and attaches the labels that a runtime supplies or that an earlier daemon
+//! has saved. It also tracks which labels have to be saved.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -81,9 +84,24 @@ impl Port {
         self.endpoint.is_none() && self.unresolved.is_none()
     }
 
+    /// Returns the name of the container, or that of the port if it has no labels.
+    fn display_name(&self) -> String {
+        match &self.endpoint {
+            Some(endpoint) => endpoint.workload.name.clone(),
+            None => self.info.name.clone(),
+        }
+    }
+
     fn mac(&self) -> Option<[u8; 6]> {
         self.info.sender.as_ref().map(|sender| sender.mac)
     }
+}
+
+/// Returns whether new labels describe the container that a port already has. With other labels, anything but a pod counts as
+/// another container, which the hosts have to confirm.
+fn is_same_container(known: &Endpoint, new: &Endpoint) -> bool {
+    let (old, new) = (&known.workload, &new.workload);
+    known.pod.is_some() || (&old.namespace, &old.labels) == (&new.namespace, &new.labels)
 }
 
 /// Saved labels. Names of ports are used again, so interface index and MAC address must match as well.
@@ -122,11 +140,13 @@ impl Ports {
                 for info in ports {
                     self.seen(info);
                 }
-                let alive = BTreeSet::from_iter(alive);
-                let known = BTreeSet::from_iter(self.by_index.keys().copied());
+
+                let alive: BTreeSet<_> = alive.into_iter().collect();
+                let known: BTreeSet<_> = self.by_index.keys().copied().collect();
                 for ifindex in known.difference(&alive) {
                     self.remove(*ifindex);
                 }
+
                 let stale = self
                     .restored
                     .extract_if(.., |_, (index, ..)| !alive.contains(index));
@@ -153,6 +173,7 @@ impl Ports {
             sender: info.sender.or(port.info.sender),
             ..info
         };
+
         if let Some((index, mac, endpoint)) = self.restored.remove(&port.info.name)
             && (index, mac) == (port.info.ifindex, port.mac())
         {
@@ -177,16 +198,11 @@ impl Ports {
         let Some(mut port) = self.get(ifindex).cloned() else {
             return;
         };
+
         match labelling {
             Labelling::Known(new) => {
-                // With other labels it counts as another container, which the hosts have to confirm.
-                let is_same = |known: &Endpoint| {
-                    let (old, new) = (&known.workload, &new.workload);
-                    known.pod.is_some()
-                        || (&old.namespace, &old.labels) == (&new.namespace, &new.labels)
-                };
                 let since = match &port.endpoint {
-                    Some(known) if is_same(known) => known.since,
+                    Some(known) if is_same_container(known, &new) => known.since,
                     Some(known) => since.max(known.since.saturating_add(1)),
                     None => since,
                 };
@@ -195,6 +211,7 @@ impl Ports {
             }
             unresolved => port.unresolved = port.endpoint.is_none().then_some(unresolved),
         }
+
         self.set(port);
     }
 
@@ -203,9 +220,12 @@ impl Ports {
             return;
         };
         self.changes.insert(info.name.clone(), None);
+
         // A port with the same name may have been admitted before this notification was read.
-        let has_name = |_: &u32, port: &mut Port| port.info.name == info.name;
-        let successor = self.by_index.extract_if(.., has_name).next();
+        let successor = self
+            .by_index
+            .extract_if(.., |_, port| port.info.name == info.name)
+            .next();
         if let Some((_, port)) = successor {
             self.set(port);
         }
@@ -234,13 +254,15 @@ impl Ports {
     /// Returns what the containers may use of the networks that they are allowed. `elsewhere` returns the addresses of
     /// all but this host's containers.
     pub(super) fn free_sources(&self, elsewhere: impl FnOnce() -> BTreeSet<IpAddr>) -> FreeSources {
-        let allowed = self
+        let allowed: Vec<_> = self
             .iter()
-            .filter_map(|(ifindex, port)| Some((ifindex, &port.info.sender.as_ref()?.sources)));
-        let allowed = Vec::from_iter(allowed.filter(|(_, sources)| !sources.networks().is_empty()));
+            .filter_map(|(ifindex, port)| Some((ifindex, &port.info.sender.as_ref()?.sources)))
+            .filter(|(_, sources)| !sources.networks().is_empty())
+            .collect();
         if allowed.is_empty() {
             return FreeSources::new();
         }
+
         let mut given = elsewhere();
         given.extend(self.by_index.values().flat_map(Port::addresses));
         allowed
@@ -251,36 +273,32 @@ impl Ports {
 
     /// Returns the interface index of the latest port with an address.
     pub(super) fn port_of(&self, address: IpAddr) -> Option<u32> {
-        let mut all = self.by_index.iter();
-        let found = all.rfind(|(_, port)| port.addresses().contains(&address));
-        found.map(|(ifindex, _)| *ifindex)
+        self.by_index
+            .iter()
+            .rfind(|(_, port)| port.addresses().contains(&address))
+            .map(|(ifindex, _)| *ifindex)
     }
 
     /// Returns the interface index of the latest port with labels that leads into a network namespace.
     pub(super) fn labelled_in(&self, netns_id: i32) -> Option<u32> {
-        let mut all = self.by_index.iter();
-        let found =
-            all.rfind(|(_, port)| port.info.netns_id == Some(netns_id) && port.endpoint.is_some());
-        found.map(|(ifindex, _)| *ifindex)
+        self.by_index
+            .iter()
+            .rfind(|(_, port)| port.info.netns_id == Some(netns_id) && port.endpoint.is_some())
+            .map(|(ifindex, _)| *ifindex)
     }
 
     /// Returns the container that has an address.
     pub(crate) fn workload_at(&self, address: IpAddr) -> Option<&Workload> {
-        let mut all = self
-            .by_index
+        self.by_index
             .values()
-            .filter(|port| port.addresses().contains(&address));
-        all.find_map(Port::workload)
+            .filter(|port| port.addresses().contains(&address))
+            .find_map(Port::workload)
     }
 
     /// Returns the name of each port's container, by interface index.
     pub(crate) fn names(&self) -> BTreeMap<u32, String> {
-        let name = |port: &Port| match &port.endpoint {
-            Some(endpoint) => endpoint.workload.name.clone(),
-            None => port.info.name.clone(),
-        };
         self.iter()
-            .map(|(ifindex, port)| (ifindex, name(port)))
+            .map(|(ifindex, port)| (ifindex, port.display_name()))
             .collect()
     }
 

@@ -15,6 +15,7 @@ impl Policy {
         let Some(port) = self.ports.get(ifindex) else {
             return;
         };
+
         let holder = port
             .endpoint
             .as_ref()
@@ -24,6 +25,7 @@ impl Policy {
             addresses: port.addresses(),
             ..LocalPort::default()
         };
+
         self.recent.insert(ifindex, local);
         self.remember_secondary_ports();
     }
@@ -32,19 +34,20 @@ impl Policy {
     pub(super) fn remember_secondary_ports(&mut self) {
         let mut world = World::default();
         self.add_secondary_ports(&mut world);
-        // The weave port may go first.
+        // A container's weave port may be deleted first. Its secondary ports then keep the labels that are remembered.
         world
             .ports
             .retain(|ifindex, port| port.workload.is_some() || !self.recent.contains_key(ifindex));
         self.recent.extend(world.ports);
-        let oldest = Vec::from_iter(
-            self.recent
-                .keys()
-                .rev()
-                .copied()
-                .filter(|ifindex| self.has_ended(*ifindex))
-                .skip(MAX_ENDED),
-        );
+
+        let oldest: Vec<_> = self
+            .recent
+            .keys()
+            .rev()
+            .copied()
+            .filter(|ifindex| self.has_ended(*ifindex))
+            .skip(MAX_ENDED)
+            .collect();
         for ifindex in oldest {
             self.recent.remove(&ifindex);
         }
@@ -56,17 +59,14 @@ impl Policy {
 
     /// Returns the remembered ports that a snapshot lacks, or has without their labels.
     pub(super) fn ended_ports(&self, world: &World) -> BTreeMap<u32, LocalPort> {
-        let is_missing = |ifindex| {
-            world
-                .ports
-                .get(ifindex)
-                .is_none_or(|port| port.workload.is_none())
-        };
-        let ended = self
-            .recent
+        self.recent
             .iter()
-            .filter(|(ifindex, _)| is_missing(*ifindex));
-        ended
+            .filter(|(ifindex, _)| {
+                world
+                    .ports
+                    .get(*ifindex)
+                    .is_none_or(|port| port.workload.is_none())
+            })
             .map(|(ifindex, port)| (*ifindex, port.clone()))
             .collect()
     }

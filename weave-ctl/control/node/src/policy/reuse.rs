@@ -37,11 +37,14 @@ impl Policy {
         if !self.has_policies() {
             return BTreeSet::new();
         }
-        let allocated = |address| match address {
-            IpAddr::V4(address) => Some(address.into()),
-            IpAddr::V6(address) => self.members.ipv6()?.implied_by(address),
-        };
-        self.history.doubtful().filter_map(allocated).collect()
+
+        self.history
+            .doubtful()
+            .filter_map(|address| match address {
+                IpAddr::V4(address) => Some(address.into()),
+                IpAddr::V6(address) => self.members.ipv6()?.implied_by(address),
+            })
+            .collect()
     }
 
     /// Tells the other hosts whether this one can forward their containers' connections, which it then judges by its own labels.
@@ -49,8 +52,9 @@ impl Policy {
     pub(super) fn publish_forwarding(&mut self, context: &Context<'_>) {
         let has_address = context
             .allocator
-            .is_some_and(|one| !one.addresses_of(EXPOSE).is_empty());
+            .is_some_and(|allocator| !allocator.addresses_of(EXPOSE).is_empty());
         let forwards = has_address && !self.is_kubernetes && !self.has_left;
+
         let has_changed =
             std::mem::replace(&mut self.channel.records.forwards, forwards) != forwards;
         if has_changed && self.ports.is_scanned() {
@@ -69,6 +73,7 @@ impl Policy {
             else {
                 continue;
             };
+
             for address in port.addresses() {
                 let instance = holder.instance;
                 let claim = Claim { address, instance };
@@ -79,6 +84,7 @@ impl Policy {
                 }
             }
         }
+
         new
     }
 
@@ -100,10 +106,12 @@ impl Policy {
                     .remember(context.time.unix_ms, address, present);
             }
         }
+
         for (claim, workload) in self.new_holders() {
             self.assign(context, world, claim, Some(&workload));
         }
         self.release_further_sources(context, world);
+
         let in_use = self.ports.iter().flat_map(|(_, port)| port.addresses());
         self.history.limit(&in_use.collect());
     }
@@ -111,18 +119,23 @@ impl Policy {
     /// Asks the hosts to confirm that the vacated addresses within containers' further sources belong to nobody. Until then no
     /// container may send from them.
     fn release_further_sources(&mut self, context: &Context<'_>, world: &World) {
-        let networks = Vec::from_iter(
-            self.ports
-                .iter()
-                .flat_map(|(_, port)| port.further_sources()),
-        );
-        let is_vacated = |address: &IpAddr| {
-            networks.iter().any(|network| network.contains(*address))
-                && world.workload(*address).is_none()
-                && world.port_of(*address).is_none()
-        };
+        let networks: Vec<_> = self
+            .ports
+            .iter()
+            .flat_map(|(_, port)| port.further_sources())
+            .collect();
+        let vacated: Vec<_> = self
+            .history
+            .held()
+            .filter(|address| {
+                networks.iter().any(|network| network.contains(*address))
+                    && world.workload(*address).is_none()
+                    && world.port_of(*address).is_none()
+            })
+            .collect();
+
         let instance = context.time.unix_ms;
-        for address in Vec::from_iter(self.history.held().filter(is_vacated)) {
+        for address in vacated {
             self.assign(context, world, Claim { address, instance }, None);
             self.revision += 1;
         }
@@ -151,6 +164,7 @@ impl Policy {
                 .filter(|policy| !policy.is_audit);
             policies.extend(enforced.cloned());
         }
+
         let mut concerned = self.subject_hosts(context, world, &policies);
         // A host that forwards a connection applies the rules of both its ends.
         if is_selected || !policies.is_empty() {
@@ -158,9 +172,10 @@ impl Policy {
             let forwarders = self.channel.records.forwarders();
             concerned.extend(forwarders.filter(|host| standing(*host) != Standing::Stranger));
         }
+
         self.history
             .assign(context.time.unix_ms, claim, workload, concerned);
-        let hosts = BTreeSet::from_iter(self.history.unconfirmed(claim.address));
+        let hosts: BTreeSet<_> = self.history.unconfirmed(claim.address).collect();
         if !hosts.is_empty() {
             self.channel.claims = self.history.claims();
             self.channel.ask(hosts);
@@ -173,6 +188,7 @@ impl Policy {
         if confirmed.is_empty() {
             return;
         }
+
         for (host, claim) in confirmed {
             self.revision += u64::from(self.history.confirm(host, claim));
         }
@@ -184,6 +200,7 @@ impl Policy {
         let hosts = self.channel.records.hosts();
         self.revision += u64::from(self.history.retain_hosts(|host| hosts.contains_key(host)));
         self.channel.claims = self.history.claims();
+
         let unconfirmed = self.channel.claims.keys().copied();
         let present = unconfirmed
             .filter(|host| context.can_confirm(*host))
@@ -197,13 +214,17 @@ impl Policy {
         if world.enforced_on(None).is_none() {
             return quarantined;
         }
+
         for (ifindex, port) in self.ports.iter() {
             for address in port.addresses() {
-                let describe = |host| UnconfirmedHost {
-                    name: context.nickname(host),
-                    networks: self.networks_of(context, world, host),
-                };
-                let hosts = Vec::from_iter(self.history.unconfirmed(address).map(describe));
+                let hosts: Vec<_> = self
+                    .history
+                    .unconfirmed(address)
+                    .map(|host| UnconfirmedHost {
+                        name: context.nickname(host),
+                        networks: self.networks_of(context, world, host),
+                    })
+                    .collect();
                 if !hosts.is_empty() {
                     world.quarantine(address, &hosts);
                     let all = quarantined.entry(ifindex).or_default();
@@ -211,6 +232,7 @@ impl Policy {
                 }
             }
         }
+
         quarantined
     }
 
@@ -232,6 +254,7 @@ impl Policy {
                 );
             }
         }
+
         let records = &self.channel.records;
         for (_, endpoint) in records
             .remote_endpoints()
@@ -239,13 +262,15 @@ impl Policy {
         {
             let holder = self.cluster.holder(endpoint);
             // A host must not get the containers of others blocked by claiming their addresses.
-            let is_outside = |address: &&IpAddr| match self.members.owner(context, **address) {
-                Some(owner) if owner == host || records.locked().is_some() => false,
-                _ => world.holders.get(address) == holder.as_ref(),
-            };
-            let outside = endpoint.addresses.iter().filter(is_outside);
+            let outside = endpoint.addresses.iter().filter(|address| {
+                match self.members.owner(context, **address) {
+                    Some(owner) if owner == host || records.locked().is_some() => false,
+                    _ => world.holders.get(address) == holder.as_ref(),
+                }
+            });
             networks.extend(outside.map(|address| IpNetwork::from(*address)));
         }
+
         networks
     }
 
@@ -260,21 +285,25 @@ impl Policy {
         if policies.is_empty() {
             return hosts;
         }
+
         let standing = self.members.standing(context);
         for (host, endpoint) in self.channel.records.remote_endpoints() {
             if hosts.contains(&host) || standing(host) == Standing::Stranger {
                 continue;
             }
+
             // The other host may know labels that this one lacks.
             let holder = self.cluster.holder(endpoint);
-            let applies = |policy: &Arc<Document>| {
-                let known = holder.as_ref();
-                known.is_none_or(|holder| world.is_subject(policy, &holder.workload))
-            };
-            if policies.iter().any(applies) {
+            let is_subject = policies.iter().any(|policy| {
+                holder
+                    .as_ref()
+                    .is_none_or(|holder| world.is_subject(policy, &holder.workload))
+            });
+            if is_subject {
                 hosts.insert(host);
             }
         }
+
         hosts
     }
 }

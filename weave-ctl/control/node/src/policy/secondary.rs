@@ -11,7 +11,7 @@ use super::{Policy, PortInfo};
 /// Interfaces of all attached containers of this host.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct OtherInterfaces {
-    /// Secondary ports, by interface index. [`Secondary::primary`] is set only if a runtime has told it.
+    /// Secondary ports, by interface index. [`Secondary::primary`] is set only if a runtime has reported it.
     pub ports: BTreeMap<u32, (PortInfo, Secondary)>,
     /// Interfaces inside the containers, by [`PortInfo::netns_id`].
     pub containers: BTreeMap<i32, Interfaces>,
@@ -56,6 +56,7 @@ impl Policy {
                 .as_ref()
                 .map(|sender| sender.addresses.clone())
                 .unwrap_or_default();
+
             // WeaveDNS knows a sandbox by its addresses, so its port is closed until they are known.
             let holder =
                 holder.filter(|holder| holder.workload.egress.is_none() || !addresses.is_empty());
@@ -67,6 +68,7 @@ impl Policy {
                     .secondary
                     .extend(own.map(|address| (*address, holder.clone())));
             }
+
             let port = LocalPort {
                 workload: holder.map(|holder| holder.workload),
                 addresses,
@@ -82,12 +84,17 @@ impl Policy {
 
     /// Returns all ports that need the filters of network policy.
     pub(super) fn filtered_ports(&self) -> Vec<PortInfo> {
-        let mut all = Vec::from_iter(self.ports.iter().map(|(_, port)| port.info.clone()));
+        let mut all: Vec<_> = self
+            .ports
+            .iter()
+            .map(|(_, port)| port.info.clone())
+            .collect();
         for (info, secondary) in self.others.ports.values() {
             let primary = self
                 .primary_of(info, secondary)
                 .and_then(|ifindex| self.ports.get(ifindex));
             let sender = primary.and_then(|port| port.info.sender.as_ref());
+
             let mut info = info.clone();
             // A router passes on the packets of others in both directions.
             if sender.is_some_and(|sender| sender.sources != Sources::None) {
@@ -95,6 +102,7 @@ impl Policy {
             }
             all.push(info);
         }
+
         all
     }
 
@@ -109,12 +117,14 @@ impl Policy {
         let Some((port, workload)) = self.ports.get(ifindex).zip(workload) else {
             return problems;
         };
+
         if let Some(Err(why)) = workload.egress.as_deref().map(sandbox::check) {
             problems.push(format!(
                 "{workload} can't connect to anything, because its label {} is malformed: {why}",
                 sandbox::LABEL
             ));
         }
+
         let unfiltered = self.others.unfiltered(&port.info);
         if !unfiltered.is_empty() && world.enforced_on(Some(workload)).is_some() {
             problems.push(format!(
@@ -123,6 +133,7 @@ impl Policy {
                 unfiltered.join(" and ")
             ));
         }
+
         problems
     }
 }

@@ -13,23 +13,26 @@ use super::{Context, Labelling, ONLY_KUBECTL, Policy, PolicyView};
 impl Policy {
     /// Returns the report without the kernel's counters; `None` while network policy is not in use.
     pub(crate) fn report(&self) -> Option<report::Policy> {
-        let mut problems = Vec::from_iter(
-            self.directory
-                .iter()
-                .flat_map(|directory| directory.problems.clone()),
-        );
-        let is_from_directory =
-            |published: Published<'_>| published.origin == self.own && published.file.is_some();
+        let mut problems: Vec<_> = self
+            .directory
+            .iter()
+            .flat_map(|directory| directory.problems.clone())
+            .collect();
         if let Some(why) = self
             .directory
             .as_ref()
             .and_then(|directory| directory.missing.as_ref())
-            && self.channel.records.documents().any(is_from_directory)
+            && self
+                .channel
+                .records
+                .documents()
+                .any(|published| published.origin == self.own && published.file.is_some())
         {
             problems.push(format!(
                 "{why}; its documents stay in force until it is back, or 'weave policy delete' withdraws them"
             ));
         }
+
         if let count @ 1.. = self.members.dropped_documents() {
             problems.push(format!("{count} documents of unreachable hosts were dropped for lack of room; delete those that are forged"));
         }
@@ -42,40 +45,37 @@ impl Policy {
                  and 'weave policy delete' for these"
             ));
         }
-        let closed = self.last.result.too_large.iter().filter_map(|ifindex| {
-            let endpoint = self.ports.get(*ifindex)?.endpoint.as_ref()?;
-            Some(report::ClosedContainer {
-                namespace: endpoint.workload.namespace.clone(),
-                name: endpoint.workload.name.clone(),
-                pod: endpoint.pod.clone(),
-            })
-        });
-        let closed = Vec::from_iter(closed);
-        for one in &closed {
+
+        let closed = self.closed_containers();
+        for container in &closed {
             problems.push(format!(
                 "{}/{}: {}",
-                one.namespace,
-                one.name,
+                container.namespace,
+                container.name,
                 report::TOO_LARGE
             ));
         }
+
         if self.is_kubernetes && !self.cluster.has_synced() {
             problems.push(
                 "the API server has not listed pods and policies yet; the stored ones apply"
                     .to_owned(),
             );
         }
-        problems.extend(BTreeSet::from_iter(
-            self.ports
-                .iter()
-                .flat_map(|(ifindex, _)| self.problems_of(ifindex)),
-        ));
+
+        let of_ports: BTreeSet<_> = self
+            .ports
+            .iter()
+            .flat_map(|(ifindex, _)| self.problems_of(ifindex))
+            .collect();
+        problems.extend(of_ports);
         if self.last.world.closes_unknown() {
             problems.extend(self.ports.unlabelled().map(|(_, name, labelling)| {
                 let why = if let Labelling::Unknown(why) = labelling { why } else { "no pod has its address" };
                 format!("traffic of the container on interface {name} is denied, because its labels are unknown: {why}")
             }));
         }
+
         if self.has_policies() {
             let unpublished = self
                 .unpublished
@@ -88,6 +88,7 @@ impl Policy {
                 )
             }));
         }
+
         let report = report::Policy {
             documents: self.policies().count(),
             audited: self.policies().filter(|document| document.is_audit).count(),
@@ -102,15 +103,35 @@ impl Policy {
             .then_some(report)
     }
 
-    fn quarantines(&self) -> Vec<report::Quarantine> {
-        let described = self.last.quarantined.iter().filter_map(|(ifindex, hosts)| {
-            let workload = self.ports.get(*ifindex)?.workload()?;
-            Some(report::Quarantine {
-                container: format!("{}/{}", workload.namespace, workload.name),
-                hosts: hosts.iter().map(ToString::to_string).collect(),
+    /// Returns the containers whose ports are closed, because their rules do not fit into the kernel.
+    fn closed_containers(&self) -> Vec<report::ClosedContainer> {
+        self.last
+            .result
+            .too_large
+            .iter()
+            .filter_map(|ifindex| {
+                let endpoint = self.ports.get(*ifindex)?.endpoint.as_ref()?;
+                Some(report::ClosedContainer {
+                    namespace: endpoint.workload.namespace.clone(),
+                    name: endpoint.workload.name.clone(),
+                    pod: endpoint.pod.clone(),
+                })
             })
-        });
-        described.collect()
+            .collect()
+    }
+
+    fn quarantines(&self) -> Vec<report::Quarantine> {
+        self.last
+            .quarantined
+            .iter()
+            .filter_map(|(ifindex, hosts)| {
+                let workload = self.ports.get(*ifindex)?.workload()?;
+                Some(report::Quarantine {
+                    container: format!("{}/{}", workload.namespace, workload.name),
+                    hosts: hosts.iter().map(ToString::to_string).collect(),
+                })
+            })
+            .collect()
     }
 
     /// Returns the names of the containers of all hosts, by host and address.
@@ -130,40 +151,54 @@ impl Policy {
     }
 
     pub(super) fn view(&self, context: &Context<'_>) -> PolicyView {
-        let source = |published: &Published<'_>| {
-            let host = context.nickname(published.origin);
-            format!("{} on {host}", published.file.unwrap_or("applied"))
-        };
-        let overridden = |file: Published<'_>| OverriddenFile {
-            document: (&file.document.id).into(),
-            source: source(&file),
-        };
         let records = &self.channel.records;
         let mut world = self.world(context);
         self.add_quarantines(context, &mut world);
         self.cluster.add_services(&mut world);
         world.include_unjoined();
+
         let holders = records.remote_endpoints().flat_map(|(host, endpoint)| {
-            let is_held = |address: &&IpAddr| {
-                world.workload(**address) == Some(&endpoint.workload)
-                    && world.port_of(**address).is_none()
-            };
             endpoint
                 .addresses
                 .iter()
-                .filter(is_held)
+                .filter(|address| {
+                    world.workload(**address) == Some(&endpoint.workload)
+                        && world.port_of(**address).is_none()
+                })
                 .map(move |address| (*address, host))
         });
+
         PolicyView {
             hosts: holders.collect(),
             ended: self.ended_ports(&world),
             world,
             sources: records
                 .documents()
-                .map(|published| (published.document.id.clone(), source(&published)))
+                .map(|published| {
+                    (
+                        published.document.id.clone(),
+                        describe_source(context, &published),
+                    )
+                })
                 .collect(),
-            of_cluster: self.cluster.documents().map(|one| one.id.clone()).collect(),
-            overridden: records.overridden_files().map(overridden).collect(),
+            of_cluster: self
+                .cluster
+                .documents()
+                .map(|document| document.id.clone())
+                .collect(),
+            overridden: records
+                .overridden_files()
+                .map(|file| OverriddenFile {
+                    document: (&file.document.id).into(),
+                    source: describe_source(context, &file),
+                })
+                .collect(),
         }
     }
+}
+
+/// Says where a document comes from: `FILE on HOST` or `applied on HOST`.
+fn describe_source(context: &Context<'_>, published: &Published<'_>) -> String {
+    let host = context.nickname(published.origin);
+    format!("{} on {host}", published.file.unwrap_or("applied"))
 }

@@ -1,4 +1,7 @@
 //! Requests that are answered once their change is enforced, on this host and on the others.
+//!
+//! Each such request is a `Waiter`. It first waits for this host's rules, and then for the receipts of the hosts concerned. A host
+//! that does not confirm in time normally causes a warning rather than an error.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -73,6 +76,7 @@ impl Policy {
                 Some(Delivery::default())
             }
         };
+
         self.waiters.push(Waiter {
             request,
             revision: self.revision,
@@ -101,6 +105,7 @@ impl Policy {
                 .iter_mut()
                 .filter_map(|waiter| waiter.delivery.as_mut()),
         );
+
         for mut waiter in waiters {
             match self.result(context, &mut waiter).transpose() {
                 Some(result) => {
@@ -115,7 +120,10 @@ impl Policy {
     fn concerned_hosts(&self, context: &Context<'_>, ifindex: u32) -> BTreeSet<PeerName> {
         let world = &self.last.world;
         let port = world.ports.get(&ifindex).into_iter();
-        let policies = Vec::from_iter(port.flat_map(|port| world.policies_about(port)).cloned());
+        let policies: Vec<_> = port
+            .flat_map(|port| world.policies_about(port))
+            .cloned()
+            .collect();
         let mut hosts = self.subject_hosts(context, world, &policies);
         hosts.retain(|host| context.can_confirm(*host));
         hosts
@@ -137,10 +145,12 @@ impl Policy {
                 are_free &= is_late;
                 continue;
             }
+
             let claim = Claim { address, instance };
             if !self.history.is_assigned(claim) {
                 self.assign(context, &world, claim, None);
             }
+
             if let Some(host) = self.history.unconfirmed(address).next() {
                 if is_late {
                     return Err(RequestError::BadRequest(format!(
@@ -152,6 +162,7 @@ impl Policy {
                 are_free = false;
             }
         }
+
         Ok(are_free)
     }
 
@@ -165,6 +176,7 @@ impl Policy {
         let Some(mut warnings) = self.local_result(now, waiter)? else {
             return Ok(None);
         };
+
         if let Subject::SecondaryPorts(_) = waiter.subject {
             return Ok(Some(warnings));
         }
@@ -173,6 +185,7 @@ impl Policy {
             let are_free = self.are_free(context, addresses, waiter.request, is_late)?;
             return Ok(are_free.then_some(warnings));
         }
+
         let port = waiter.port();
         let delivery = waiter.delivery.get_or_insert_with(|| {
             let hosts = port.map(|port| self.concerned_hosts(context, port));
@@ -180,6 +193,7 @@ impl Policy {
             self.channel.deliver_containers(hosts.unwrap_or_default())
         });
         delivery.missing.retain(|host| context.can_confirm(*host));
+
         let quarantine = port.and_then(|port| self.last.quarantined.get(&port));
         let unconfirmed = quarantine.cloned().unwrap_or_default();
         let may_end = unconfirmed.iter().any(|host| context.can_confirm(*host));
@@ -187,6 +201,7 @@ impl Policy {
         if (may_end || !delivery.missing.is_empty()) && now < waiter.since + timeout {
             return Ok(None);
         }
+
         for host in &unconfirmed {
             let host = context.nickname(*host);
             let reason = format!(
@@ -201,6 +216,7 @@ impl Policy {
                 "{reason}, so their traffic is denied until that host confirms the change: run 'weave doctor' there"
             ));
         }
+
         delivery.missing.retain(|host| !unconfirmed.contains(host));
         for (hosts, what) in [
             (&delivery.missing, "has not confirmed the change"),
@@ -213,6 +229,7 @@ impl Policy {
                 ));
             }
         }
+
         Ok(Some(warnings))
     }
 
@@ -220,21 +237,13 @@ impl Policy {
     fn local_result(&self, now: Now, waiter: &Waiter) -> Result<Option<Vec<String>>, RequestError> {
         let waited = now.saturating_sub(waiter.since);
         let result = &self.last.result;
-        let unreported = |what: &str| {
-            if waited > KUBERNETES_TIMEOUT {
-                Err(RequestError::Internal(format!(
-                    "network policy needs {what}, which the API server has not reported: see 'weave status'"
-                )))
-            } else {
-                Ok(None)
-            }
-        };
         if self.is_kubernetes && !self.cluster.is_known() {
-            return unreported("the cluster's policies");
+            return await_api_server(waited, "the cluster's policies");
         }
         if self.last.revision < waiter.revision {
             return Ok(None);
         }
+
         let mut warnings = Vec::new();
         if let Some(ifindex) = waiter.port() {
             let world = &self.last.world;
@@ -246,9 +255,13 @@ impl Policy {
                 .find_map(|(ifindex, _)| result.failed_ports.get(&ifindex));
             let failure = result.failure.as_ref().or(failed_port);
             let endpoint = port.and_then(|port| port.endpoint.as_ref());
+
             match (world.enforced_on(workload), endpoint, failure) {
                 (Some(_), Some(endpoint), _) if workload.is_none() => {
-                    return unreported(&format!("the labels of pod {}", endpoint.workload));
+                    return await_api_server(
+                        waited,
+                        &format!("the labels of pod {}", endpoint.workload),
+                    );
                 }
                 (Some(document), _, Some(why)) => {
                     let id = &document.id;
@@ -264,6 +277,7 @@ impl Policy {
                 }
                 _ => {}
             }
+
             warnings.extend(self.problems_of(ifindex));
             warnings.extend(
                 result
@@ -271,6 +285,7 @@ impl Policy {
                     .contains(&ifindex)
                     .then(|| TOO_LARGE.to_owned()),
             );
+
             let sources = port.map(|port| port.info.sender.as_ref().map(|sender| &sender.sources));
             if result.is_enabled && matches!(sources, Some(None | Some(Sources::Any))) {
                 warnings.push("the container's source addresses are not checked, so it can impersonate other containers to evade network policy".to_owned());
@@ -278,6 +293,17 @@ impl Policy {
         } else if let Some(why) = result.first_error() {
             warnings.push(format!("this host cannot enforce network policy: {why}"));
         }
+
         Ok(Some(warnings))
     }
+}
+
+/// Keeps a request waiting for something that the API server has not reported, or fails it after the timeout.
+fn await_api_server(waited: Duration, what: &str) -> Result<Option<Vec<String>>, RequestError> {
+    if waited > KUBERNETES_TIMEOUT {
+        return Err(RequestError::Internal(format!(
+            "network policy needs {what}, which the API server has not reported: see 'weave status'"
+        )));
+    }
+    Ok(None)
 }

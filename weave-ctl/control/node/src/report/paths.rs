@@ -15,22 +15,20 @@ use super::Sources;
 
 impl Sources<'_> {
     pub(super) fn path_tables(&self, mesh: &Mesh) -> Vec<PathTable> {
-        let row = |entry: PathEntry| PathRow {
-            transport: entry.transport,
-            address: entry.address,
-            via: entry.relay.map(|name| nickname(mesh, name)),
-            health: entry.health,
-            selected: entry.is_selected,
-            round_trip_micros: round_trip_micros(&entry),
-            loss_percent: entry.loss_percent,
-            mtu: entry.mtu,
-        };
-        let tables = mesh.peers().map(|peer| PathTable {
-            name: peer.nickname.clone(),
-            peer: peer.name.to_string(),
-            paths: self.paths.table(peer.name).into_iter().map(row).collect(),
-        });
-        let mut tables = Vec::from_iter(tables.filter(|table| !table.paths.is_empty()));
+        let mut tables: Vec<_> = mesh
+            .peers()
+            .map(|peer| PathTable {
+                name: peer.nickname.clone(),
+                peer: peer.name.to_string(),
+                paths: self
+                    .paths
+                    .table(peer.name)
+                    .into_iter()
+                    .map(|entry| path_row(mesh, entry))
+                    .collect(),
+            })
+            .filter(|table| !table.paths.is_empty())
+            .collect();
         tables.sort_by(|a, b| a.name.cmp(&b.name));
         tables
     }
@@ -46,12 +44,17 @@ impl Sources<'_> {
         mesh: &Mesh,
         connections: &[ConnectionStatus],
     ) -> Vec<IndirectPeer> {
-        let mut peers = BTreeSet::from_iter(routed(mesh));
+        let mut peers: BTreeSet<_> = routed(mesh).collect();
         peers
             .retain(|peer| mesh.connection_to(*peer).is_none() && !self.paths.is_idle(mesh, *peer));
-        let over_udp = connections.iter().filter(|one| one.is_over_udp);
-        peers.extend(over_udp.filter_map(|one| Some(one.remote.as_ref()?.0)));
-        Vec::from_iter(peers.into_iter().map(|name| self.indirect_peer(mesh, name)))
+
+        let over_udp = connections.iter().filter(|status| status.is_over_udp);
+        peers.extend(over_udp.filter_map(|status| Some(status.remote.as_ref()?.0)));
+
+        peers
+            .into_iter()
+            .map(|name| self.indirect_peer(mesh, name))
+            .collect()
     }
 
     fn indirect_peer(&self, mesh: &Mesh, name: PeerName) -> IndirectPeer {
@@ -68,10 +71,12 @@ impl Sources<'_> {
         let Some(status) = self.paths.status(self.time.now, name) else {
             return peer;
         };
+
         peer.mtu = (peer.reason != Some(RelayReason::NoSession)).then_some(status.mtu);
         peer.needs_daemon = status.needs_daemon;
         peer.fallback = status.fallback;
         peer.failure = status.failure;
+
         if peer.failure.is_some() {
             peer.relay = None;
         } else if let Some(selected) = self.selected(name) {
@@ -81,6 +86,7 @@ impl Sources<'_> {
             peer.is_end_to_end = true;
             peer.round_trip_micros = round_trip_micros(&selected);
         }
+
         peer
     }
 
@@ -101,6 +107,7 @@ impl Sources<'_> {
         {
             return;
         }
+
         remote.relay = selected.relay.map(|hop| relay(mesh, hop));
         remote.path_address = selected.address;
         remote.round_trip_micros = round_trip_micros(&selected);
@@ -111,6 +118,19 @@ impl Sources<'_> {
             .table(peer)
             .into_iter()
             .find(|entry| entry.is_selected)
+    }
+}
+
+fn path_row(mesh: &Mesh, entry: PathEntry) -> PathRow {
+    PathRow {
+        transport: entry.transport,
+        address: entry.address,
+        via: entry.relay.map(|name| nickname(mesh, name)),
+        health: entry.health,
+        selected: entry.is_selected,
+        round_trip_micros: round_trip_micros(&entry),
+        loss_percent: entry.loss_percent,
+        mtu: entry.mtu,
     }
 }
 

@@ -39,12 +39,14 @@ impl<'a> Refusals<'a> {
         let Some(own) = members.credentials().own().filter(|own| own.is_member()) else {
             return Vec::new();
         };
+
         let found = BTreeMap::new();
         let mut refusals = Self {
             parts,
             authority,
             found,
         };
+
         refusals.check_ports(own);
         for (origin, endpoint) in parts.policy.remote_endpoints() {
             if has_others && let Some(host) = members.get(origin) {
@@ -57,6 +59,7 @@ impl<'a> Refusals<'a> {
         {
             refusals.check_names(host);
         }
+
         refusals.found.into_values().take(MAX_LISTED).collect()
     }
 
@@ -105,10 +108,12 @@ impl<'a> Refusals<'a> {
                 addresses,
             );
         }
+
         for &address in addresses {
             if self.authority.allowed.allows(host.name, address) {
                 continue;
             }
+
             let entry = self
                 .parts
                 .networks
@@ -130,6 +135,7 @@ impl<'a> Refusals<'a> {
             // A scope for the project `default` would let the host take the name of any container there.
             let is_of_host = id.container() == EXPOSE && matches!(refusal, Refusal::Project(_));
             let refusal = if is_of_host { Refusal::Never } else { refusal };
+
             let refused = self.add(host, format!("the name {name}"), &refusal, &[id.ip()]);
             refused.name = Some(name.to_owned());
         }

@@ -1,4 +1,7 @@
 //! Commands about host keys: `init` on a running cluster, `invite`, `scope`, `grant`, `revoke`, `lock` and `recover`.
+//!
+//! `Trust::execute` carries out a `TrustRequest`. Most commands check that this host is an admin, sign a statement and add it to the
+//! roster, from where gossip spreads it. Errors are texts for the user.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -95,22 +98,19 @@ fn find(roster: &Roster, mesh: &Mesh, text: &str) -> Result<PublicKey, String> {
     {
         return Ok(key);
     }
-    let is_in_roster = |key: &PublicKey, host: &Host| {
-        let is_key = text.len() >= 8 && key.to_string().starts_with(text);
-        is_key || host.nickname == text || host.name.to_string() == text
-    };
-    let fits = |(key, host): &(&PublicKey, &Host)| {
-        is_in_roster(key, host)
+
+    let fitting = roster.hosts().iter().filter(|(key, host)| {
+        is_called_in_roster(key, host, text)
             || mesh
                 .peer(host.name)
                 .is_some_and(|peer| peer.nickname == text)
-    };
-    let fitting = roster.hosts().iter().filter(fits);
+    });
     let (revoked, members): (Vec<_>, Vec<_>) =
         fitting.partition(|(_, host)| host.role == Role::Revoked);
     let found = if members.is_empty() { revoked } else { members };
+
     match found.as_slice() {
-        [(key, host)] if !is_in_roster(key, host) => Err(format!(
+        [(key, host)] if !is_called_in_roster(key, host, text) => Err(format!(
             "the host that calls itself {text} has joined as {}. Give that name, or its key: {key}",
             host.nickname
         )),
@@ -119,17 +119,10 @@ fn find(roster: &Roster, mesh: &Mesh, text: &str) -> Result<PublicKey, String> {
             "no host is called {text}: see 'weave hosts'. An ephemeral host that has left can return until its token is withdrawn"
         )),
         _ => {
-            let describe = |(key, host): &(&PublicKey, &Host)| {
-                let state = if host.role == Role::Revoked {
-                    "revoked"
-                } else if mesh.peer(host.name).is_some() {
-                    "up"
-                } else {
-                    "down"
-                };
-                format!("\n  {key}  joined as {}, {state}", host.nickname)
-            };
-            let listed = String::from_iter(found.iter().map(describe));
+            let listed: String = found
+                .iter()
+                .map(|(key, host)| describe_candidate(mesh, key, host))
+                .collect();
             Err(format!(
                 "several hosts are called {text}. Give the whole key of one:{listed}"
             ))
@@ -137,20 +130,46 @@ fn find(roster: &Roster, mesh: &Mesh, text: &str) -> Result<PublicKey, String> {
     }
 }
 
+/// Returns whether a text is a host's nickname in the roster, its peer name, or the beginning of its key.
+fn is_called_in_roster(key: &PublicKey, host: &Host, text: &str) -> bool {
+    let is_key = text.len() >= 8 && key.to_string().starts_with(text);
+    is_key || host.nickname == text || host.name.to_string() == text
+}
+
+/// Returns the line for a host in the list of those that an ambiguous name may mean.
+fn describe_candidate(mesh: &Mesh, key: &PublicKey, host: &Host) -> String {
+    let state = if host.role == Role::Revoked {
+        "revoked"
+    } else if mesh.peer(host.name).is_some() {
+        "up"
+    } else {
+        "down"
+    };
+    format!("\n  {key}  joined as {}, {state}", host.nickname)
+}
+
 fn check_recovery(roster: &Roster, key: &SecretKey) -> Result<(), String> {
+    if key.public() == roster.root() {
+        return Ok(());
+    }
+
     let cluster = roster.root().fingerprint();
-    let wrong = || format!("this is not the recovery key of the cluster {cluster:.16}");
-    (key.public() == roster.root())
-        .then_some(())
-        .ok_or_else(wrong)
+    Err(format!(
+        "this is not the recovery key of the cluster {cluster:.16}"
+    ))
 }
 
 fn check_admin(ours: &Credentials) -> Result<(), String> {
     if ours.roster.is_admin(ours.key.public()) {
         return Ok(());
     }
-    let admins =
-        Vec::from_iter(ours.roster.admins().map(|host| host.nickname.as_str())).join(" or ");
+
+    let admins = ours
+        .roster
+        .admins()
+        .map(|host| host.nickname.as_str())
+        .collect::<Vec<_>>()
+        .join(" or ");
     Err(if admins.is_empty() {
         "only an admin can do this, and none is left: run 'weave recover'".to_owned()
     } else {
@@ -184,6 +203,7 @@ fn check_cannot_rejoin(
             "{nickname} could join again with its token, and get that token's scope: first run 'weave invite --withdraw {id:.8}'"
         ));
     }
+
     match ours.roster.lessor_of(host) {
         Some(lessor) if Some(lessor.name) != ours.own().map(|own| own.name) => Err(format!(
             "{nickname} is ephemeral: run this on {}, which has its token",
@@ -200,21 +220,46 @@ fn valid_tokens_of<'a>(
     key: PublicKey,
 ) -> impl Iterator<Item = &'a Invitation> + use<'a> {
     let now = around.now;
-    ours.invitations.iter().filter(move |one| {
-        let is_valid = one.check(now, &ours.roster).is_ok();
+    ours.invitations.iter().filter(move |invitation| {
+        let is_valid = invitation.check(now, &ours.roster).is_ok();
         is_valid
             && ours
                 .roster
-                .admitted_with(one.id)
+                .admitted_with(invitation.id)
                 .any(|(admitted, _)| *admitted == key)
+    })
+}
+
+/// Returns a token as the API has it; `None` if it is no longer valid. `now` is in Unix seconds.
+fn describe_invitation(
+    invitation: &Invitation,
+    now: i64,
+    roster: &Roster,
+) -> Option<cluster::Invitation> {
+    let uses = invitation.check(now, roster).ok()?;
+    Some(cluster::Invitation {
+        id: invitation.id.to_string(),
+        uses: uses.try_into().unwrap_or(u32::MAX),
+        seconds: invitation
+            .expires
+            .abs_diff(now)
+            .try_into()
+            .unwrap_or(u32::MAX),
+        is_admin: invitation.is_admin,
+        absence_seconds: invitation.absence,
+        projects: invitation.grants.projects.iter().cloned().collect(),
+        networks: invitation.grants.networks.iter().cloned().collect(),
     })
 }
 
 /// Returns the nicknames of the members that cannot hear of a change.
 fn unreachable(around: &Surroundings<'_>, roster: &Roster) -> Vec<String> {
-    let members = roster.hosts().values().filter(|host| host.is_member());
-    let absent = members.filter(|host| around.mesh.peer(host.name).is_none());
-    absent.map(|host| host.nickname.clone()).collect()
+    roster
+        .hosts()
+        .values()
+        .filter(|host| host.is_member() && around.mesh.peer(host.name).is_none())
+        .map(|host| host.nickname.clone())
+        .collect()
 }
 
 impl Trust {
@@ -230,10 +275,12 @@ impl Trust {
             TrustRequest::Apply(text) => return self.apply(text),
             _ => {}
         }
+
         let ours = self.credentials().ok_or(NO_KEYS)?.clone();
         if let Some(why) = self.shut_out() {
             return Err(why);
         }
+
         match request {
             TrustRequest::Create(_) | TrustRequest::Apply(_) => Ok(().into()),
             TrustRequest::Invite {
@@ -251,6 +298,7 @@ impl Trust {
                 }
                 check_admin(&ours)?;
                 self.locked().ok_or(NOT_LOCKED)?;
+
                 let expires = around.now.saturating_add(seconds.into());
                 let new = Invitation {
                     id,
@@ -268,30 +316,24 @@ impl Trust {
                     .ok_or("this host has too many valid tokens: withdraw some".to_owned())
             }
             TrustRequest::Invitations => {
-                let valid = |one: &Invitation| {
-                    let uses = one.check(around.now, &ours.roster).ok()?;
-                    Some(cluster::Invitation {
-                        id: one.id.to_string(),
-                        uses: uses.try_into().unwrap_or(u32::MAX),
-                        seconds: one
-                            .expires
-                            .abs_diff(around.now)
-                            .try_into()
-                            .unwrap_or(u32::MAX),
-                        is_admin: one.is_admin,
-                        absence_seconds: one.absence,
-                        projects: one.grants.projects.iter().cloned().collect(),
-                        networks: one.grants.networks.iter().cloned().collect(),
+                let invitations = ours
+                    .invitations
+                    .iter()
+                    .filter_map(|invitation| {
+                        describe_invitation(invitation, around.now, &ours.roster)
                     })
-                };
-                let invitations = ours.invitations.iter().filter_map(valid).collect();
+                    .collect();
                 Ok(InvitationList { invitations }.into())
             }
             TrustRequest::Withdraw(id) => {
-                let is_meant =
-                    |one: &mut Invitation| id.len() >= 8 && one.id.to_string().starts_with(&id);
-                let invitations = self.change().map(|ours| &mut ours.invitations);
-                if invitations.is_none_or(|all| all.extract_if(.., is_meant).count() == 0) {
+                let withdrawn = self.change().map_or(0, |ours| {
+                    ours.invitations
+                        .extract_if(.., |invitation| {
+                            id.len() >= 8 && invitation.id.to_string().starts_with(&id)
+                        })
+                        .count()
+                });
+                if withdrawn == 0 {
                     let why = "this host has issued no such token: see 'weave invite --list' on each admin";
                     return Err(why.to_owned());
                 }
@@ -327,6 +369,7 @@ impl Trust {
                 return Err(why.to_owned());
             }
         };
+
         let roster = Roster::create_unlocked(recovery, (key, self.own.clone()))
             .ok_or("the nickname is not valid")?;
         self.unsent = self.replace(roster);
@@ -343,18 +386,15 @@ impl Trust {
         let roster = &ours.roster;
         recovery.map_or_else(|| check_admin(ours), |key| check_recovery(roster, key))?;
         self.locked().ok_or(NOT_LOCKED)?;
+
         let key = find(roster, around.mesh, text)?;
         let host = roster.hosts().get(&key).ok_or(NO_KEYS)?;
         if key == ours.key.public() {
             return Err("a host cannot revoke itself: run this on another admin".to_owned());
         }
+
         let changed = host.role != Role::Revoked || recovery.is_some();
         if changed {
-            let is_met = |name| {
-                around.mesh.peer(name).is_some()
-                    || around.mesh.remembered(name).is_some()
-                    || around.owners.contains(&name)
-            };
             let mut keeps = around.policies.signed_by(key);
             keeps.extend(
                 around
@@ -362,29 +402,34 @@ impl Trust {
                     .into_iter()
                     .flat_map(|all| all.signed_by(key)),
             );
-            let revocation = roster.revocation(key, keeps, is_met);
+            let revocation = roster.revocation(key, keeps, |name| {
+                around.mesh.peer(name).is_some()
+                    || around.mesh.remembered(name).is_some()
+                    || around.owners.contains(&name)
+            });
             self.add(&[recovery
                 .unwrap_or(&ours.key)
                 .sign(Purpose::Roster, &revocation)]);
         }
+
         let after = self.roster().ok_or(NO_KEYS)?;
         let proof = after.proof_of_revocation(key);
-        let is_excluded = |(other, host): &(&PublicKey, &Host)| {
+        let excluded = roster.hosts().iter().filter(|(other, host)| {
             **other != key && host.is_member() && after.member(**other).is_none()
-        };
-        let excluded = roster.hosts().iter().filter(is_excluded);
+        });
         let ended = valid_tokens_of(around, ours, key);
         let sharing = after.sharing_token_with(key).into_iter();
         let same_token = sharing.map(|(key, host)| cluster::JoinedHost {
             nickname: host.nickname.clone(),
             key: key.to_string(),
         });
+
         Ok(Revoked {
             same_token: same_token.collect(),
             nickname: host.nickname.clone(),
             key: key.to_string(),
             changed,
-            ended_invitations: ended.map(|one| one.id.to_string()).collect(),
+            ended_invitations: ended.map(|invitation| invitation.id.to_string()).collect(),
             also_excluded: excluded.map(|(_, host)| host.nickname.clone()).collect(),
             unconfirmed: unreachable(around, after),
             record: proof.ok_or(FULL)?.encode(),
@@ -404,6 +449,7 @@ impl Trust {
         let host = roster
             .member(key)
             .ok_or_else(|| format!("{} is no longer a member", change.host))?;
+
         let new = grants::changed(host.grants.clone(), change)?;
         if host.role == Role::Admin
             && change
@@ -413,11 +459,13 @@ impl Trust {
         {
             return Err(ADMIN_HAS_NO_SCOPE.to_owned());
         }
-        let is_narrowed = new.projects != host.grants.projects && !new.projects.is_empty()
+
+        let is_narrowed = (new.projects != host.grants.projects && !new.projects.is_empty())
             || !new.networks.is_superset(&host.grants.networks);
         if is_narrowed {
             check_cannot_rejoin(around, ours, key, host)?;
         }
+
         let changed = Host {
             grants: new.clone(),
             ..host.clone()
@@ -425,8 +473,8 @@ impl Trust {
         let used = around
             .networks
             .disjoint()
-            .filter(|entry| entry.users.iter().any(|user| user.peer == host.name));
-        let used = used.map(|entry| entry.network.name.to_string());
+            .filter(|entry| entry.users.iter().any(|user| user.peer == host.name))
+            .map(|entry| entry.network.name.to_string());
         let answer = HostGrants {
             refused_networks: used
                 .filter(|network| !changed.may_use_network(network))
@@ -440,6 +488,7 @@ impl Trust {
             grants: grants::describe(&new),
             unreachable: unreachable(around, roster),
         };
+
         if new != host.grants && !self.sign(&roster.grant(key, &new)) {
             return Err(FULL.to_owned());
         }
@@ -457,6 +506,7 @@ impl Trust {
                     .to_owned(),
             );
         };
+
         let host = roster.hosts().get(&proof.key);
         let nickname = host.map_or_else(
             || format!("{:.16}", proof.key),
@@ -475,8 +525,12 @@ impl Trust {
             return Ok(Locked::default().into());
         }
         check_admin(ours)?;
-        let left = self.not_enrolled(around).into_iter();
-        let left = Vec::from_iter(left.map(|name| report_name(around.mesh, name)));
+
+        let left: Vec<_> = self
+            .not_enrolled(around)
+            .into_iter()
+            .map(|name| report_name(around.mesh, name))
+            .collect();
         if !left.is_empty() && !force {
             return Err(format!(
                 "these hosts are not enrolled, and would be locked out: {}\nStart or upgrade them, or remove them with 'weave rmpeer'. \
@@ -484,6 +538,7 @@ impl Trust {
                 left.join(", ")
             ));
         }
+
         let keeps = around.policies.unauthorised(&ours.roster);
         self.sign(&Statement::Lock { keeps })
             .then_some(())
@@ -500,10 +555,19 @@ impl Trust {
         let Some(ours) = self.credentials() else {
             return BTreeSet::new();
         };
-        let owners = around.owners.iter().copied();
-        let owners = owners.filter(|owner| !around.mesh.has_left(*owner));
-        let mut peers =
-            BTreeSet::from_iter(around.mesh.peers().map(|peer| peer.name).chain(owners));
+
+        let owners = around
+            .owners
+            .iter()
+            .copied()
+            .filter(|owner| !around.mesh.has_left(*owner));
+        let mut peers: BTreeSet<_> = around
+            .mesh
+            .peers()
+            .map(|peer| peer.name)
+            .chain(owners)
+            .collect();
+
         for host in ours.roster.hosts().values() {
             peers.remove(&host.name);
         }
@@ -516,11 +580,10 @@ impl Trust {
 
 /// Returns the nickname of a peer, or its name if that is unknown.
 pub(crate) fn report_name(mesh: &Mesh, name: PeerName) -> String {
-    let remembered = || Some(&mesh.remembered(name)?.nickname);
     match mesh
         .peer(name)
         .map(|peer| &peer.nickname)
-        .or_else(remembered)
+        .or_else(|| Some(&mesh.remembered(name)?.nickname))
     {
         Some(nickname) if !nickname.is_empty() => nickname.clone(),
         _ => name.to_string(),

@@ -38,6 +38,7 @@ impl Confirmations {
         if let Some(keys) = self.of(revocation) {
             return keys.clone();
         }
+
         if self.0.len() == MAX_REVOCATIONS {
             self.0.pop_front();
         }
@@ -60,6 +61,7 @@ impl Trust {
         let question = ours
             .key
             .sign(Purpose::Confirmation, &Message::Ask { revocation });
+
         let mut unconfirmed = Vec::new();
         for (key, host) in ours.roster.hosts() {
             if host.is_member() && *key != ours.key.public() && !confirmed.contains(key) {
@@ -68,6 +70,7 @@ impl Trust {
                 unconfirmed.push(host.nickname.clone());
             }
         }
+
         unconfirmed.sort();
         Some(unconfirmed)
     }
@@ -84,6 +87,7 @@ impl Trust {
         let Some(sender) = ours.roster.member(signer) else {
             return;
         };
+
         match message {
             Message::Ask { revocation } => {
                 if self.is_on_disk && ours.roster.enforces(revocation) {

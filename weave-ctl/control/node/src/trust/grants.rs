@@ -35,6 +35,7 @@ pub(super) fn changed(mut grants: Grants, change: &ChangeGrants) -> Result<Grant
     if !grants.projects.is_empty() {
         update(&mut grants.projects, &change.add_projects, &[], project)?;
     }
+
     update(
         &mut grants.addresses,
         &add.addresses,
@@ -49,6 +50,7 @@ pub(super) fn changed(mut grants: Grants, change: &ChangeGrants) -> Result<Grant
         network,
     )?;
     grants.has_no_quota = (grants.has_no_quota || add.no_quota) && !remove.no_quota;
+
     Ok(grants)
 }
 
@@ -68,6 +70,7 @@ fn update<T: Ord>(
             ));
         }
     }
+
     if set.len() > MAX_EACH {
         return Err(format!(
             "a host can have at most {MAX_EACH} projects, and {MAX_EACH} grants of each kind"
@@ -77,8 +80,11 @@ fn update<T: Ord>(
 }
 
 fn project(text: &str) -> Result<String, String> {
-    let is_valid = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
-    if !(1..=63).contains(&text.len()) || !text.bytes().all(is_valid) {
+    let is_valid = (1..=63).contains(&text.len())
+        && text
+            .bytes()
+            .all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte));
+    if !is_valid {
         return Err(format!(
             "{text:?} is not a project: use up to 63 letters, digits, '-', '_' and '.'"
         ));
@@ -87,10 +93,9 @@ fn project(text: &str) -> Result<String, String> {
 }
 
 fn prefix(text: &str) -> Result<IpNetwork, String> {
-    let invalid = |_| {
+    let prefix: IpNetwork = text.parse().map_err(|_| {
         format!("{text:?} is neither an address nor a prefix, such as 192.0.2.7 or 192.0.2.0/24")
-    };
-    let prefix: IpNetwork = text.parse().map_err(invalid)?;
+    })?;
     if prefix.ip() != prefix.network() {
         let (address, network, length) = (prefix.ip(), prefix.network(), prefix.prefix());
         return Err(format!(

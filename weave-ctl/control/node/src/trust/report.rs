@@ -28,29 +28,8 @@ impl Trust {
         lease_left: Duration,
     ) -> Option<Cluster> {
         let ours = self.credentials()?;
-        let mesh = around.mesh;
         let roster = &ours.roster;
-        let row = |nick_name, name: PeerName, key, role: hosts::Role| {
-            let is_in = !role.is_excluded();
-            let known = if is_in { mesh.remembered(name) } else { None };
-            let addresses = known.iter().flat_map(|peer| &peer.addresses);
-            Host {
-                nick_name,
-                name: name.to_string(),
-                key,
-                role,
-                lessor: None,
-                projects: Vec::new(),
-                grants: Grants::default(),
-                addresses: addresses.map(ToString::to_string).collect(),
-                last_seen_seconds: if is_in && mesh.peer(name).is_some() {
-                    Some(0)
-                } else {
-                    let lost = known.and_then(|peer| peer.lost);
-                    lost.map(|lost| around.now.saturating_sub(lost).max(1).unsigned_abs())
-                },
-            }
-        };
+
         let admitted = roster.hosts().iter().map(|(key, host)| {
             let role = match host.role {
                 Role::Admin => hosts::Role::Admin,
@@ -69,33 +48,35 @@ impl Trust {
                     Vec::new()
                 },
                 grants: grants::describe(&host.grants),
-                ..row(nickname, host.name, key.to_string(), role)
+                ..host_row(around, nickname, host.name, key.to_string(), role)
             }
         });
-        let others = self.not_enrolled(around).into_iter();
-        let others = others.map(|name| {
-            row(
-                report_name(mesh, name),
+        let others = self.not_enrolled(around).into_iter().map(|name| {
+            host_row(
+                around,
+                report_name(around.mesh, name),
                 name,
                 String::new(),
                 hosts::Role::NotEnrolled,
             )
         });
-        let mut hosts = Vec::from_iter(admitted.chain(others));
+        let mut hosts: Vec<_> = admitted.chain(others).collect();
         hosts.sort_by(|a, b| a.nick_name.cmp(&b.nick_name));
 
-        let mut warnings = Vec::from_iter(roster.spared().map(|host| {
-            format!(
+        let mut warnings = Vec::new();
+        for host in roster.spared() {
+            warnings.push(format!(
                 "a revocation of {} is void, because its signer was revoked: revoke it again to exclude it",
                 host.nickname
-            )
-        }));
+            ));
+        }
         if !ours.is_locked() {
             warnings.push("anyone with the password can still join: run 'weave lock' on an admin when all hosts are enrolled".to_owned());
         } else if roster.admins().next().is_none() {
             let advice = "no admin is left: run 'weave recover' on a member, and then apply the policies again";
             warnings.push(advice.to_owned());
         }
+
         Some(Cluster {
             fingerprint: roster.root().fingerprint().to_string(),
             key: ours.key.public().to_string(),
@@ -112,5 +93,36 @@ impl Trust {
             refused: Vec::new(),
             hosts,
         })
+    }
+}
+
+/// Returns a host's row of the report, without its lease and grants.
+fn host_row(
+    around: &Surroundings<'_>,
+    nick_name: String,
+    name: PeerName,
+    key: String,
+    role: hosts::Role,
+) -> Host {
+    let mesh = around.mesh;
+    let is_in = !role.is_excluded();
+    let known = if is_in { mesh.remembered(name) } else { None };
+    let addresses = known.iter().flat_map(|peer| &peer.addresses);
+
+    Host {
+        nick_name,
+        name: name.to_string(),
+        key,
+        role,
+        lessor: None,
+        projects: Vec::new(),
+        grants: Grants::default(),
+        addresses: addresses.map(ToString::to_string).collect(),
+        last_seen_seconds: if is_in && mesh.peer(name).is_some() {
+            Some(0)
+        } else {
+            let lost = known.and_then(|peer| peer.lost);
+            lost.map(|lost| around.now.saturating_sub(lost).max(1).unsigned_abs())
+        },
     }
 }
