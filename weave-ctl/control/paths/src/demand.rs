@@ -1,4 +1,4 @@
-//! The peers for which this host has had frames of late. In a partial mesh only they and the neighbours have paths
+//! The peers for which this host has had frames recently. In a partial mesh only they and the neighbours have paths
 //! (wire.md 14.9).
 //!
 //! # States
@@ -76,6 +76,7 @@ impl Demand {
         };
         self.peers.insert(peer, entry);
         self.sweep_at.get_or_insert(now + SWEEP_INTERVAL);
+
         if need == Need::Connection {
             self.connection_changes.insert(peer, true);
             if !self.unconnected.remove(&peer) {
@@ -127,6 +128,7 @@ impl Demand {
                 self.unconnected.insert(peer);
             }
         }
+
         self.unconnected
             .retain(|peer| mesh.peer(*peer).is_some() && mesh.connection_to(*peer).is_none());
         if !self.peers.is_empty() {

@@ -106,6 +106,10 @@ impl View {
         self.peers.get(name).map(|id| id.get().into())
     }
 
+    fn is_on_sleeve(&self, name: &PeerName) -> bool {
+        self.overlays.get(name) == Some(&Overlay::Sleeve)
+    }
+
     /// Like [`Self::short_id_of`], but also for this host.
     fn own_or_other_id(&self, name: &PeerName) -> Option<u32> {
         if Some(*name) == self.own_name {
@@ -186,6 +190,7 @@ impl Forwarding {
             .filter(|(_, hop)| survives_daemon(hop))
             .map(|(id, hop)| (id, RetainedNextHop::new(hop, now)))
             .collect();
+
         Self {
             retained,
             ..Self::default()
@@ -204,6 +209,7 @@ impl Forwarding {
         let Some(id) = self.short_ids.remove(&peer) else {
             return;
         };
+
         self.forget_next_hops(|hop| hop.via == id);
         self.usable.remove(&id);
         self.retained.remove(&id);
@@ -212,7 +218,7 @@ impl Forwarding {
     /// Forgets the next hops of an earlier daemon that lead to or through a short ID whose peer is unknown, also to `view`.
     pub fn forget_unidentified(&mut self, view: &View) {
         let listed = view.peers.values().map(|id| u32::from(id.get()));
-        let known = BTreeSet::from_iter(self.short_ids.values().copied().chain(listed));
+        let known: BTreeSet<_> = self.short_ids.values().copied().chain(listed).collect();
         self.forget_next_hops(|hop| !known.contains(&hop.via));
         self.usable.retain(|id, _| known.contains(id));
         self.retained.retain(|id, _| known.contains(id));
@@ -223,6 +229,7 @@ impl Forwarding {
         let Some(id) = self.short_ids.get(&peer) else {
             return;
         };
+
         let retained = self.retained.remove(id).map(|retained| retained.hop);
         let hop = self.usable.remove(id).or(retained);
         if let Some(hop) = hop.filter(survives_daemon) {
@@ -234,12 +241,11 @@ impl Forwarding {
     /// Time at which the next retained next hop expires.
     #[must_use]
     pub fn next_deadline(&self) -> Option<Now> {
-        let ends = self
-            .retained
+        self.retained
             .values()
             .chain(self.replaced.values())
-            .flat_map(|retained| retained.yields_at.into_iter().chain([retained.until]));
-        ends.min()
+            .flat_map(|retained| retained.yields_at.into_iter().chain([retained.until]))
+            .min()
     }
 
     /// Computes the contents of the maps for the present topology.
@@ -253,6 +259,7 @@ impl Forwarding {
             shares_tree: view.shares_tree,
             ..Tables::default()
         };
+
         let view = &self.without_early_sleeve(now, view);
         for (name, id) in &view.peers {
             let hop = view.routes.get(name).and_then(|via| next_hop(view, *via));
@@ -260,35 +267,25 @@ impl Forwarding {
                 .peers
                 .insert(id.get().into(), hop.unwrap_or_default());
         }
+
         // Routes are computed with a delay, so one may lead over a new connection whose overlays do not work yet.
-        let routes = view
+        let routed: BTreeSet<u32> = view
             .routes
             .iter()
-            .filter(|(_, via)| view.overlays.contains_key(via));
-        let routed: BTreeSet<u32> = routes
+            .filter(|(_, via)| view.overlays.contains_key(via))
             .filter_map(|(name, _)| view.short_id_of(name))
             .collect();
-        let orphans = view
+        let orphans: BTreeSet<u32> = view
             .orphans
             .iter()
-            .filter_map(|name| view.short_id_of(name));
-        let orphans: BTreeSet<u32> = orphans.filter(|id| self.was_direct(*id)).collect();
-        let retained = self
-            .retained
-            .iter()
-            .map(|(id, retained)| (id, &retained.hop));
-        let direct = retained
-            .chain(&self.usable)
-            .filter(|(id, hop)| hop.via == **id && survives_daemon(hop));
-        for (id, hop) in direct.filter(|(id, _)| routed.contains(id) && !orphans.contains(id)) {
-            if tables.peers.get(id).is_some_and(|new| new.via != *id) {
-                self.replaced
-                    .insert(*id, RetainedNextHop::straggling(*hop, now));
-            }
-        }
-        self.replaced.retain(|_, replaced| replaced.until > now);
+            .filter_map(|name| view.short_id_of(name))
+            .filter(|id| self.was_direct(*id))
+            .collect();
         // An orphan that was reached directly counts as vanished, even if a relay offers a route.
-        self.retain_vanished(now, view, &routed.difference(&orphans).copied().collect());
+        let live: BTreeSet<u32> = routed.difference(&orphans).copied().collect();
+        self.track_replaced(now, &tables, &live);
+        self.retain_vanished(now, view, &live);
+
         for id in view
             .on_demand
             .iter()
@@ -303,19 +300,40 @@ impl Forwarding {
                 .peers
                 .insert(id.get().into(), hop.unwrap_or_default());
         }
+
         for (id, retained) in &self.retained {
             tables.peers.insert(*id, retained.hop);
         }
+
         self.usable = tables
             .peers
             .iter()
             .filter(|(_, hop)| hop.flags & NextHop::USABLE != 0)
             .map(|(id, hop)| (*id, *hop))
             .collect();
+
         tables.floods = self.floods(view, &routed);
         tables.senders = self.senders(view);
         crate::shared_address::tell_apart(&mut tables);
         tables
+    }
+
+    /// Remembers the direct next hops of `live` peers that the new tables replace by a relay, and forgets those that have expired.
+    fn track_replaced(&mut self, now: Now, tables: &Tables, live: &BTreeSet<u32>) {
+        let direct = self
+            .retained
+            .iter()
+            .map(|(id, retained)| (id, &retained.hop))
+            .chain(&self.usable)
+            .filter(|(id, hop)| hop.via == **id && survives_daemon(hop) && live.contains(id));
+        for (id, hop) in direct {
+            if tables.peers.get(id).is_some_and(|new| new.via != *id) {
+                self.replaced
+                    .insert(*id, RetainedNextHop::straggling(*hop, now));
+            }
+        }
+
+        self.replaced.retain(|_, replaced| replaced.until > now);
     }
 
     /// Hides sleeve where it has merely been quicker than the fast path on a new connection. A retained next hop carries the
@@ -325,12 +343,13 @@ impl Forwarding {
         let on_sleeve = view
             .tries_fast_path
             .iter()
-            .filter(|name| view.overlays.get(name) == Some(&Overlay::Sleeve));
+            .filter(|name| view.is_on_sleeve(name));
         // Without a route, sleeve carries nothing.
         let on_sleeve: BTreeMap<u32, &PeerName> = on_sleeve
             .filter(|name| view.routes.contains_key(name))
             .filter_map(|name| Some((view.short_id_of(name)?, name)))
             .collect();
+
         for (id, retained) in &mut self.retained {
             let earlier = retained.yields_at.take();
             if retained.hop.via == *id
@@ -345,6 +364,7 @@ impl Forwarding {
                 }
             }
         }
+
         visible
     }
 
@@ -362,6 +382,7 @@ impl Forwarding {
                 self.usable.remove(&old);
             }
         }
+
         changed
     }
 
@@ -385,6 +406,7 @@ impl Forwarding {
                     .or_insert(RetainedNextHop::new(hop, now));
             }
         }
+
         self.retained.retain(|id, retained| {
             !live.contains(id) && retained.until > now && *id != view.own_id
         });
@@ -409,6 +431,7 @@ impl Forwarding {
                 floods.insert(origin, entry);
             }
         }
+
         floods
     }
 
@@ -419,11 +442,10 @@ impl Forwarding {
         if view.shares_tree {
             return Vec::new();
         }
-        let direct = self
-            .retained
+
+        self.retained
             .iter()
-            .filter(|(id, retained)| retained.hop.via == **id);
-        direct
+            .filter(|(id, retained)| retained.hop.via == **id)
             .map(|(id, _)| *id)
             .filter(|id| !routed.contains(id))
             .collect()
@@ -431,46 +453,69 @@ impl Forwarding {
 
     fn senders(&self, view: &View) -> BTreeMap<Ipv6, Sender> {
         let mut senders = BTreeMap::<_, Sender>::new();
-        let mut add = |ip, short_id, tunnel: Option<u16>, bypass: Option<u32>| {
-            let sender = senders.entry(ip).or_insert(Sender {
-                short_id,
-                ..Sender::default()
-            });
-            // A tunnel with a slot identifies its peer itself. Its entry only refuses unencrypted packets.
-            if tunnel.is_none_or(|slot| slot == 0) {
-                sender.short_id = short_id;
-                sender.ifindex = bypass.unwrap_or(0);
-            }
-            // If several neighbours have one address, encryption is demanded as soon as one of them needs it.
-            sender.mark |= tunnel.map_or(0, |_| DECRYPTED_MARK);
-        };
+
         for RetainedNextHop { hop, .. } in self.replaced.values().chain(self.retained.values()) {
             let tunnel = (hop.flags & NextHop::ENCRYPTED != 0).then_some(hop.tunnel);
             let bypass = (hop.flags & NextHop::NO_BYPASS == 0).then_some(hop.ifindex);
-            add(hop.remote_ip, hop.via, tunnel, bypass);
+            add_sender(&mut senders, hop.remote_ip, hop.via, tunnel, bypass);
         }
+
         for (name, path) in &view.fast_paths {
             let short_id = view.peers.get(name).map_or(0, |id| id.get().into());
             // Until heartbeats have passed the stack, the host's firewall may be against this traffic.
             let bypass = (path.usable && path.bypasses_on_receive).then_some(path.ifindex);
-            add(
+            add_sender(
+                &mut senders,
                 host_ip(path.remote),
                 short_id,
                 path.encrypted.then_some(path.tunnel),
                 bypass,
             );
         }
+
         senders
     }
 }
 
+/// Adds a neighbour to the contents of `SENDERS`. `bypass` is the interface on which its packets may skip the stack.
+fn add_sender(
+    senders: &mut BTreeMap<Ipv6, Sender>,
+    ip: Ipv6,
+    short_id: u32,
+    tunnel: Option<u16>,
+    bypass: Option<u32>,
+) {
+    let sender = senders.entry(ip).or_insert(Sender {
+        short_id,
+        ..Sender::default()
+    });
+
+    // A tunnel with a slot identifies its peer itself. Its entry only refuses unencrypted packets.
+    if tunnel.is_none_or(|slot| slot == 0) {
+        sender.short_id = short_id;
+        sender.ifindex = bypass.unwrap_or(0);
+    }
+
+    // If several neighbours have one address, encryption is demanded as soon as one of them needs it.
+    sender.mark |= tunnel.map_or(0, |_| DECRYPTED_MARK);
+}
+
 /// Returns the entry of `FLOODS` for a tree, with the short IDs of `further` neighbours that get the broadcasts too.
 fn flood_hops(view: &View, tree: &Tree, further: Vec<u32>) -> FloodHops {
-    let on_sleeve = |name: &PeerName| view.overlays.get(name) == Some(&Overlay::Sleeve);
-    let sleeve = tree.to.iter().any(on_sleeve).then_some(FLOOD_SLEEVE);
-    let on_fast_path = tree.to.iter().filter(|name| !on_sleeve(name));
-    let ids = on_fast_path.filter_map(|name| view.own_or_other_id(name));
-    let ids = BTreeSet::from_iter(ids.chain(further).filter_map(|id| u16::try_from(id).ok()));
+    let sleeve = tree
+        .to
+        .iter()
+        .any(|name| view.is_on_sleeve(name))
+        .then_some(FLOOD_SLEEVE);
+    let ids: BTreeSet<_> = tree
+        .to
+        .iter()
+        .filter(|name| !view.is_on_sleeve(name))
+        .filter_map(|name| view.own_or_other_id(name))
+        .chain(further)
+        .filter_map(|id| u16::try_from(id).ok())
+        .collect();
+
     let from = tree.from.and_then(|from| view.own_or_other_id(&from));
     let mut entry = FloodHops {
         from: from.unwrap_or_default(),
@@ -510,11 +555,14 @@ fn sleeve_next_hop(path: &SleevePath, via: ShortId) -> Option<NextHop> {
     })
 }
 
+fn flag(is_set: bool, bit: u32) -> u32 {
+    if is_set { bit } else { 0 }
+}
+
 impl FastPath {
     /// Returns the path as the BPF programs have it. `via` is the short ID of the neighbour.
     pub(crate) fn next_hop(&self, via: ShortId) -> NextHop {
         let (dst_mac, src_mac) = self.macs.unwrap_or_default();
-        let flag = |on: bool, flag: u32| if on { flag } else { 0 };
         NextHop {
             flags: flag(self.usable, NextHop::USABLE)
                 | flag(self.macs.is_some(), NextHop::HAS_MACS)

@@ -83,6 +83,7 @@ fn a_indirect_peer_is_reached_through_the_neighbour() {
     );
     assert_eq!(hop.flags, NextHop::USABLE | NextHop::HAS_MACS);
     assert_eq!(hop.port, 6784);
+
     assert_eq!(tables.floods.keys().copied().collect::<Vec<_>>(), [101]);
     assert_eq!(
         (tables.floods[&101].count, tables.floods[&101].hops[0]),
@@ -98,6 +99,7 @@ fn a_indirect_peer_is_reached_through_the_neighbour() {
 fn the_next_hop_of_a_vanished_peer_is_retained_for_one_minute() {
     let mut forwarding = Forwarding::default();
     let before = forwarding.update(at(0), &view());
+
     let gone = View {
         own_id: 101,
         own_name: Some(name(1)),
@@ -114,12 +116,14 @@ fn the_next_hop_of_a_vanished_peer_is_retained_for_one_minute() {
         during.floods[&101].hops[0], 102,
         "ARP requests still arrive"
     );
+
     assert_eq!(forwarding.next_deadline(), Some(at(70)));
     assert_eq!(
         forwarding.update(at(69), &gone).peers,
         before.peers,
         "updates do not extend the time"
     );
+
     let after = forwarding.update(at(70), &gone);
     assert_eq!(
         (after.peers.len(), after.senders.len(), after.floods.len()),
@@ -143,6 +147,7 @@ fn next_hops_are_retained_while_a_connection_is_replaced() {
 fn a_dead_path_is_not_retained_and_a_better_route_replaces_the_next_hop() {
     let mut forwarding = Forwarding::default();
     forwarding.update(at(0), &view());
+
     let mut silent = view();
     silent.fast_paths.insert(
         name(2),
@@ -156,6 +161,7 @@ fn a_dead_path_is_not_retained_and_a_better_route_replaces_the_next_hop() {
         NextHop::default(),
         "known, but without a next hop"
     );
+
     let mut detour = view();
     detour.fast_paths.insert(name(3), fast_path(3));
     detour.overlays.insert(name(3), Overlay::Fastdp);
@@ -177,6 +183,7 @@ fn an_orphan_keeps_its_direct_next_hop() {
     both.routes.insert(name(3), name(3));
     both.floods.insert(name(1), tree(1, &[2, 3]));
     let before = forwarding.update(at(0), &both);
+
     let mut orphaned = View {
         orphans: [name(3)].into(),
         ..view()
@@ -191,6 +198,7 @@ fn an_orphan_keeps_its_direct_next_hop() {
         during.floods[&101].count, 1,
         "the relay floods to it if it can"
     );
+
     assert_eq!(
         forwarding.update(at(60), &orphaned).peers[&103],
         before.peers[&103]
@@ -200,6 +208,7 @@ fn an_orphan_keeps_its_direct_next_hop() {
         102,
         "retained for one minute only"
     );
+
     forwarding.update(at(70), &both);
     orphaned.orphans.clear();
     assert_eq!(
@@ -232,11 +241,13 @@ fn inherited_next_hops_of_unknown_peers_can_be_forgotten() {
     let unknown_behind_known = (105, hop_of(2).1);
     let inherited = [hop_of(2), behind_unknown, hop_of(4), unknown_behind_known];
     let mut forwarding = Forwarding::adopt(at(0), inherited.into());
+
     let unconnected = View {
         peers: view().peers,
         ..View::default()
     };
     assert_eq!(forwarding.update(at(1), &unconnected).senders.len(), 2);
+
     forwarding.forget_unidentified(&unconnected);
     let tables = forwarding.update(at(2), &unconnected);
     assert_eq!(tables.peers, [hop_of(2), (103, NextHop::default())].into());
@@ -285,6 +296,7 @@ fn a_retained_next_hop_gives_way_to_sleeve_only_after_a_while() {
     let mut forwarding = Forwarding::adopt(at(0), before.peers.clone());
     let early = forwarding.update(at(1), &on_sleeve());
     assert_eq!((early.peers, early.floods), (before.peers, before.floods));
+
     let due = forwarding
         .next_deadline()
         .filter(|due| *due < at(3))
@@ -311,6 +323,7 @@ fn a_neighbour_on_sleeve_is_reached_through_the_tap() {
         [ipv4_mapped([172, 31, 0, 2])],
         "the fast path may work in the other direction first"
     );
+
     let mut dead = on_sleeve();
     dead.sleeve_paths.insert(
         name(2),
@@ -323,6 +336,7 @@ fn a_neighbour_on_sleeve_is_reached_through_the_tap() {
         Forwarding::default().update(at(0), &dead).peers[&102],
         NextHop::default()
     );
+
     dead.overlays.clear();
     assert_eq!(
         Forwarding::default().update(at(0), &dead).peers[&102],
@@ -340,6 +354,7 @@ fn a_broadcast_has_one_next_hop_for_sleeve_and_one_for_each_fast_path() {
     view.overlays.insert(name(5), Overlay::Sleeve);
     view.floods.insert(name(1), tree(1, &[2, 4, 5, 6]));
     view.floods.insert(name(3), tree(2, &[6]));
+
     let tables = Forwarding::default().update(at(0), &view);
     let hops = |origin: u32| {
         let entry = &tables.floods[&origin];
@@ -354,6 +369,7 @@ fn a_broadcast_has_one_next_hop_for_sleeve_and_one_for_each_fast_path() {
 fn next_hops_on_sleeve_are_not_retained() {
     let mut forwarding = Forwarding::default();
     let left = forwarding.update(at(0), &on_sleeve()).peers;
+
     let alone = View {
         own_id: 101,
         own_name: Some(name(1)),
@@ -363,6 +379,7 @@ fn next_hops_on_sleeve_are_not_retained() {
         forwarding.update(at(1), &alone).peers.is_empty(),
         "after the peer has vanished"
     );
+
     let mut successor = Forwarding::adopt(at(1), left);
     assert!(
         successor.update(at(1), &alone).peers.is_empty(),
@@ -399,6 +416,7 @@ fn tunnels_tell_peers_at_one_address_apart_and_outlast_the_daemon() {
         view.routes.insert(name(peer), name(peer));
         view.overlays.insert(name(peer), Overlay::Fastdp);
     }
+
     view.floods.insert(name(3), tree(3, &[2]));
     let before = Forwarding::default().update(at(0), &view);
     assert_eq!(before.floods[&103].from, 103);
@@ -420,6 +438,7 @@ fn a_retained_next_hop_gives_way_to_sleeve_only_once_there_is_a_route() {
     let mut view = view();
     view.overlays.insert(name(2), Overlay::Sleeve);
     let routes = std::mem::take(&mut view.routes);
+
     for seconds in 0..10 {
         assert_eq!(
             forwarding.update(at(seconds), &view).peers[&102],
@@ -427,6 +446,7 @@ fn a_retained_next_hop_gives_way_to_sleeve_only_once_there_is_a_route() {
             "after {seconds} s"
         );
     }
+
     view.routes = routes;
     forwarding.update(at(10), &view);
     let hop = forwarding.update(at(12), &view).peers[&102];

@@ -41,52 +41,61 @@ pub(crate) struct CandidateGatherer {
 impl CandidateGatherer {
     /// Returns the addresses at which neighbours see this host through NAT.
     pub(crate) fn translated(&self) -> impl Iterator<Item = SocketAddr> {
-        let all = self.reflexive_addresses.iter();
-        all.filter_map(|one| {
-            one.mapped
-                .filter(|mapped| mapped.ip() != one.local && !self.addresses.contains(&mapped.ip()))
+        self.reflexive_addresses.iter().filter_map(|reflexive| {
+            reflexive.mapped.filter(|mapped| {
+                mapped.ip() != reflexive.local && !self.addresses.contains(&mapped.ip())
+            })
         })
     }
 
     fn own(&self) -> impl Iterator<Item = IpAddr> {
-        let in_use = self.reflexive_addresses.iter().map(|one| one.local);
+        let in_use = self
+            .reflexive_addresses
+            .iter()
+            .map(|reflexive| reflexive.local);
         in_use.chain(self.addresses.iter().copied())
     }
 
     pub(crate) fn nat(&self) -> Nat {
-        match () {
-            () if self.is_hidden => Nat::Hidden,
-            () if self.translated().any(|mapped| mapped.port() != self.port) => Nat::PortChanging,
-            () if self.translated().next().is_some() => Nat::PortPreserving,
-            () if self
-                .reflexive_addresses
-                .iter()
-                .any(|one| one.mapped.is_some()) =>
-            {
-                Nat::None
-            }
-            () => Nat::NoUdp,
+        if self.is_hidden {
+            Nat::Hidden
+        } else if self.translated().any(|mapped| mapped.port() != self.port) {
+            Nat::PortChanging
+        } else if self.translated().next().is_some() {
+            Nat::PortPreserving
+        } else if self
+            .reflexive_addresses
+            .iter()
+            .any(|reflexive| reflexive.mapped.is_some())
+        {
+            Nat::None
+        } else {
+            Nat::NoUdp
         }
     }
 
     /// Returns whether the candidates or [`Self::low_ttl`] are likely to change soon.
     pub(crate) fn is_gathering(&self) -> bool {
-        let all = || self.reflexive_addresses.iter();
-        all().any(|one| one.is_pending) && all().all(|one| one.routers.is_none())
+        let all = &self.reflexive_addresses;
+        all.iter().any(|reflexive| reflexive.is_pending)
+            && all.iter().all(|reflexive| reflexive.routers.is_none())
     }
 
     /// Returns what this host tells a peer.
     pub(crate) fn candidates(&self) -> Candidates {
-        let with_port = |ip| SocketAddr::new(ip, self.port);
-        let mut addresses =
-            first_reachable(self.own().map(with_port), MAX_CANDIDATES - MAX_TRANSLATED);
+        let own = self.own().map(|ip| SocketAddr::new(ip, self.port));
+        let mut addresses = first_reachable(own, MAX_CANDIDATES - MAX_TRANSLATED);
         addresses.sort_by_key(|address| !is_private(address.ip()));
+
         // A router that has changed the port only because another of its hosts uses it may keep it for the next destination.
-        let guesses = self.translated().map(|mapped| with_port(mapped.ip()));
+        let guesses = self
+            .translated()
+            .map(|mapped| SocketAddr::new(mapped.ip(), self.port));
         addresses.extend(first_reachable(
             self.translated().chain(guesses),
             MAX_TRANSLATED,
         ));
+
         addresses.retain(|_| !self.is_hidden);
         Candidates {
             addresses,
@@ -105,7 +114,7 @@ impl CandidateGatherer {
         let routers = self
             .reflexive_addresses
             .iter()
-            .filter_map(|one| one.routers)
+            .filter_map(|reflexive| reflexive.routers)
             .min();
         routers.unwrap_or(highest).max(lowest)
     }

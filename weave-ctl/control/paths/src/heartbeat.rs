@@ -9,9 +9,11 @@ use weave_common::{Heartbeat, NextHop};
 pub fn packet((dst, src): (u16, u16), conn_uid: u64, mtu: u32, kind: u16) -> Vec<u8> {
     let frame_len = (14 + mtu as usize).max(Heartbeat::HOP_OFFSET + size_of::<NextHop>());
     let mut bytes = vec![0; 8 + frame_len];
+
     bytes[0] = 8;
     let vni = (u32::from(dst) << 12 | u32::from(src)) << 8;
     bytes[4..8].copy_from_slice(&vni.to_be_bytes());
+
     bytes[22..30].copy_from_slice(&conn_uid.to_be_bytes());
     // The length field has only 16 bits, so it holds the length modulo 2^16.
     bytes[30..32].copy_from_slice(&(frame_len as u16).to_be_bytes());

@@ -125,13 +125,13 @@ impl Host {
             .take(now, UNVALIDATED)
     }
 
-    /// Lifts that limit. Many hosts may share the address, and only one that receives there can reply.
+    /// Lifts the limit on probes to an address. Many hosts may share the address, and only one that receives there can reply.
     pub(crate) fn mark_validated(&mut self, address: IpAddr) {
         self.unvalidated.remove(&address);
     }
 }
 
-/// Surroundings of one event.
+/// State that a peer may use while it handles one event.
 pub(crate) struct Context<'a> {
     pub(crate) clock: Clock,
     pub(crate) mesh: &'a Mesh,

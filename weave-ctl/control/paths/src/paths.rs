@@ -272,16 +272,19 @@ impl Paths {
         let is_encrypted = new.key.is_some();
         let theirs = peer::announced(&self.host, &new);
         self.host.is_stale = true;
+
         // The peer may have been launched again with other trusted subnets.
         let vxlan = SocketAddr::new(new.remote.ip(), theirs.port.wrapping_add(1));
         self.forwarding.forget_next_hops(|hop| {
             SocketAddr::new(ip_addr(hop.remote_ip), hop.port) == vxlan
                 && (hop.flags & NextHop::ENCRYPTED != 0) != is_encrypted
         });
+
         if new.features.dialect() == Dialect::WeaveNet {
             self.forget(name);
             return self.with_weave_net(|adapter| adapter.add(now, mesh, &new));
         }
+
         if !(self.host.config.has_sleeve && theirs.has_sleeve) {
             if self.host.config.no_fastdp.is_some() || !theirs.has_fast_path {
                 let error = ConnectionError::new(
@@ -292,18 +295,17 @@ impl Paths {
             }
             self.without_sleeve.insert(new.conn);
         }
+
         if !is_encrypted || self.peers.get(&name).is_some_and(|peer| !peer.is_encrypted) {
             self.forget(name);
         }
-        self.ensure(
-            now,
-            name,
-            if is_encrypted {
-                Privacy::Encrypted
-            } else {
-                Privacy::Plain
-            },
-        );
+
+        let privacy = if is_encrypted {
+            Privacy::Encrypted
+        } else {
+            Privacy::Plain
+        };
+        self.ensure(now, name, privacy);
         self.drive(now, mesh, name, |peer, cx| peer.connect(cx, &new));
     }
 
@@ -314,6 +316,7 @@ impl Paths {
         if self.weave_net.has(conn) {
             return self.with_weave_net(|adapter| adapter.remove(conn));
         }
+
         let Some(name) = self.owner(SessionId::Connection(conn)) else {
             return;
         };
@@ -326,12 +329,11 @@ impl Paths {
     /// Keeps nothing for a peer that must not return, once its connection has been removed. `addresses` are those that it is
     /// known to have had, by which the next hops of an earlier daemon are recognised.
     pub fn evict(&mut self, peer: PeerName, addresses: &[SocketAddr]) {
-        let is_at = |hop: &NextHop| {
+        self.forwarding.forget_next_hops(|hop| {
             addresses
                 .iter()
                 .any(|address| address.ip() == ip_addr(hop.remote_ip))
-        };
-        self.forwarding.forget_next_hops(is_at);
+        });
         self.forwarding.forget_peer(peer);
         self.forget(peer);
         self.host.is_stale = true;
@@ -429,13 +431,18 @@ impl Paths {
         if self.host.demand.refresh(now, name) || mesh.peer(name).is_none() {
             return;
         }
+
         let config = &self.host.config;
-        let is_trusted = |address: &SocketAddr| config.trusted_subnets.contains(address.ip());
-        let may_be_plain = !config.is_encrypted || mesh.addresses_of(name).iter().any(is_trusted);
+        let may_be_plain = !config.is_encrypted
+            || mesh
+                .addresses_of(name)
+                .iter()
+                .any(|address| config.trusted_subnets.contains(address.ip()));
         if may_be_plain && mesh.connection_to(name).is_some() {
             // Floods would keep every connection of their tree. If this one is closed, the next frame has it dialled again.
             return;
         }
+
         let need = if may_be_plain {
             Need::Connection
         } else {
@@ -453,6 +460,7 @@ impl Paths {
         {
             return self.with_weave_net(|adapter| adapter.handle(now, mesh, conn, input));
         }
+
         self.drive(now, mesh, name, |peer, cx| match input {
             PathInput::Heartbeat(heartbeat) => peer.on_heartbeat(cx, &heartbeat),
             PathInput::HeartbeatSent(id, result) => peer.on_heartbeat_sent(id, result),
@@ -479,10 +487,16 @@ impl Paths {
 
     /// Handles expired timers.
     pub fn tick(&mut self, now: Now, mesh: &Mesh) {
-        let due = self.timers.iter().take_while(|(at, _)| *at <= now);
-        for name in Vec::from_iter(due.map(|(_, name)| *name)) {
+        let due: Vec<_> = self
+            .timers
+            .iter()
+            .take_while(|(at, _)| *at <= now)
+            .map(|(_, name)| *name)
+            .collect();
+        for name in due {
             self.drive(now, mesh, name, |_, _| {});
         }
+
         self.with_weave_net(|adapter| adapter.tick(now, mesh));
         self.host.is_stale |= self.host.demand.expire(now, mesh) && mesh.is_partial();
         self.host.is_stale |= self.forwarding.next_deadline().is_some_and(|at| at <= now);
@@ -499,15 +513,18 @@ impl Paths {
         for (peer, is_needed) in self.host.demand.take_connection_changes() {
             mesh.set_needed(now, peer, is_needed);
         }
+
         if !self.host.is_stale {
             return;
         }
+
         if std::mem::take(&mut self.has_new_host_keys) {
             self.drive_all(now, mesh, Peer::reauthenticate);
         }
         self.gather_addresses(now, mesh);
         self.follow_topology(now, mesh);
         self.host.is_stale = false;
+
         for peer in std::mem::take(&mut self.host.released) {
             self.forwarding.release(now, peer);
         }
@@ -522,14 +539,16 @@ impl Paths {
         };
         let view = sources.view(floods);
         let tables = sources.sleeve_tables(&view);
-        // A probe through a new relay needs the tables, and they need their sessions.
-        let relayed_probes = Vec::from_iter(
-            self.host
-                .out
-                .extract_if(.., |output| output.is_relayed_probe()),
-        );
+
+        // Sleeve needs the new tables before a probe through a new relay, and the sessions before the tables. Queued relayed probes therefore move behind the tables.
+        let relayed_probes: Vec<_> = self
+            .host
+            .out
+            .extract_if(.., |output| output.is_relayed_probe())
+            .collect();
         self.host.sleeve(SleeveCommand::Tables(Box::new(tables)));
         self.host.out.extend(relayed_probes);
+
         if std::mem::take(&mut self.distrusts_inherited) {
             self.forwarding.forget_unidentified(&view);
         }
@@ -537,6 +556,7 @@ impl Paths {
             let tables = self.forwarding.update(now, &view);
             self.host.kernel(KernelCommand::Tables(tables));
         }
+
         let connected = std::mem::take(&mut self.host.connected);
         for peer in connected.iter().filter_map(|name| self.peers.get(name)) {
             peer.request_route(&mut self.host);
@@ -548,20 +568,20 @@ impl Paths {
 
     /// Asks neighbours for this host's public address. Behind a cloud's 1:1 NAT they see it only at their own public ones.
     fn seek_public_address(&mut self, now: Now, mesh: &Mesh) {
-        let is_public = |name: &PeerName| {
-            mesh.addresses_of(*name)
-                .iter()
-                .any(|address| !is_private(address.ip()))
-        };
-        let neighbours = self
+        let observers: Vec<_> = self
             .peers
             .iter()
-            .filter(|(_, peer)| peer.is_private_neighbour());
-        let observers = neighbours
+            .filter(|(_, peer)| peer.is_private_neighbour())
             .map(|(name, _)| *name)
-            .filter(is_public)
-            .take(MAX_OBSERVERS);
-        for name in Vec::from_iter(observers) {
+            .filter(|name| {
+                mesh.addresses_of(*name)
+                    .iter()
+                    .any(|address| !is_private(address.ip()))
+            })
+            .take(MAX_OBSERVERS)
+            .collect();
+
+        for name in observers {
             self.drive(now, mesh, name, |peer, cx| peer.try_public_addresses(cx));
         }
     }
@@ -569,13 +589,14 @@ impl Paths {
     /// Collects how the neighbours see this host. A new public address ends the pauses of hole punching.
     fn gather_addresses(&mut self, now: Now, mesh: &Mesh) {
         let gatherer = &mut self.host.gatherer;
-        let before = BTreeSet::from_iter(gatherer.translated().map(|mapped| mapped.ip()));
+        let before: BTreeSet<_> = gatherer.translated().map(|mapped| mapped.ip()).collect();
         gatherer.reflexive_addresses = self
             .peers
             .values()
             .flat_map(|peer| &peer.reflexive)
             .copied()
             .collect();
+
         if gatherer
             .translated()
             .any(|mapped| !before.contains(&mapped.ip()))
@@ -601,11 +622,14 @@ impl Paths {
                 }
             }
         }
-        let affected = self
+
+        let affected: Vec<_> = self
             .peers
             .iter()
-            .filter(|(name, peer)| peer.depends_on_topology(now, mesh.short_id_of(**name)));
-        for name in Vec::from_iter(affected.map(|(name, _)| *name)) {
+            .filter(|(name, peer)| peer.depends_on_topology(now, mesh.short_id_of(**name)))
+            .map(|(name, _)| *name)
+            .collect();
+        for name in affected {
             let is_routed = self.is_routed(mesh, name);
             self.drive(now, mesh, name, |peer, cx| {
                 if peer.has_connection() || is_routed {
@@ -649,19 +673,23 @@ impl Paths {
         let Some(peer) = self.peers.get_mut(&name) else {
             return;
         };
+
         let mut cx = Context {
             clock: Clock::new(now),
             mesh,
             host: &mut self.host,
         };
         event(peer, &mut cx);
+
         if peer.expires.is_some_and(|at| cx.clock.has_reached(at)) {
             return self.forget(name);
         }
+
         peer.advance(&mut cx);
         if peer.is_spent(&cx) {
             return self.forget(name);
         }
+
         if let Some(at) = std::mem::replace(&mut peer.deadline, cx.clock.deadline) {
             self.timers.remove(&(at, name));
         }
@@ -669,7 +697,8 @@ impl Paths {
     }
 
     fn drive_all(&mut self, now: Now, mesh: &Mesh, event: impl Fn(&mut Peer, &mut Context<'_>)) {
-        for name in Vec::from_iter(self.peers.keys().copied()) {
+        let names: Vec<_> = self.peers.keys().copied().collect();
+        for name in names {
             self.drive(now, mesh, name, &event);
         }
     }

@@ -18,7 +18,7 @@ pub(crate) const MARGIN: Duration = Duration::from_millis(5);
 const DOWNGRADE_MARGIN: Duration = Duration::from_millis(30);
 /// Round trip that weighs as much as a loss of one per cent.
 pub(crate) const LOSS_WEIGHT: Duration = Duration::from_millis(20);
-/// First and longest pause after a move for the sake of measurements.
+/// First and longest pause after a change of path that was based on measurements.
 const MIN_HOLD: Duration = Duration::from_secs(10);
 const MAX_HOLD: Duration = Duration::from_secs(600);
 
@@ -49,10 +49,12 @@ impl Contender<'_> {
         ) else {
             return false;
         };
+
         ours += LOSS_WEIGHT * (self.quality.loss_percent() + self.quality.loss_error());
         if self.quality.outcomes() >= MIN_OUTCOMES {
             theirs += LOSS_WEIGHT * other.quality.certain_loss();
         }
+
         let margin = if other.is_preferred_to(self) {
             DOWNGRADE_MARGIN
         } else {
@@ -86,15 +88,17 @@ impl Choice {
     /// Returns the path to use from now on.
     pub(crate) fn rank(&mut self, now: Now, contenders: &[Contender<'_>]) -> Option<PathId> {
         let mut ordered = contenders.to_vec();
-        ordered.sort_by_key(|one| (one.is_suspect, one.id.transport(), one.cost()));
-        let Some(incumbent) = contenders.iter().find(|one| Some(one.id) == self.current) else {
+        ordered.sort_by_key(|path| (path.is_suspect, path.id.transport(), path.cost()));
+
+        let Some(incumbent) = contenders.iter().find(|path| Some(path.id) == self.current) else {
             self.is_overruled = false;
             self.current = ordered.first().map(|best| best.id);
             return self.current;
         };
+
         for challenger in ordered
             .iter()
-            .filter(|one| !one.is_suspect && one.id != incumbent.id)
+            .filter(|path| !path.is_suspect && path.id != incumbent.id)
         {
             let is_preferred = challenger.is_preferred_to(incumbent);
             let is_same_route = challenger.shares_route_with(incumbent);
@@ -102,11 +106,12 @@ impl Choice {
                 self.current = Some(challenger.id);
                 break;
             }
+
             if is_same_route || now < self.held_until {
                 continue;
             }
             if challenger.is_clearly_better_than(incumbent)
-                || is_preferred && challenger.has_caught_up_with(incumbent)
+                || (is_preferred && challenger.has_caught_up_with(incumbent))
             {
                 self.is_overruled = contenders
                     .iter()
@@ -116,6 +121,7 @@ impl Choice {
                 break;
             }
         }
+
         self.current
     }
 

@@ -22,8 +22,9 @@ pub(crate) struct Sources<'a> {
 
 impl Sources<'_> {
     fn by_name<T>(&self, value: impl Fn(&Adjacency) -> Option<T>) -> BTreeMap<PeerName, T> {
-        let all = self.adjacencies.iter();
-        all.filter_map(|(name, adjacency)| Some((*name, value(adjacency)?)))
+        self.adjacencies
+            .iter()
+            .filter_map(|(name, adjacency)| Some((*name, value(adjacency)?)))
             .collect()
     }
 
@@ -31,13 +32,17 @@ impl Sources<'_> {
     pub(crate) fn view(&self, floods: BTreeMap<PeerName, Tree>) -> View {
         let mesh = self.mesh;
         let own = self.host.config.name;
-        let others = mesh.peers().filter(|peer| peer.name != own);
-        let numbered = others.filter_map(|peer| Some((peer.name, mesh.short_id_of(peer.name)?)));
+        let numbered = mesh
+            .peers()
+            .filter(|peer| peer.name != own)
+            .filter_map(|peer| Some((peer.name, mesh.short_id_of(peer.name)?)));
+
         // The record of an orphan still lists a connection to this host that has ended. Most likely its daemon is dead,
         // while its kernel still forwards.
         let orphans = mesh.peers().filter(|peer| {
             peer.is_established_with(own) && mesh.connection_to(peer.name).is_none()
         });
+
         let mut view = View {
             own_id: mesh.short_id_of(own).map_or(0, |id| id.get().into()),
             own_name: Some(own),
@@ -46,19 +51,20 @@ impl Sources<'_> {
                 .unicast_routes()
                 .filter_map(|(to, via)| Some((to, via?)))
                 .collect(),
-            fast_paths: self.by_name(|one| one.fast_path),
+            fast_paths: self.by_name(|adjacency| adjacency.fast_path),
             tries_fast_path: self
-                .by_name(|one| one.tries_fast_path.then_some(()))
+                .by_name(|adjacency| adjacency.tries_fast_path.then_some(()))
                 .into_keys()
                 .collect(),
-            sleeve_paths: self.by_name(|one| one.sleeve.map(|(_, path)| path)),
-            overlays: self.by_name(|one| one.overlay),
+            sleeve_paths: self.by_name(|adjacency| adjacency.sleeve.map(|(_, path)| path)),
+            overlays: self.by_name(|adjacency| adjacency.overlay),
             floods,
             shares_tree: mesh.is_partial(),
             orphans: orphans.map(|peer| peer.name).collect(),
             on_demand: BTreeSet::new(),
             mtu: self.host.mtu().into(),
         };
+
         if self.host.is_end_to_end {
             if !mesh.is_partial() {
                 self.flood_directly(&mut view);
@@ -68,6 +74,7 @@ impl Sources<'_> {
                 *via = *to;
             }
         }
+
         if mesh.is_partial() && self.host.config.has_sleeve {
             // The mesh's routes include a new connection only after both ends have gossiped it.
             for peer in view.overlays.keys() {
@@ -75,6 +82,7 @@ impl Sources<'_> {
             }
             view.on_demand = self.on_demand(&view);
         }
+
         view
     }
 
@@ -92,9 +100,14 @@ impl Sources<'_> {
 
     /// Has each host send its floods to all peers itself, so that relays cannot read them.
     fn flood_directly(&self, view: &mut View) {
-        let indirect = view.routes.iter().filter(|(to, via)| to != via);
-        let mut reached = Vec::from_iter(indirect.map(|(to, _)| *to));
-        reached.retain(|to| view.overlays.contains_key(to));
+        let mut reached: Vec<_> = view
+            .routes
+            .iter()
+            .filter(|(to, via)| to != via)
+            .map(|(to, _)| *to)
+            .filter(|to| view.overlays.contains_key(to))
+            .collect();
+
         for (origin, tree) in &mut view.floods {
             if *origin == self.host.config.name {
                 tree.to.append(&mut reached)
@@ -109,13 +122,16 @@ impl Sources<'_> {
 
     /// Returns the session in which fragments for a peer leave: that of its selected path, or else of the mesh's route.
     fn session_towards(&self, peer: PeerName) -> Option<SessionId> {
-        let selected = self.adjacencies.get(&peer).and_then(|one| one.first_hop);
+        let selected = self
+            .adjacencies
+            .get(&peer)
+            .and_then(|adjacency| adjacency.first_hop);
         let mut hops = selected.into_iter().chain(self.mesh.unicast_next_hop(peer));
         hops.find_map(|hop| {
             let direct = self
                 .adjacencies
                 .get(&hop)
-                .filter(|one| one.first_hop == Some(hop))?;
+                .filter(|adjacency| adjacency.first_hop == Some(hop))?;
             direct.sleeve.map(|(session, _)| session)
         })
     }
@@ -128,27 +144,24 @@ impl Sources<'_> {
             .map(|id| (self.host.config.name, id));
         let numbered = view.peers.iter().map(|(name, id)| (*name, *id)).chain(own);
         let ids: HashMap<PeerName, u16> = numbered.map(|(name, id)| (name, id.get())).collect();
-        let hops = self.by_name(|one| match one.overlay? {
-            Overlay::Sleeve => one.sleeve.map(|(session, _)| NextHop::Sleeve(session)),
-            Overlay::Fastdp => one.fast_path.map(|path| NextHop::Vxlan {
+
+        let hops = self.by_name(|adjacency| match adjacency.overlay? {
+            Overlay::Sleeve => adjacency
+                .sleeve
+                .map(|(session, _)| NextHop::Sleeve(session)),
+            Overlay::Fastdp => adjacency.fast_path.map(|path| NextHop::Vxlan {
                 remote: SocketAddr::new(path.remote, path.port),
                 local: path.local,
-                mtu: u16::try_from(one.vxlan_limit).unwrap_or(u16::MAX),
+                mtu: u16::try_from(adjacency.vxlan_limit).unwrap_or(u16::MAX),
                 tunnel: path.tunnel,
             }),
         });
+
         let relays = self
             .mesh
             .peers()
             .filter_map(|peer| Some((peer.name, self.session_towards(peer.name)?)));
-        let flood = |tree: &Tree| FloodTree {
-            from: tree.from,
-            hops: tree
-                .to
-                .iter()
-                .filter_map(|via| Some((*via, *hops.get(via)?)))
-                .collect(),
-        };
+
         Tables {
             mtu: self.host.mtu(),
             by_id: ids.iter().map(|(name, id)| (*id, *name)).collect(),
@@ -166,8 +179,20 @@ impl Sources<'_> {
             floods: view
                 .floods
                 .iter()
-                .map(|(origin, tree)| (*origin, flood(tree)))
+                .map(|(origin, tree)| (*origin, flood_tree(tree, &hops)))
                 .collect(),
         }
+    }
+}
+
+/// Returns a broadcast tree with its next hops. Neighbours without a next hop are left out.
+fn flood_tree(tree: &Tree, hops: &BTreeMap<PeerName, NextHop>) -> FloodTree {
+    FloodTree {
+        from: tree.from,
+        hops: tree
+            .to
+            .iter()
+            .filter_map(|via| Some((*via, *hops.get(via)?)))
+            .collect(),
     }
 }

@@ -1,4 +1,7 @@
 //! One TLS handshake: authentication by host key or password, and the derivation of a session's keys (wire.md 14.2).
+//!
+//! A `Handshake` wraps one end of a rustls connection. Inside TLS each end sends one `Greeting`, with its parameters and its proofs
+//! of the password. The session's keys come from the TLS exporter.
 
 use std::io::{Read as _, Write as _};
 use std::net::Ipv4Addr;
@@ -56,12 +59,12 @@ struct Greeting {
 impl Credentials {
     /// Returns the key of the host or node, or else a throw-away key.
     fn key(&self) -> SecretKey {
-        let own = self
-            .host
+        self.host
             .as_ref()
             .map(|host| &host.key)
-            .or(self.node_key.as_ref());
-        own.cloned().unwrap_or_else(SecretKey::generate)
+            .or(self.node_key.as_ref())
+            .cloned()
+            .unwrap_or_else(SecretKey::generate)
     }
 
     /// Returns the accepted passwords, the current one first.
@@ -72,7 +75,7 @@ impl Credentials {
     }
 }
 
-/// Returns the cryptography. X25519 is the cheapest group, and a single one never needs a further round trip.
+/// Returns the crypto provider, limited to X25519. That is the cheapest group, and a single one never needs a further round trip.
 fn provider() -> CryptoProvider {
     let mut provider = tls::provider();
     provider
@@ -101,6 +104,7 @@ impl Handshake {
             names,
             tls: Box::new(client.into()),
         };
+
         let hello = handshake.take_records()?;
         Ok((handshake, hello))
     }
@@ -117,6 +121,7 @@ impl Handshake {
             names,
             tls: Box::new(server.into()),
         };
+
         handshake.receive(hello)?;
         let reply = handshake.take_records()?;
         Ok((handshake, reply))
@@ -160,13 +165,15 @@ impl Handshake {
         if records.len() > MAX_RECORDS {
             return Err(Failure::Invalid);
         }
+
         let records = BASE64
             .decode(records.as_bytes())
             .map_err(|_| Failure::Invalid)?;
-        // The buffer of TLS has room for more than a flight.
+        // The TLS buffer is larger than any flight, so one read must consume all records.
         if self.tls.read_tls(&mut records.as_slice())? != records.len() {
             return Err(Failure::Invalid);
         }
+
         let state = self.tls.process_new_packets()?;
         let mut data = vec![0; state.plaintext_bytes_to_read()];
         self.tls.reader().read_exact(&mut data)?;
@@ -205,6 +212,7 @@ impl Handshake {
                 .map(|password| exchange_proof(password, &binding))
                 .collect(),
         };
+
         let text = serde_json::to_vec(&greeting).unwrap_or_default();
         self.tls.writer().write_all(&text)?;
         self.take_records()
@@ -219,11 +227,13 @@ impl Handshake {
         let Names { own, peer } = self.names;
         let text = self.receive(records)?;
         let greeting: Greeting = serde_json::from_slice(&text).map_err(|_| Failure::Invalid)?;
+
         // With equal names, a proof could be reflected.
         let has_names = greeting.from == peer && greeting.to == own && own != peer;
         if !has_names || greeting.proofs.len() > 2 || u32::from(greeting.parameters.mtu) < MIN_MTU {
             return Err(Failure::Invalid);
         }
+
         // A binding is tried only once, so the time of the comparison gives nothing away.
         let binding: [u8; 32] = self.export("password", [peer, own])?;
         let password = credentials.passwords().find(|password| {
@@ -231,16 +241,19 @@ impl Handshake {
                 .proofs
                 .contains(&exchange_proof(password, &binding))
         });
+
         // Keys count only if both ends know them: a responder must not agree to what the initiator will refuse.
         let has_keys = greeting.knows_key && self.knows_key(credentials);
         if password.is_none() && !has_keys {
             return Err(Failure::Unauthenticated);
         }
+
         if let Some(nodes) = &credentials.nodes
             && !nodes.allows_session(peer, tls::peer_key(&self.tls))
         {
             return Err(Failure::NoNode);
         }
+
         Ok((greeting.parameters, password))
     }
 
@@ -274,6 +287,7 @@ impl Handshake {
         } else {
             [peer, own]
         };
+
         Ok(Agreement {
             is_initiator,
             theirs,

@@ -206,8 +206,8 @@ impl KeyExchange {
 
     /// Returns the time at which [`Self::tick`] has to be called.
     pub(crate) fn next_deadline(&self) -> Option<Now> {
-        let initiator = self.initiator.iter().map(|one| one.retry_at);
-        let responder = self.responder.iter().map(|one| one.retry_at);
+        let initiator = self.initiator.iter().map(|initiator| initiator.retry_at);
+        let responder = self.responder.iter().map(|responder| responder.retry_at);
         initiator.chain(responder).min()
     }
 
@@ -216,6 +216,7 @@ impl KeyExchange {
         if self.is_running() {
             return Vec::new();
         }
+
         self.initiator = Some(Initiator {
             attempt: None,
             retry_at: now,
@@ -234,6 +235,7 @@ impl KeyExchange {
             initiator.interval = MAX_RETRY.min(initiator.interval * 2);
             steps.extend(self.initiate(credentials));
         }
+
         self.responder
             .take_if(|responder| responder.expires_at <= now);
         if let Some(responder) = &mut self.responder
@@ -242,6 +244,7 @@ impl KeyExchange {
             responder.retry_at = now + MAX_RETRY;
             steps.push(Step::Send(responder.attempt.sent.clone()));
         }
+
         steps
     }
 
@@ -263,6 +266,7 @@ impl KeyExchange {
                 Ok(Vec::new())
             }
         });
+
         match result {
             Ok(steps) => steps,
             Err(error) => {
@@ -277,6 +281,7 @@ impl KeyExchange {
     fn initiate(&mut self, credentials: &Credentials) -> Option<Step> {
         let names = self.names;
         let initiator = self.initiator.as_mut()?;
+
         if initiator.attempt.is_none() {
             match with_wiped_tls_stack(|| Handshake::initiate(names, credentials)) {
                 Ok((handshake, records)) => {
@@ -292,13 +297,14 @@ impl KeyExchange {
                 }
             }
         }
+
         Some(Step::Send(initiator.attempt.as_ref()?.sent.clone()))
     }
 
     /// Returns this host's own attempt, if the flight belongs to it.
     fn initiated(&mut self, flight: &Flight) -> Option<&mut Attempt> {
         let attempt = self.initiator.as_mut()?.attempt.as_mut();
-        attempt.filter(|one| one.sent.attempt == flight.attempt)
+        attempt.filter(|attempt| attempt.sent.attempt == flight.attempt)
     }
 
     /// Drops the attempt to which a flight belongs.
@@ -306,10 +312,10 @@ impl KeyExchange {
         if let Some(initiator) = &mut self.initiator {
             initiator
                 .attempt
-                .take_if(|one| one.sent.attempt == flight.attempt);
+                .take_if(|attempt| attempt.sent.attempt == flight.attempt);
         }
         self.responder
-            .take_if(|one| one.attempt.sent.attempt == flight.attempt);
+            .take_if(|responder| responder.attempt.sent.attempt == flight.attempt);
     }
 
     fn on_hello(
@@ -324,18 +330,21 @@ impl KeyExchange {
             responder.expires_at = now + RESPONDER_TIMEOUT;
             return Ok(vec![Step::Send(responder.attempt.sent.clone())]);
         }
+
         let is_accepted = self
             .accepted
             .as_ref()
-            .is_some_and(|one| one.attempt == hello.attempt);
+            .is_some_and(|accept| accept.attempt == hello.attempt);
         if is_accepted || now < self.next_handshake {
             return Ok(Vec::new());
         }
+
         self.next_handshake = now + HANDSHAKE_INTERVAL;
         if self.initiator.is_some() && self.names.own < self.names.peer {
             // This host's attempt wins, and the peer may have missed it.
-            return Ok(Vec::from_iter(self.initiate(credentials)));
+            return Ok(self.initiate(credentials).into_iter().collect());
         }
+
         let (handshake, records) = Handshake::respond(self.names, credentials, &hello.records)?;
         let reply = hello.next(Kind::Reply, records);
         self.responder = Some(Responder {
@@ -361,6 +370,7 @@ impl KeyExchange {
         if attempt.sent.kind != Kind::Hello {
             return Ok(Vec::new());
         }
+
         let records = attempt.handshake.prove(credentials, ours, &reply.records)?;
         attempt.sent = reply.next(Kind::Proof, records);
         Ok(vec![Step::Send(attempt.sent.clone())])
@@ -377,16 +387,19 @@ impl KeyExchange {
         {
             return Ok(vec![Step::Send(accept.clone())]);
         }
+
         let responder = self
             .responder
-            .take_if(|one| one.attempt.sent.attempt == proof.attempt);
+            .take_if(|responder| responder.attempt.sent.attempt == proof.attempt);
         let Some(Responder { mut attempt, .. }) = responder else {
             return Ok(proof.abort());
         };
+
         let (agreement, records) = attempt
             .handshake
             .accept(credentials, ours, &proof.records)?;
         let accept = proof.next(Kind::Accept, records);
+
         self.accepted = Some(accept.clone());
         self.initiator = None;
         Ok(vec![Step::Agreed(agreement), Step::Send(accept)])
@@ -399,10 +412,11 @@ impl KeyExchange {
     ) -> Result<Vec<Step>, Failure> {
         let Some(attempt) = self
             .initiated(accept)
-            .filter(|one| one.sent.kind == Kind::Proof)
+            .filter(|attempt| attempt.sent.kind == Kind::Proof)
         else {
             return Ok(Vec::new());
         };
+
         let agreement = attempt.handshake.finish(credentials, &accept.records)?;
         self.initiator = None;
         Ok(vec![Step::Agreed(agreement)])

@@ -134,6 +134,7 @@ impl Pair {
                 self.deliver(self.gone);
                 self.gone += 1;
             }
+
             for host in [0, 1] {
                 if self.hosts[host]
                     .next_deadline()
@@ -173,6 +174,7 @@ fn agree(low: &Credentials, high: &Credentials) -> bool {
         pair.run(100);
         counts.extend(pair.counts());
     }
+
     assert_eq!(counts.len(), 1);
     counts.contains(&1)
 }
@@ -185,11 +187,12 @@ fn an_exchange_has_four_flights_of_constant_length_and_gives_new_keys() {
         pair.run(1000);
         pair.assert_agreed();
     }
-    let lengths = Vec::from_iter(
-        pair.flights
-            .iter()
-            .map(|(.., flight)| serde_json::to_vec(flight).unwrap().len()),
-    );
+
+    let lengths: Vec<_> = pair
+        .flights
+        .iter()
+        .map(|(.., flight)| serde_json::to_vec(flight).unwrap().len())
+        .collect();
     assert_eq!(lengths[..4], lengths[4..]);
     assert!(
         lengths
@@ -232,22 +235,27 @@ fn in_a_locked_cluster_a_session_needs_the_key_of_that_member() {
     ));
 }
 
+/// Returns the credentials of a Kubernetes node that knows the keys of the hosts `listed`, and the subnets of hosts without keys.
+fn node(own: usize, listed: &[usize], keyless: &[&str]) -> Credentials {
+    let nodes = NodeList {
+        identities: listed
+            .iter()
+            .map(|host| NodeIdentity {
+                name: name(*host),
+                key: key(*host).public(),
+            })
+            .collect(),
+        keyless: keyless.iter().map(|text| text.parse().unwrap()).collect(),
+    };
+    passwords(&["old"]).with_nodes(key(own), Some(Arc::new(nodes)))
+}
+
 #[test]
 fn in_kubernetes_a_session_needs_the_key_on_the_node_object() {
-    let node = |own: usize, listed: &[usize], keyless: &[&str]| {
-        let identity = |host: &usize| NodeIdentity {
-            name: name(*host),
-            key: key(*host).public(),
-        };
-        let nodes = NodeList {
-            identities: listed.iter().map(identity).collect(),
-            keyless: keyless.iter().map(|text| text.parse().unwrap()).collect(),
-        };
-        passwords(&["old"]).with_nodes(key(own), Some(Arc::new(nodes)))
-    };
     let outside = ["192.0.2.0/24"];
     assert!(agree(&node(0, &[0, 1], &[]), &node(1, &[0, 1], &[])));
     assert!(agree(&node(0, &[0], &outside), &passwords(&["old"])));
+
     // A deleted node under its own name, and under that of another.
     for (honest, own) in [(node(0, &[0], &[]), 1), (node(0, &[0, 1], &outside), 2)] {
         for initiator in [0, 1] {
@@ -275,6 +283,7 @@ fn an_exchange_succeeds_once_the_admission_has_arrived() {
         pair.start(initiator);
         pair.run(200);
         assert_eq!(pair.counts(), [0, 0]);
+
         pair.credentials[0] = locked(0);
         pair.run(100);
         pair.assert_agreed();
@@ -310,6 +319,7 @@ fn a_responder_limits_its_work_and_expires() {
     let mut pair = Pair::with_password();
     pair.delay = RESPONDER_TIMEOUT * 2;
     pair.start(0);
+
     for id in 0..100 {
         pair.flights[0].2.attempt = Hex([id; 8]);
         pair.deliver(0);
@@ -326,6 +336,7 @@ proptest! {
     fn exchanges_survive_loss_replays_and_restarts(events in prop::collection::vec((0..12_u8, 0..64_usize), 0..40)) {
         let mut pair = Pair::with_password();
         pair.start(1);
+
         for (event, number) in events {
             let host = number % 2;
             let index = number % pair.flights.len();
@@ -339,13 +350,16 @@ proptest! {
                 _ => pair.run(10),
             }
         }
+
         pair.run(15_000);
         assert!(!pair.hosts.iter().any(KeyExchange::is_running));
+
         pair.start(1);
         pair.run(50);
         pair.assert_agreed();
         for all in &pair.agreed {
-            assert_eq!(BTreeSet::from_iter(all.iter().map(|one| one.session_ids)).len(), all.len());
+            let session_ids: BTreeSet<_> = all.iter().map(|agreement| agreement.session_ids).collect();
+            assert_eq!(session_ids.len(), all.len());
         }
     }
 }

@@ -1,5 +1,8 @@
 //! A peer's mesh connection. It contributes an address, a quick route for messages, and the means to open a TCP stream
 //! for frames (wire.md 14.1).
+//!
+//! `Connection` holds what is known about it. The methods of `Peer` here report the connection as established once a direct path
+//! works, close it if none does for too long, and fall back to a TCP stream where UDP is blocked.
 
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
@@ -81,6 +84,7 @@ pub(crate) fn announced(host: &Host, new: &NewConnection<'_>) -> Parameters {
         .extra
         .get(feature::MTU)
         .and_then(|mtu| mtu.parse::<u16>().ok());
+
     Parameters {
         uid: new.features.uid,
         aes: false,
@@ -101,6 +105,7 @@ pub(crate) fn announced(host: &Host, new: &NewConnection<'_>) -> Parameters {
 impl Peer {
     pub(crate) fn connect(&mut self, cx: &mut Context<'_>, new: &NewConnection<'_>) {
         self.disconnect(cx.host);
+
         let now = cx.now();
         let theirs = announced(cx.host, new);
         let id = SessionId::Connection(new.conn);
@@ -124,12 +129,14 @@ impl Peer {
             pathless_since: None,
             bypassed_since: None,
         });
+
         self.set_reachable(now);
         if !self.is_encrypted {
             self.open_plain_session(cx, new, theirs);
         }
         cx.host.connected.insert(self.name);
         cx.host.is_stale = true;
+
         // The accepting end of TCP learns the port from the first probe.
         if (new.outbound || new.is_over_udp) && theirs.has_sleeve {
             self.try_address(cx, new.remote);
@@ -143,6 +150,7 @@ impl Peer {
     /// make the kernel accept them.
     pub(crate) fn request_route(&self, host: &mut Host) {
         let Some(connection) = self.tcp() else { return };
+
         let path = NewPath {
             peer: self.name,
             local: connection.local,
@@ -162,12 +170,14 @@ impl Peer {
         let Some(connection) = self.connection.take() else {
             return;
         };
+
         let id = SessionId::Connection(connection.id);
         host.owners.remove(&id);
         if !connection.is_over_udp {
             host.kernel(KernelCommand::Close(id));
             host.sleeve(SleeveCommand::CloseStream(self.name));
         }
+
         self.prober.remove_if(|id, _| id == PathId::Tcp);
         if host.gatherer.is_hidden {
             self.end_sessions(host);
@@ -209,14 +219,14 @@ impl Peer {
         self.on_message(cx, message);
     }
 
-    /// Handles a message that has arrived through others. The peer has no connection then, for example because it has moved, and
-    /// this end would send its answers into a dead one until TCP gives up. A relay can replay unicasts, so a probe gets its chance.
+    /// Handles a message that has arrived through others. That means the peer has lost the connection, for example by moving, and
+    /// this end would send its answers into a dead one until TCP gives up. A relay could replay unicasts, so the connection is probed before it is closed.
     pub(crate) fn on_unicast(&mut self, cx: &mut Context<'_>, message: Message) {
         let now = cx.now();
         if let Some(connection) = self
             .connection
             .as_mut()
-            .filter(|one| one.since + SETTLED <= now)
+            .filter(|connection| connection.since + SETTLED <= now)
         {
             let round_trip = self
                 .prober
@@ -235,6 +245,7 @@ impl Peer {
                 Some(_) => {}
             }
         }
+
         self.on_message(cx, message);
     }
 
@@ -243,6 +254,7 @@ impl Peer {
         let Some(connection) = &mut self.connection else {
             return;
         };
+
         let has_path = self.prober.in_use.frames.is_some()
             && self.prober.iter().any(|(id, path)| {
                 id.is_direct() && path.is_working() && path.answered_at >= Some(connection.since)
@@ -252,10 +264,12 @@ impl Peer {
         } else {
             connection.pathless_since.get_or_insert(cx.now());
         }
+
         if has_path && !connection.is_established {
             connection.is_established = true;
             cx.host.out.push(PathOutput::Established(connection.id));
         }
+
         if connection
             .pathless_since
             .is_some_and(|since| cx.clock.has_reached(since + TIMEOUT))
@@ -263,6 +277,7 @@ impl Peer {
             let error = ConnectionError::other(format!("no working forwarders to {}", self.name));
             return cx.host.out.push(PathOutput::Close(connection.id, error));
         }
+
         // The kernel of a frozen daemon keeps acknowledging, so TCP notices nothing.
         if cx.mesh.is_partial()
             && let Some(since) = self.prober.silent_since()
@@ -280,14 +295,16 @@ impl Peer {
         let Some(connection) = self.tcp() else {
             return false;
         };
-        let known = || {
-            self.prober
-                .iter()
-                .filter(|(id, path)| id.udp_address().is_some() && !path.is_guess)
-        };
-        let is_tried = connection.is_stream_requested || known().next().is_some();
-        let has_failed = known().all(|(_, path)| path.is_down() || path.mtu.is_useless());
-        !self.has_sleeve(host) || self.prober.in_use.direct.is_none() && is_tried && has_failed
+
+        let mut known = self
+            .prober
+            .iter()
+            .filter(|(id, path)| id.udp_address().is_some() && !path.is_guess)
+            .peekable();
+        let is_tried = connection.is_stream_requested || known.peek().is_some();
+        let has_failed = known.all(|(_, path)| path.is_down() || path.mtu.is_useless());
+
+        !self.has_sleeve(host) || (self.prober.in_use.direct.is_none() && is_tried && has_failed)
     }
 
     /// Asks for a stream if sleeve is needed and has no UDP. With encryption it is always needed, for fragments of others.
@@ -300,12 +317,14 @@ impl Peer {
         if has_vxlan || is_open || !self.has_sleeve(cx.host) || !self.lacks_udp(cx.host) {
             return;
         }
+
         let Some(connection) = &mut self.connection else {
             return;
         };
         if !cx.clock.has_reached(connection.next_stream_attempt) {
             return;
         }
+
         connection.next_stream_attempt = cx.now() + STREAM_RETRY;
         cx.clock.wake_at(connection.next_stream_attempt);
         if connection.is_outbound {

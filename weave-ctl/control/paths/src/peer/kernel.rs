@@ -1,4 +1,7 @@
 //! The paths of a peer on which the kernel forwards: their routes, their headers, and their next hops.
+//!
+//! These are VXLAN, stack bypass and the ESP tunnels. `Underlay` tracks the route that they share, and `Handover` keeps the tunnel
+//! of a replaced session in use until the new one is validated.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -58,6 +61,15 @@ pub(super) struct Handover {
     until: Now,
 }
 
+/// Returns the properties of a route whose change makes it necessary to probe all paths again.
+fn route_key(route: &UnderlayRoute) -> (u32, Option<u32>, bool) {
+    (
+        route.ifindex,
+        route.vxlan_ifindex,
+        route.bypass.is_allowed(),
+    )
+}
+
 impl Peer {
     /// Returns why the fast path is not even tried.
     pub(super) fn fast_path_obstacle(&self, host: &Host) -> Option<Fallback> {
@@ -67,6 +79,7 @@ impl Peer {
         if self.is_encrypted && host.checks_on_sleeve() {
             return Some(Fallback::CannotCheckAddresses);
         }
+
         let is_offered = self
             .sessions
             .current
@@ -104,18 +117,13 @@ impl Peer {
         let Some(underlay) = self.underlay_mut(id) else {
             return;
         };
-        let key = |route: &UnderlayRoute| {
-            (
-                route.ifindex,
-                route.vxlan_ifindex,
-                route.bypass.is_allowed(),
-            )
-        };
-        let before = underlay.route.as_ref().map(key);
+
+        let before = underlay.route.as_ref().map(route_key);
         let was_known = before.is_some() || underlay.problem.is_some();
         underlay.problem = route.clone().err().map(|error| Fallback::NoRoute { error });
         underlay.route = route.ok();
-        if was_known && before != underlay.route.as_ref().map(key) {
+
+        if was_known && before != underlay.route.as_ref().map(route_key) {
             self.prober.check_all(now);
         }
     }
@@ -127,6 +135,7 @@ impl Peer {
         else {
             return;
         };
+
         underlay.problem = match result {
             // The MTU search draws its own conclusion.
             Ok(()) | Err(SendError::TooBig) => None,
@@ -190,6 +199,7 @@ impl Peer {
         let may_bypass = route.is_some_and(|route| route.bypass.is_allowed());
         let is_ready =
             has_device && self.short_id.is_some() && self.fast_path_obstacle(cx.host).is_none();
+
         for id in KERNEL_PATHS {
             let is_possible = match id {
                 PathId::Esp(encapsulation) => self
@@ -213,6 +223,7 @@ impl Peer {
         let route = underlay.route.as_ref();
         let path = self.prober.get(id);
         let mtu = path.map_or_else(|| self.ceiling(host, id), |path| path.mtu.expected());
+
         Some(FastPath {
             remote: underlay.remote.ip(),
             local: route.map_or_else(|| self.local_for(underlay.remote), |route| route.local),
@@ -274,6 +285,7 @@ impl Peer {
             .prober
             .iter()
             .any(|(id, path)| id.is_kernel() && (path.mtu.is_suspect() || path.mtu.is_limited()));
+
         let id = self.underlay()?.id;
         let underlay = self.underlay_mut(id)?;
         if is_held_back

@@ -101,6 +101,7 @@ impl Peer {
         } else {
             KEEPALIVE + KEEPALIVE_SLACK
         };
+
         Self {
             name,
             is_leader,
@@ -151,7 +152,7 @@ impl Peer {
     /// Returns whether the peer has to [advance](Self::advance) after a change of the topology.
     pub(crate) fn depends_on_topology(&self, now: Now, short_id: Option<ShortId>) -> bool {
         self.short_id != short_id
-            || self.is_encrypted && (self.tcp().is_none() || self.needs_relay(now))
+            || (self.is_encrypted && (self.tcp().is_none() || self.needs_relay(now)))
     }
 
     /// Releases all that the data path holds for the peer.
@@ -188,6 +189,7 @@ impl Peer {
             self.list_relays(cx);
             self.survey(cx);
             self.send_due_probes(cx);
+
             // A round of probes may have concluded an MTU search.
             self.select(cx.now());
             self.maintain_tunnels(cx);
@@ -196,10 +198,12 @@ impl Peer {
             self.seek_stream(cx);
             self.offer_release(cx);
         }
+
         self.maintain_sessions(cx);
         if self.sessions.current.is_none() {
             self.prober.in_use = InUse::default();
         }
+
         self.publish(cx);
         self.watch_connection(cx);
     }
@@ -231,44 +235,51 @@ impl Peer {
             .or(self.prober.in_use.frames)
     }
 
-    /// Returns what sleeve's threads need to know.
-    fn sleeve_state(&self, host: &Host) -> PathState {
-        let in_use = self.prober.in_use;
-        // Unencrypted frames are accepted only from this address, and the peer may be the first to validate it.
-        let first_address = || self.prober.iter().find_map(|(id, _)| id.udp_address());
-        let remote = in_use
-            .direct
-            .or(in_use.sleeve)
-            .and_then(PathId::udp_address)
-            .or_else(first_address);
+    /// Returns the length of sleeve's UDP payload for an inner packet of `mtu` bytes.
+    fn sleeve_payload(&self, mtu: u16) -> u16 {
         let headers = Headers {
             ipv6: false,
             sealed: self.is_encrypted,
         };
-        let payload = |mtu: u16| {
-            mtu.saturating_add(headers.mtu_overhead() - headers.ip_udp())
-                .min(MAX_PAYLOAD)
-        };
+        mtu.saturating_add(headers.mtu_overhead() - headers.ip_udp())
+            .min(MAX_PAYLOAD)
+    }
+
+    /// Returns what sleeve's threads need to know.
+    fn sleeve_state(&self, host: &Host) -> PathState {
+        let in_use = self.prober.in_use;
+        // Unencrypted frames are accepted only from this address, and the peer may be the first to validate it.
+        let remote = in_use
+            .direct
+            .or(in_use.sleeve)
+            .and_then(PathId::udp_address)
+            .or_else(|| self.prober.iter().find_map(|(id, _)| id.udp_address()));
+
         let full = self.pair_mtu(host);
         let (transport, mtu, max_payload) = match in_use
             .sleeve
             .and_then(|id| Some((id, self.prober.get(id)?)))
         {
-            None => (Transport::Udp, full, payload(full)),
-            Some((PathId::Tcp, _)) => (Transport::Tcp, full, payload(full).max(STREAM_PAYLOAD)),
-            Some((PathId::Relay(_), _)) => (Transport::Relay, full, payload(full)),
+            None => (Transport::Udp, full, self.sleeve_payload(full)),
+            Some((PathId::Tcp, _)) => (
+                Transport::Tcp,
+                full,
+                self.sleeve_payload(full).max(STREAM_PAYLOAD),
+            ),
+            Some((PathId::Relay(_), _)) => (Transport::Relay, full, self.sleeve_payload(full)),
             Some((_, path)) if self.tcp().is_some() || path.mtu.found() == Some(full) => (
                 Transport::Udp,
                 path.mtu.expected(),
-                payload(path.mtu.expected()),
+                self.sleeve_payload(path.mtu.expected()),
             ),
             // Containers keep the MTU that they had through the relay.
             Some((_, path)) => (
                 Transport::MtuLimited,
                 full,
-                payload(path.mtu.expected()).min(SAFE_PAYLOAD),
+                self.sleeve_payload(path.mtu.expected()).min(SAFE_PAYLOAD),
             ),
         };
+
         PathState {
             local: remote.map_or(Ipv4Addr::UNSPECIFIED.into(), |remote| {
                 self.local_for(remote)
@@ -286,6 +297,7 @@ impl Peer {
     fn compute_adjacency(&self, host: &Host) -> Adjacency {
         let tries_fast_path = self.fast_path_obstacle(host).is_none()
             && self.tunnels().and_then(Tunnels::refusal).is_none();
+
         let first_choice = if self.is_encrypted {
             PathId::Esp(Encapsulation::Native)
         } else {
@@ -300,11 +312,13 @@ impl Peer {
             None if tries_fast_path => self.fast_path(host, kernel),
             None => None,
         };
+
         let mtu = fast_path.map_or(0, |path| path.mtu);
         // Frames that this host relays may be longer than those of its own containers.
         let may_exceed = mtu == u32::from(host.mtu()) && !host.config.is_open_vswitch;
         let sleeve = self.prober.in_use.sleeve;
         let session = self.sessions.current.as_ref();
+
         Adjacency {
             overlay: self.selected().map(|id| {
                 if id.is_kernel() {
@@ -337,6 +351,7 @@ impl Peer {
         let Some(connection) = self.tcp() else {
             return Vec::new();
         };
+
         let mut seen: Vec<_> = self
             .prober
             .iter()
@@ -346,16 +361,18 @@ impl Peer {
         if seen.is_empty() {
             seen.push(None);
         }
+
         let is_pending = self.is_encrypted
             && connection.hop_count != HopCount::Done
             && (self.sessions.current.is_none() || !self.lacks_udp(host));
-        let reflexive = |mapped| ReflexiveAddress {
-            local: connection.local,
-            mapped,
-            routers: connection.routers,
-            is_pending,
-        };
-        seen.into_iter().map(reflexive).collect()
+        seen.into_iter()
+            .map(|mapped| ReflexiveAddress {
+                local: connection.local,
+                mapped,
+                routers: connection.routers,
+                is_pending,
+            })
+            .collect()
     }
 
     /// Tells sleeve's threads what has changed.

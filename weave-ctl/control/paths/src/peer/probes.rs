@@ -1,4 +1,7 @@
 //! Probes on the wire: each leaves by the transport that it tests, and so does its reply (wire.md 14.4).
+//!
+//! The prober decides when to probe; this module sends the probes and handles those that arrive. Each carries a token made from the
+//! session's secret and a small payload, by which the receiver recognises the session and the sender recognises its reply.
 
 use std::net::SocketAddr;
 
@@ -15,11 +18,11 @@ use crate::prober::{NONCE_BITS, Path, PathId};
 use crate::sleeve::{Probe, Route};
 use crate::{KernelCommand, PathCommand, PathOutput, SleeveCommand, heartbeat};
 
-/// Bit of a token on the fast path, whose heartbeats have no other room: this is a reply.
+/// Token bit that marks a reply on the fast path, whose heartbeats have no field for that.
 const REPLY: u32 = 1 << NONCE_BITS;
-/// Bit of a token on the fast path: the request went by stack bypass, or with NAT-T.
+/// Token bit that is set on the fast path if the request went by stack bypass, or with NAT-T.
 const VARIANT: u32 = REPLY << 1;
-/// Bit of a token in sleeve: the rest is the TTL of the request.
+/// Token bit that marks a hop-count probe in sleeve. The remaining bits are the TTL of the request.
 const HOP_COUNT: u32 = VARIANT;
 /// Number of bits that a token carries. The others must match the session's secret.
 const PAYLOAD_BITS: u32 = NONCE_BITS + 2;
@@ -50,9 +53,11 @@ impl Peer {
             {
                 continue;
             }
+
             if self.prober.get(request.path).is_some_and(Path::is_suspect) {
                 cx.host.suspect_relays.extend(request.path.relay());
             }
+
             if request.path.is_kernel() {
                 let is_variant = matches!(
                     request.path,
@@ -86,6 +91,7 @@ impl Peer {
         let Some(session) = &self.sessions.current else {
             return;
         };
+
         probe.tunnels = self.tunnels().map_or(0, |tunnels| tunnels.bits(path));
         let route = match path {
             PathId::Udp(address) => Route::Udp(address),
@@ -93,6 +99,7 @@ impl Peer {
             PathId::Relay(relay) => Route::Relay(relay),
             _ => return self.send(host, Message::Probe(probe)),
         };
+
         let local = path.udp_address().map(|address| self.local_for(address));
         host.sleeve(SleeveCommand::Probe {
             session: session.id,
@@ -121,6 +128,7 @@ impl Peer {
             path.usable = false;
             path.mtu = size.into();
         }
+
         let kind = if id == PathId::Bypass {
             Heartbeat::BYPASS
         } else {
@@ -154,6 +162,7 @@ impl Peer {
             }
             return;
         };
+
         if let PathId::Udp(address) = path {
             if cx.host.gatherer.is_hidden && self.connection.is_none() {
                 return;
@@ -164,9 +173,11 @@ impl Peer {
                 self.update_sleeve(cx.host);
             }
         }
+
         if let Some(tunnels) = self.tunnels_mut() {
             tunnels.on_bits(path, probe.tunnels);
         }
+
         if !probe.is_reply {
             let reply = Probe {
                 token: probe.token,
@@ -177,6 +188,7 @@ impl Peer {
             self.send_probe(cx.host, path, reply, None);
             return self.prober.on_request(cx.now(), path);
         }
+
         match path {
             PathId::Udp(address) if payload & HOP_COUNT != 0 => {
                 self.on_hop_count(address, payload as u8)
@@ -212,6 +224,7 @@ impl Peer {
         let Some(size) = self.prober.on_reply(cx.now(), id, nonce) else {
             return;
         };
+
         if !was_working {
             cx.host.mark_validated(address.ip());
             self.surveys.bring_forward();
@@ -221,6 +234,7 @@ impl Peer {
         if size > 0 {
             self.correct_path_mtu(cx, address, size);
         }
+
         let Some(path) = self.prober.get_mut(id) else {
             return;
         };
@@ -229,6 +243,7 @@ impl Peer {
         if !self.is_encrypted || self.tcp_at(address).is_none() {
             return;
         }
+
         let Some(connection) = &mut self.connection else {
             return;
         };
@@ -264,16 +279,22 @@ impl Peer {
         let Some(payload) = self.payload_of(heartbeat.conn_uid) else {
             return;
         };
+
         let is_damaged = heartbeat.frame_len as u16 != heartbeat.claimed_len;
-        if is_damaged || !self.is_encrypted && !self.follow_vxlan_source(cx.host, heartbeat) {
+        if is_damaged {
             return;
         }
+        if !self.is_encrypted && !self.follow_vxlan_source(cx.host, heartbeat) {
+            return;
+        }
+
         let id = match (self.is_encrypted, payload & VARIANT != 0) {
             (true, false) => PathId::Esp(Encapsulation::Native),
             (true, true) => PathId::Esp(Encapsulation::Udp),
             (false, false) => PathId::Vxlan,
             (false, true) => PathId::Bypass,
         };
+
         if payload & REPLY != 0 {
             self.prober.on_reply(cx.now(), id, payload & (REPLY - 1));
         } else {
@@ -293,6 +314,7 @@ impl Peer {
         let Some(connection) = &mut self.connection else {
             return false;
         };
+
         let underlay = &mut connection.underlay;
         let source = ip_addr(heartbeat.outer_src);
         if source == underlay.remote.ip() {
@@ -302,6 +324,7 @@ impl Peer {
         if heartbeat.kind == Heartbeat::BYPASS || source.is_ipv4() != underlay.remote.is_ipv4() {
             return false;
         }
+
         tracing::info!(address = %source, "peer IP address changed");
         underlay.remote.set_ip(source);
         host.kernel(KernelCommand::Reroute(underlay.id, source));

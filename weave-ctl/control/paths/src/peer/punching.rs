@@ -57,7 +57,7 @@ pub(super) struct Punching {
 }
 
 impl Punching {
-    /// Ends the pause, because the outcome may be another now.
+    /// Ends the pause, because the outcome may be different now.
     pub(super) fn resume(&mut self, now: Now) {
         *self = Self {
             resumed_at: now,
@@ -95,6 +95,7 @@ impl Peer {
         if !is_needed || now < self.punching.next_search {
             return;
         }
+
         self.punching.next_search = now + FIRST_PAUSE;
         for address in cx.mesh.addresses_of(self.name) {
             if self.tcp_at(address).is_none() && cx.host.gatherer.may_probe(&address) {
@@ -108,6 +109,7 @@ impl Peer {
         if !self.is_encrypted || cx.host.gatherer.is_hidden || !self.has_sleeve(cx.host) {
             return;
         }
+
         let now = cx.now();
         let is_active = self.prober.is_active(now) || cx.host.demand.is_new(now, self.name);
         let is_wanted = match self.prober.in_use.direct {
@@ -115,6 +117,7 @@ impl Peer {
             None if self.tcp().is_some() => is_active && self.lacks_udp(cx.host),
             None => is_active || cx.mesh.wants_connection(self.name),
         };
+
         let punching = &mut self.punching;
         let doublings = if is_active {
             ACTIVE_DOUBLINGS
@@ -133,6 +136,7 @@ impl Peer {
             None if is_active => now,
             None => punching.resumed_at + IDLE_DELAY,
         };
+
         if is_wanted
             && cx.clock.has_reached(due.max(punching.next_call))
             && !punching.awaits_gathering(cx)
@@ -162,6 +166,7 @@ impl Peer {
         {
             return;
         }
+
         self.punching.theirs = Some(theirs.nat);
         let mut addresses = theirs.addresses;
         addresses.truncate(MAX_CANDIDATES);
@@ -176,6 +181,7 @@ impl Peer {
         addresses.sort_unstable();
         addresses.dedup();
         addresses.retain(|address| cx.host.gatherer.may_probe(address));
+
         cx.host.lacks_address |= cx.host.gatherer.nat() == Nat::None;
         if step == PunchStep::Call {
             if self.punching.awaits_gathering(cx) {
@@ -190,9 +196,11 @@ impl Peer {
             }
             return self.send_candidates(cx.host, PunchStep::Ready);
         }
+
         for address in addresses {
             self.try_address(cx, address);
         }
+
         let punching = &mut self.punching;
         let is_new_attempt = punching
             .attempted_at
@@ -201,6 +209,7 @@ impl Peer {
             punching.repetitions = punching.repetitions.saturating_add(1);
         }
         punching.unanswered_calls = 0;
+
         if step == PunchStep::Ready {
             self.send_candidates(cx.host, PunchStep::Go);
         }
@@ -214,6 +223,7 @@ impl Peer {
         if is_direct {
             return None;
         }
+
         let punching = &self.punching;
         let has_failed = punching.attempted_at.is_some()
             && (punching.repetitions > 0 || !punching.is_attempting(now));
@@ -221,6 +231,7 @@ impl Peer {
             .prober
             .iter()
             .any(|(id, path)| id.is_direct() && path.is_working());
+
         Some(match punching.theirs {
             _ if self.sessions.current.is_none() => RelayReason::NoSession,
             _ if has_direct => RelayReason::DirectIsWorse,

@@ -37,6 +37,7 @@ impl Peer {
             self.offered_release_at = None;
             return;
         }
+
         let due = match self.offered_release_at {
             Some(at) => at + REPEAT,
             None => session.since + MIN_AGE,
@@ -77,6 +78,7 @@ impl Peer {
         if self.sessions.current.is_none() {
             return;
         }
+
         tracing::debug!(peer = %self.name, "the session is idle, and has been released");
         self.retire_session(cx);
         self.forget_paths_of_session();

@@ -1,4 +1,7 @@
 //! The addresses and relays in a peer's table, and the selection of the paths to use.
+//!
+//! The methods here keep the list of UDP addresses and relays up to date, schedule the surveys that compare routes, and pass the
+//! eligible paths to the ranking.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
@@ -67,6 +70,7 @@ fn is_eligible(prober: &Prober, id: PathId) -> bool {
     else {
         return false;
     };
+
     match id {
         // Floods take the stack, and a firewall there must be obeyed.
         PathId::Bypass => {
@@ -120,6 +124,7 @@ impl Peer {
         {
             path.revalidate();
         }
+
         self.learn_address(cx, address);
         self.prober.check(cx.now(), id);
     }
@@ -152,6 +157,7 @@ impl Peer {
         if best.is_some() {
             self.prober.remove_if(|_, path| path.is_obsolete(cx.now()));
         }
+
         let addresses: Vec<SocketAddr> = self
             .prober
             .iter()
@@ -194,30 +200,41 @@ impl Peer {
         let name = self.name;
         self.prober.remove_if(|id, path| {
             id.relay()
-                .is_some_and(|relay| !can_relay(cx, relay, name) || !is_needed && path.is_down())
+                .is_some_and(|relay| !can_relay(cx, relay, name) || (!is_needed && path.is_down()))
         });
+
         if is_needed {
             self.add_relays(cx);
         }
     }
 
     fn add_relays(&mut self, cx: &Context<'_>) {
-        let listed = || self.prober.iter().filter(|(id, _)| id.relay().is_some());
-        let lacking =
-            MAX_RELAYS.saturating_sub(listed().filter(|(_, path)| !path.is_down()).count());
-        let room = lacking.min((2 * MAX_RELAYS).saturating_sub(listed().count()));
+        let listed = self
+            .prober
+            .iter()
+            .filter(|(id, _)| id.relay().is_some())
+            .count();
+        let alive = self
+            .prober
+            .iter()
+            .filter(|(id, path)| id.relay().is_some() && !path.is_down())
+            .count();
+        let room = MAX_RELAYS
+            .saturating_sub(alive)
+            .min((2 * MAX_RELAYS).saturating_sub(listed));
         if room == 0 || !self.is_encrypted || !self.has_sleeve(cx.host) {
             return;
         }
-        let unlisted = cx
+
+        let mut nearest: Vec<_> = cx
             .host
             .relays
             .iter()
-            .filter(|(relay, _)| self.prober.get(PathId::Relay(**relay)).is_none());
-        let mut nearest: Vec<_> = unlisted
+            .filter(|(relay, _)| self.prober.get(PathId::Relay(**relay)).is_none())
             .filter(|(relay, _)| can_relay(cx, **relay, self.name))
             .collect();
         nearest.sort_by_key(|(_, round_trip)| **round_trip);
+
         for (relay, _) in nearest.into_iter().take(room) {
             self.prober.insert(cx.now(), PathId::Relay(*relay));
             self.surveys.bring_forward();
@@ -231,13 +248,14 @@ impl Peer {
         if !self.is_encrypted || !self.prober.is_active(now) {
             return None;
         }
-        let working = || {
-            self.prober
-                .iter()
-                .filter(|(id, path)| *id != PathId::Mesh && path.is_working())
-        };
-        let is_overruled = working().any(|(other, _)| other.transport() < id.transport());
-        let samples = if is_overruled && working().any(|(_, path)| path.quality.loss_percent() > 0)
+
+        let is_overruled = self
+            .working_paths()
+            .any(|(other, _)| other.transport() < id.transport());
+        let samples = if is_overruled
+            && self
+                .working_paths()
+                .any(|(_, path)| path.quality.loss_percent() > 0)
         {
             // Only new samples displace the losses of a path that was left.
             MAX_OUTCOMES
@@ -246,6 +264,7 @@ impl Peer {
         } else {
             ROUND_TRIPS as u32
         };
+
         let cost = cost(self.prober.get(id)?);
         let is_worse = cost > 2 * self.surveys.cost + 4 * ranking::MARGIN;
         let interval = if is_worse {
@@ -258,15 +277,18 @@ impl Peer {
         {
             return None;
         }
+
         self.add_relays(cx);
         self.surveys = Surveys {
             latest: Some(now),
             interval: (2 * interval).clamp(MIN_SURVEY_INTERVAL, MAX_SURVEY_INTERVAL),
             cost,
         };
-        let route = |id: PathId| (self.address_of(id).map(|address| address.ip()), id.relay());
+
         let has_rival = self.prober.iter().any(|(other, path)| {
-            other != PathId::Mesh && !path.is_down() && route(other) != route(id)
+            other != PathId::Mesh
+                && !path.is_down()
+                && self.route_identity(other) != self.route_identity(id)
         });
         if has_rival {
             self.prober.survey(samples);
@@ -274,12 +296,22 @@ impl Peer {
         Some(())
     }
 
-    fn contenders(&self, is_admitted: impl Fn(PathId) -> bool) -> Vec<Contender<'_>> {
-        let eligible = self
-            .prober
+    /// Returns the working paths that can carry frames.
+    fn working_paths(&self) -> impl Iterator<Item = (PathId, &Path)> {
+        self.prober
             .iter()
-            .filter(|(id, _)| is_admitted(*id) && is_eligible(&self.prober, *id));
-        eligible
+            .filter(|(id, path)| *id != PathId::Mesh && path.is_working())
+    }
+
+    /// Returns the remote IP address and the relay of a path. Paths that agree in both take the same route.
+    fn route_identity(&self, id: PathId) -> (Option<IpAddr>, Option<PeerName>) {
+        (self.address_of(id).map(|address| address.ip()), id.relay())
+    }
+
+    fn contenders(&self, is_admitted: impl Fn(PathId) -> bool) -> Vec<Contender<'_>> {
+        self.prober
+            .iter()
+            .filter(|(id, _)| is_admitted(*id) && is_eligible(&self.prober, *id))
             .map(|(id, path)| Contender {
                 id,
                 address: self.address_of(id).map(|address| address.ip()),
@@ -298,37 +330,45 @@ impl Peer {
             .direct
             .rank(now, &self.contenders(|id| id.udp_address().is_some()));
         self.prober.in_use.direct = direct;
-        let is_indirect = |id| matches!(id, PathId::Tcp | PathId::Relay(_));
+
         let sleeve = choices.sleeve.rank(
             now,
-            &self.contenders(|id| Some(id) == direct || is_indirect(id)),
+            &self.contenders(|id| {
+                Some(id) == direct || matches!(id, PathId::Tcp | PathId::Relay(_))
+            }),
         );
         let frames = choices.frames.rank(
             now,
             &self.contenders(|id| Some(id) == sleeve || id.is_kernel()),
         );
         self.choices = choices;
-        let if_listed = |id: Option<PathId>| id.filter(|id| self.prober.get(*id).is_some());
-        let last_address = || {
-            before.sleeve?;
-            let addresses = self
-                .prober
-                .iter()
-                .filter(|(id, path)| id.udp_address().is_some() && path.answered_at.is_some());
-            addresses
-                .max_by_key(|(_, path)| path.answered_at)
-                .map(|(id, _)| id)
-        };
-        let sleeve = sleeve.or(if_listed(before.sleeve)).or_else(last_address);
-        let frames = frames.or(if_listed(before.frames)).or(sleeve);
+
+        let sleeve = sleeve
+            .or(self.if_listed(before.sleeve))
+            .or_else(|| before.sleeve.and(self.last_answered_address()));
+        let frames = frames.or(self.if_listed(before.frames)).or(sleeve);
         self.prober.in_use = InUse {
             frames,
             sleeve,
             direct,
         };
+
         if before.direct.is_some() && direct.is_none() {
             self.punching.resume(now);
         }
+    }
+
+    fn if_listed(&self, id: Option<PathId>) -> Option<PathId> {
+        id.filter(|id| self.prober.get(*id).is_some())
+    }
+
+    /// Returns the UDP path on which the peer has answered most recently.
+    fn last_answered_address(&self) -> Option<PathId> {
+        self.prober
+            .iter()
+            .filter(|(id, path)| id.udp_address().is_some() && path.answered_at.is_some())
+            .max_by_key(|(_, path)| path.answered_at)
+            .map(|(id, _)| id)
     }
 }
 

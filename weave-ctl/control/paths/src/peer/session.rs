@@ -128,6 +128,7 @@ impl Peer {
             ecn: true,
         };
         cx.host.sleeve(SleeveCommand::Add(connection, state));
+
         self.sessions.current = Some(Session {
             id,
             secret: new.conn_uid,
@@ -144,11 +145,13 @@ impl Peer {
         if !self.is_encrypted {
             return;
         }
+
         self.expire_sessions(cx);
         let needs_session = self.needs_session(cx);
         let Some(credentials) = &cx.host.credentials else {
             return;
         };
+
         let now = cx.now();
         let exchange = &mut self.sessions.exchange;
         let mut steps = Vec::new();
@@ -158,6 +161,7 @@ impl Peer {
         if needs_session {
             steps.extend(exchange.start(now, credentials));
         }
+
         if let Some(at) = exchange.next_deadline() {
             cx.clock.wake_at(at);
         }
@@ -172,6 +176,7 @@ impl Peer {
             retired.remove(0);
             remove(cx.host, id);
         }
+
         let expires = self
             .sessions
             .current
@@ -186,6 +191,7 @@ impl Peer {
         if !self.is_reachable() {
             return false;
         }
+
         if let Some(pending) = &self.sessions.pending {
             if !cx.clock.has_reached(pending.since + LINGER) {
                 return false;
@@ -195,6 +201,7 @@ impl Peer {
             }
             self.drop_pending(cx.host);
         }
+
         let Some(session) = &self.sessions.current else {
             return self.is_wanted(cx);
         };
@@ -213,6 +220,7 @@ impl Peer {
             }
             self.sessions.renew(cx.now());
         }
+
         cx.clock.has_reached(since + MIN_AGE)
     }
 
@@ -242,6 +250,7 @@ impl Peer {
         theirs.mtu = theirs.mtu.max(MIN_MTU as u16);
         let id = cx.host.new_session_id(self.name);
         let state = self.sleeve_state(cx.host);
+
         let keys = sleeve::Session {
             key: agreement.sleeve_key,
             outbound: agreement.is_initiator,
@@ -256,6 +265,7 @@ impl Peer {
             ecn: true,
         };
         cx.host.sleeve(SleeveCommand::Add(connection, state));
+
         let session = Session {
             id,
             secret: u64::from(agreement.tag | TAG_BITS) << 32,
@@ -265,6 +275,7 @@ impl Peer {
             since: cx.now(),
             expires: None,
         };
+
         self.drop_pending(cx.host);
         if agreement.is_initiator {
             self.adopt(cx, session);
@@ -289,11 +300,13 @@ impl Peer {
     fn adopt(&mut self, cx: &mut Context<'_>, session: Session) {
         let now = cx.now();
         self.start_handover(cx);
+
         let uid = session.theirs.uid;
         let replaced = self.sessions.current.as_ref();
         if replaced.is_none_or(|old| old.theirs.uid != uid) {
             self.punching.resume(now);
         }
+
         self.retire_session(cx);
         self.sessions.current = Some(session);
         if let Some(connection) = &mut self.connection
@@ -302,6 +315,7 @@ impl Peer {
             // Replies in the replaced session are no longer recognised.
             connection.hop_count = HopCount::Due;
         }
+
         self.prober.remove_if(|id, _| id.is_kernel());
         self.prober.check_all(now);
     }
@@ -332,12 +346,14 @@ impl Peer {
         for (id, _) in self.sessions.retired.drain(..) {
             remove(host, id);
         }
+
         if let Some(session) = self.sessions.current.take() {
             if session.tunnels.is_some() {
                 host.kernel(KernelCommand::Close(session.id));
             }
             remove(host, session.id);
         }
+
         self.sessions.exchange = KeyExchange::new(host.config.name, self.name);
         self.forget_paths_of_session();
     }

@@ -52,6 +52,7 @@ impl Peer {
         if self.short_id.is_none() {
             return Fallback::NoShortId;
         }
+
         let mut kernel = self
             .prober
             .iter()
@@ -142,6 +143,7 @@ impl Peer {
         if mtu == u32::from(self.pair_mtu(host)) {
             return Some(format!("the peer's overlay MTU is {mtu}"));
         }
+
         let note = if id == PathId::Esp(Encapsulation::Udp) {
             ", and NAT-T has longer headers"
         } else {
@@ -168,6 +170,7 @@ impl Peer {
         if session.is_none() && connection.is_none() {
             return None;
         }
+
         let overlay = self.adjacency.overlay;
         let has_fast_path = self.adjacency.tries_fast_path;
         let is_fast = overlay == Some(Overlay::Fastdp);
@@ -175,9 +178,10 @@ impl Peer {
             Some(path) if is_fast => path.mtu,
             _ => self.sleeve_state(host).limits.mtu.into(),
         };
+
         Some(PathStatus {
             overlay,
-            name: if is_fast || overlay.is_none() && has_fast_path {
+            name: if is_fast || (overlay.is_none() && has_fast_path) {
                 FASTDP
             } else {
                 SLEEVE
@@ -202,21 +206,26 @@ impl Peer {
 
     pub(crate) fn table(&self) -> Vec<PathEntry> {
         // The tunnel of a handover has no row. Its successor stands in, or the address that both use.
-        let selected = self.selected().filter(|id| self.prober.get(*id).is_some());
-        let selected = selected.or(self.prober.in_use.frames);
-        let entry = |(id, path): (PathId, &Path)| {
-            Some(PathEntry {
-                transport: id.transport()?,
-                address: self.address_of(id),
-                relay: id.relay(),
-                health: path.health,
-                is_selected: selected == Some(id),
-                round_trip: path.quality.shortest(),
-                loss_percent: path.quality.loss_percent() as u8,
-                mtu: path.mtu.found(),
+        let selected = self
+            .selected()
+            .filter(|id| self.prober.get(*id).is_some())
+            .or(self.prober.in_use.frames);
+
+        self.prober
+            .iter()
+            .filter_map(|(id, path)| {
+                Some(PathEntry {
+                    transport: id.transport()?,
+                    address: self.address_of(id),
+                    relay: id.relay(),
+                    health: path.health,
+                    is_selected: selected == Some(id),
+                    round_trip: path.quality.shortest(),
+                    loss_percent: path.quality.loss_percent() as u8,
+                    mtu: path.mtu.found(),
+                })
             })
-        };
-        self.prober.iter().filter_map(entry).collect()
+            .collect()
     }
 
     pub(super) fn log_overlay_change(&self, cx: &Context<'_>, before: Option<Overlay>) {

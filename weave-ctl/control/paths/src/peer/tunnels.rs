@@ -123,15 +123,20 @@ impl Tunnels {
         {
             return 0;
         }
-        let bit = |encapsulation| match self.stage(encapsulation) {
+
+        self.stage_bits(Encapsulation::Native) | self.stage_bits(Encapsulation::Udp)
+    }
+
+    /// Returns the bits that tell the peer the stage of one tunnel.
+    fn stage_bits(&self, encapsulation: Encapsulation) -> u8 {
+        match self.stage(encapsulation) {
             Stage::Closed | Stage::Opening | Stage::Lost => 0,
             Stage::Unusable(_) => refusing_bit(encapsulation),
             Stage::Decrypting | Stage::Activating => decrypting_bit(encapsulation),
             Stage::Encrypting { .. } => {
                 decrypting_bit(encapsulation) | encrypting_bit(encapsulation)
             }
-        };
-        bit(Encapsulation::Native) | bit(Encapsulation::Udp)
+        }
     }
 
     pub(super) fn on_bits(&mut self, path: PathId, bits: u8) {
@@ -182,21 +187,25 @@ impl Peer {
         self.prober.get(PathId::Esp(encapsulation))
     }
 
+    fn is_tunnel_down(&self, encapsulation: Encapsulation) -> bool {
+        self.tunnel_path(encapsulation).is_some_and(Path::is_down)
+    }
+
     /// Returns whether a tunnel may still come to work in this session, and none does so far.
     pub(super) fn awaits_tunnel(&self, host: &Host) -> bool {
         let Some(tunnels) = self.tunnels() else {
             return false;
         };
-        let is_down = |encapsulation| self.tunnel_path(encapsulation).is_some_and(Path::is_down);
-        let is_measured = |path: &Path| path.is_working() && path.mtu.found().is_some();
+
         let has_tunnel = BOTH
             .into_iter()
-            .filter_map(|one| self.tunnel_path(one))
-            .any(is_measured);
+            .filter_map(|encapsulation| self.tunnel_path(encapsulation))
+            .any(|path| path.is_working() && path.mtu.found().is_some());
         let has_address = self.prober.in_use.direct.is_some() || self.tcp().is_some();
-        let native_may_work =
-            !tunnels.is_refused(Encapsulation::Native) && !is_down(Encapsulation::Native);
-        let udp_may_work = tunnels.allows_udp() && !is_down(Encapsulation::Udp);
+        let native_may_work = !tunnels.is_refused(Encapsulation::Native)
+            && !self.is_tunnel_down(Encapsulation::Native);
+        let udp_may_work = tunnels.allows_udp() && !self.is_tunnel_down(Encapsulation::Udp);
+
         !has_tunnel
             && has_address
             && (native_may_work || udp_may_work)
@@ -209,6 +218,7 @@ impl Peer {
         {
             return;
         }
+
         self.choose_anchor(cx);
         self.open_tunnels(cx.host);
         if self.is_anchor_outdated(cx.host) {
@@ -219,8 +229,9 @@ impl Peer {
     fn choose_anchor(&mut self, cx: &mut Context<'_>) -> Option<()> {
         let session = self.sessions.current.as_ref()?;
         let id = session.id;
-        let is_fresh = |path: &Path| path.is_working() && path.answered_at >= Some(session.since);
+        let since = session.since;
         let tunnels = self.tunnels().filter(|tunnels| tunnels.anchor.is_none())?;
+
         let path = if !self.is_leader {
             tunnels.proposed?
         } else if self.lacks_udp(cx.host) {
@@ -229,10 +240,18 @@ impl Peer {
             self.prober.in_use.direct?
         };
         let remote = match path {
-            PathId::Udp(address) if self.prober.get(path).is_some_and(is_fresh) => address,
+            PathId::Udp(address)
+                if self
+                    .prober
+                    .get(path)
+                    .is_some_and(|path| path.is_working() && path.answered_at >= Some(since)) =>
+            {
+                address
+            }
             PathId::Mesh => self.tcp()?.remote,
             _ => return None,
         };
+
         let short_id = self.short_id?;
         let vxlan = SocketAddr::new(remote.ip(), cx.host.config.port.wrapping_add(1));
         let new = NewPath {
@@ -244,6 +263,7 @@ impl Peer {
             protection: Protection::Tunnels,
         };
         cx.host.kernel(KernelCommand::Open(id, new));
+
         self.tunnels_mut()?.anchor = Some(Anchor {
             path,
             remote,
@@ -254,9 +274,7 @@ impl Peer {
     }
 
     fn open_tunnels(&mut self, host: &mut Host) -> Option<()> {
-        let is_native_down = self
-            .tunnel_path(Encapsulation::Native)
-            .is_some_and(Path::is_down);
+        let is_native_down = self.is_tunnel_down(Encapsulation::Native);
         let session = self.sessions.current.as_mut()?;
         let tunnels = session.tunnels.as_mut()?;
         if tunnels.refusal().is_some() {
@@ -264,21 +282,23 @@ impl Peer {
             host.kernel(KernelCommand::Close(session.id));
             return None;
         }
+
         let anchor = tunnels.anchor.as_ref()?;
         let is_anchor_sound = self
             .prober
             .get(anchor.path)
             .is_some_and(|path| path.is_working() && !path.is_suspect());
-        let needs_udp = is_native_down && is_anchor_sound
+        let needs_udp = (is_native_down && is_anchor_sound)
             || tunnels.is_refused(Encapsulation::Native)
             || tunnels.theirs & decrypting_bit(Encapsulation::Udp) != 0;
+
         for encapsulation in BOTH {
             let id = TunnelId {
                 session: session.id,
                 encapsulation,
             };
             let is_wanted =
-                encapsulation == Encapsulation::Native || needs_udp && tunnels.allows_udp();
+                encapsulation == Encapsulation::Native || (needs_udp && tunnels.allows_udp());
             match tunnels.stage(encapsulation) {
                 Stage::Closed if is_wanted => {
                     let anchor = tunnels.anchor.as_ref()?;
@@ -308,7 +328,9 @@ impl Peer {
         let Some(anchor) = self.tunnels().and_then(|tunnels| tunnels.anchor.as_ref()) else {
             return false;
         };
-        let healths = BOTH.map(|one| self.tunnel_path(one).map(|path| path.health));
+
+        let healths =
+            BOTH.map(|encapsulation| self.tunnel_path(encapsulation).map(|path| path.health));
         let best = self.prober.in_use.direct.and_then(PathId::udp_address);
         let has_better_route =
             self.is_leader && best.is_some_and(|best| best.ip() != anchor.remote.ip());
@@ -318,13 +340,14 @@ impl Peer {
         if healths.contains(&Some(PathHealth::Working)) {
             return false;
         }
+
         let is_anchor_down = match anchor.path {
             PathId::Mesh => self.tcp_at(anchor.remote).is_none(),
             path => !self.prober.is_working(path),
         };
         let has_udp_now = self.is_leader && anchor.path == PathId::Mesh && best.is_some();
         let has_failed = healths.contains(&Some(PathHealth::Failed));
-        is_anchor_down || (has_udp_now || has_failed) && !self.awaits_tunnel(host)
+        is_anchor_down || ((has_udp_now || has_failed) && !self.awaits_tunnel(host))
     }
 
     pub(crate) fn on_tunnel(&mut self, now: Now, id: TunnelId, event: TunnelEvent) {
@@ -336,6 +359,7 @@ impl Peer {
         {
             return;
         }
+
         let stage = match event {
             TunnelEvent::Worn => return self.sessions.renew(now),
             TunnelEvent::Decrypting => Stage::Decrypting,
@@ -347,6 +371,7 @@ impl Peer {
                 Stage::Lost
             }
         };
+
         let Some(tunnels) = self.tunnels_mut() else {
             return;
         };

@@ -46,7 +46,7 @@ const MAX_ACTIVE_RETRY: Duration = Duration::from_secs(30);
 const MAX_IDLE_RETRY: Duration = Duration::from_secs(300);
 /// Time after the latest frame for which a peer counts as active.
 const ACTIVE: Duration = Duration::from_secs(10);
-/// Silence on all paths from which on the probes that it has cost are held against none of them.
+/// If all paths are silent for this long, the probes lost meanwhile do not count against any of them.
 const OUTAGE: Duration = Duration::from_secs(1);
 
 /// The paths that are in use.
@@ -61,7 +61,7 @@ pub(crate) struct InUse {
 }
 
 impl InUse {
-    /// Returns whether a path is kept alive. Floods take the stack even with stack bypass, so that stands for both.
+    /// Returns whether a path gets keepalive probes. Floods use plain VXLAN even with stack bypass, so its probes cover both.
     fn keeps_alive(&self, id: PathId) -> bool {
         match id {
             PathId::Bypass => false,
@@ -114,6 +114,7 @@ impl Prober {
     pub(crate) fn new(now: Now, keepalive: Duration) -> Self {
         let mut mesh = Path::new(now);
         mesh.wanted_at = None;
+
         Self {
             paths: BTreeMap::from([(PathId::Mesh, mesh)]),
             in_use: InUse::default(),
@@ -153,24 +154,31 @@ impl Prober {
         if self.get(id).is_some() {
             return;
         }
-        let addresses = || self.iter().filter(|(id, _)| id.udp_address().is_some());
-        if addresses().count() >= MAX_ADDRESSES {
-            let spare = addresses().filter(|(id, _)| Some(*id) != self.in_use.direct);
-            let worst =
-                spare.min_by_key(|(_, path)| (!path.is_guess, !path.is_down(), path.answered_at));
-            let worst = worst.map(|(id, _)| id);
+
+        if self.addresses().count() >= MAX_ADDRESSES {
+            let worst = self
+                .addresses()
+                .filter(|(id, _)| Some(*id) != self.in_use.direct)
+                .min_by_key(|(_, path)| (!path.is_guess, !path.is_down(), path.answered_at))
+                .map(|(id, _)| id);
             self.remove_if(|id, _| Some(id) == worst);
         }
+
         self.insert(now, id);
+    }
+
+    /// Returns the paths that lead to a UDP address.
+    fn addresses(&self) -> impl Iterator<Item = (PathId, &Path)> {
+        self.iter().filter(|(id, _)| id.udp_address().is_some())
     }
 
     /// Returns the time of the latest probe to a guessed address that does not work.
     pub(crate) fn guessed_at(&self) -> Option<Now> {
-        let guesses = self
-            .paths
+        self.paths
             .values()
-            .filter(|path| path.is_guess && !path.is_working());
-        guesses.map(|path| path.probed_at).max()
+            .filter(|path| path.is_guess && !path.is_working())
+            .map(|path| path.probed_at)
+            .max()
     }
 
     pub(crate) fn remove_if(&mut self, is_unwanted: impl Fn(PathId, &Path) -> bool) {
@@ -196,14 +204,14 @@ impl Prober {
     /// Probes the paths in use, because there is a sign that one of them may have failed.
     pub(crate) fn check_in_use(&mut self, now: Now) {
         for (id, path) in &mut self.paths {
-            if (self.in_use.keeps_alive(*id) || self.in_use.contains(*id)) && path.awaited.is_none()
-            {
+            let is_used = self.in_use.keeps_alive(*id) || self.in_use.contains(*id);
+            if is_used && path.awaited.is_none() {
                 path.want_probe(now.max(path.probed_at + 2 * INTERVAL));
             }
         }
     }
 
-    /// Probes all paths without prejudice, because something has changed that may affect any of them.
+    /// Probes all paths and forgets their losses, because something has changed that may affect any of them.
     pub(crate) fn check_all(&mut self, now: Now) {
         self.silent_since = None;
         for (id, path) in &mut self.paths {
@@ -265,16 +273,19 @@ impl Prober {
         let path = self.get_mut(id)?;
         let usual = path.quality.recent().unwrap_or_default();
         let probe = path.on_reply(now, nonce)?;
+
         let silence = now.saturating_sub(self.silent_since.take().unwrap_or(now));
         if silence > OUTAGE + 3 * usual {
             self.paths.values_mut().for_each(Path::excuse_losses);
         }
+
         if self
             .witness
             .is_some_and(|earlier| probe.sent_at < earlier.answered_at)
         {
             return Some(probe.size);
         }
+
         let witness = Witness {
             sent_at: probe.sent_at,
             answered_at: now,
@@ -284,32 +295,37 @@ impl Prober {
                 path.count_losses(now, *id, earlier.sent_at);
             }
         }
+
         Some(probe.size)
     }
 
     /// Returns the probes that are due.
     pub(crate) fn poll(&mut self, clock: &mut Clock, secrets: &mut SecretSource) -> Vec<Request> {
         let now = clock.now;
-        let owes_reply = |path: &Path| !path.is_down() && path.is_awaiting_reply();
-        if self.silent_since.is_some() && !self.paths.values().any(owes_reply) {
+        if self.silent_since.is_some() && !self.is_reply_owed() {
             // The path that owed the reply has been removed, and only a reply ends the silence.
             self.check_in_use(now);
         }
+
         self.follow_traffic(clock);
         self.call_witnesses(now);
+
         let mut requests = Vec::new();
         for id in self.due_paths(now) {
             let Some(path) = self.paths.get_mut(&id) else {
                 continue;
             };
+
             let is_unproven = path.is_guess && path.health == PathHealth::Validating;
             if is_unproven && path.unanswered >= path::MAX_LOSSES && path.wanted_at.is_none() {
                 path.give_up(now);
                 continue;
             }
+
             if !is_unproven && !path.is_down() {
                 self.silent_since.get_or_insert(now);
             }
+
             for size in path.start_round(now) {
                 let nonce = u32::from_le_bytes(secrets.bytes()) >> (u32::BITS - NONCE_BITS);
                 path.record_probe(nonce, size);
@@ -320,13 +336,22 @@ impl Prober {
                 });
             }
         }
+
         for at in self
             .iter()
             .filter_map(|(id, path)| self.due_at(now, id, path))
         {
             clock.wake_at(at);
         }
+
         requests
+    }
+
+    /// Returns whether any path that is not down is waiting for a reply.
+    fn is_reply_owed(&self) -> bool {
+        self.paths
+            .values()
+            .any(|path| !path.is_down() && path.is_awaiting_reply())
     }
 
     fn follow_traffic(&mut self, clock: &mut Clock) {
@@ -334,6 +359,7 @@ impl Prober {
             self.in_use.kernel().zip(self.kernel_traffic.poll(clock)),
             self.in_use.sleeve.zip(self.sleeve_traffic.poll(clock)),
         ];
+
         for (used, check) in checks.into_iter().flatten() {
             for (id, path) in &mut self.paths {
                 let is_used = *id == used || (*id, used) == (PathId::Vxlan, PathId::Bypass);
@@ -348,11 +374,12 @@ impl Prober {
         }
     }
 
-    /// Adds probes on other paths to one that is about to be repeated: only their replies can show that it was lost.
+    /// Probes other paths alongside a probe that is about to be repeated, because only their replies can show that it was lost.
     fn call_witnesses(&mut self, now: Now) {
         let mut needs_mesh = false;
         let mut needs_alternatives = false;
         let mut needs_sleeve_mtu = false;
+
         for id in self.due_paths(now) {
             let Some(path) = self.get(id) else { continue };
             let is_expected = path.is_working() || !(path.is_guess || path.is_down());
@@ -361,10 +388,12 @@ impl Prober {
                 needs_mesh = true;
                 needs_alternatives |= self.in_use.contains(id) && self.in_use.frames.is_some();
             }
+
             let has_small_mtu =
-                path.mtu.is_suspect() || path.mtu.is_limited() && path.mtu.is_testing();
+                path.mtu.is_suspect() || (path.mtu.is_limited() && path.mtu.is_testing());
             needs_sleeve_mtu |= id.is_kernel() && path.is_working() && has_small_mtu;
         }
+
         for (id, path) in &mut self.paths {
             let is_called = match id {
                 PathId::Mesh => needs_mesh,
@@ -373,6 +402,7 @@ impl Prober {
             if is_called && path.awaited.is_none() {
                 path.want_probe(now.max(path.probed_at + INTERVAL / 2));
             }
+
             // Sleeve ignores ICMP errors, so it shows whether the kernel believes a false one.
             if needs_sleeve_mtu && self.in_use.direct == Some(*id) {
                 path.mtu.check();
@@ -381,10 +411,10 @@ impl Prober {
     }
 
     fn due_paths(&self, now: Now) -> Vec<PathId> {
-        let due = self
-            .iter()
-            .filter(|(id, path)| self.due_at(now, *id, path).is_some_and(|at| at <= now));
-        due.map(|(id, _)| id).collect()
+        self.iter()
+            .filter(|(id, path)| self.due_at(now, *id, path).is_some_and(|at| at <= now))
+            .map(|(id, _)| id)
+            .collect()
     }
 
     fn due_at(&self, now: Now, id: PathId, path: &Path) -> Option<Now> {
@@ -398,18 +428,19 @@ impl Prober {
         } else {
             None
         };
+
         scheduled.into_iter().chain(path.wanted_at).min()
     }
 
     /// Returns the interval between rounds on a path that is not down. It grows while the peer is silent, which may be overloaded.
     fn repeat_interval(&self, now: Now, id: PathId, path: &Path) -> Duration {
-        let any_round_trip = || self.paths.values().find_map(|other| other.quality.recent());
         let round_trip = path
             .quality
             .recent()
-            .or_else(any_round_trip)
+            .or_else(|| self.paths.values().find_map(|other| other.quality.recent()))
             .unwrap_or_default();
         let base = (round_trip * 3 / 2).clamp(INTERVAL, URGENT_INTERVAL);
+
         let silence = path
             .probed_at
             .saturating_sub(self.silent_since.unwrap_or(path.probed_at));
@@ -418,12 +449,14 @@ impl Prober {
         } else {
             KEEPALIVE
         };
+
         let backoff = match id {
             // The mesh never fails, and seldom loses a message.
             PathId::Mesh => MIN_RETRY.saturating_mul(path.unanswered),
             _ if self.is_active(now) => silence / 4,
             _ => silence,
         };
+
         backoff.clamp(base, longest)
     }
 
@@ -432,6 +465,7 @@ impl Prober {
         if path.is_guess {
             return None;
         }
+
         let downtime = path.probed_at.saturating_sub(path.down_since);
         let has_path = self.in_use.frames.is_some_and(|id| self.is_working(id));
         let (interval, longest) = match (self.is_active(now), has_path) {
@@ -441,6 +475,7 @@ impl Prober {
             // Frames without a path may not even be counted.
             (false, false) => (downtime / 4, 4 * URGENT_INTERVAL),
         };
+
         Some(interval.clamp(MIN_RETRY, longest))
     }
 }

@@ -92,21 +92,24 @@ impl MtuSearch {
         }
     }
 
-    /// Draws the conclusion from the latest round, and returns the sizes of the next.
+    /// Evaluates the latest round, and returns the sizes of the next.
     pub(crate) fn next_round(&mut self) -> Vec<u16> {
         let expected = self.expected();
         let Some(test) = &mut self.test else {
             return Vec::new();
         };
+
         let is_answered = std::mem::take(&mut test.is_answered);
         if !is_answered && !test.tried.is_empty() {
             return Vec::new();
         }
+
         if is_answered && test.conclude(expected, self.ceiling) {
             self.found = Some(test.arrived);
             self.test = None;
             return Vec::new();
         }
+
         let mut sizes = match test.upper {
             None => vec![expected, expected.saturating_add(1)],
             Some(upper) => {
@@ -117,8 +120,10 @@ impl MtuSearch {
                     .collect()
             }
         };
+
         sizes.retain(|size| *size < self.ceiling);
         sizes.push(self.ceiling);
+
         test.tried.clone_from(&sizes);
         sizes
     }
@@ -139,13 +144,19 @@ impl Test {
             }
             return self.arrived == expected;
         };
+
         let lower = self.lower();
         // A size above the bound has arrived, so the bound came from random loss.
         let upper = if lower > upper { ceiling } else { upper };
-        let lost = self.tried.iter().filter(|size| **size > lower);
-        let upper = lost.fold(upper, |upper, size| upper.min(size - 1));
+        let upper = self
+            .tried
+            .iter()
+            .filter(|size| **size > lower)
+            .fold(upper, |upper, size| upper.min(size - 1));
+
         self.upper = Some(upper);
         self.misses = if upper == lower { self.misses + 1 } else { 0 };
+
         self.misses >= MAX_MISSES
     }
 }

@@ -96,7 +96,7 @@ pub(crate) struct Path {
     pub(crate) health: PathHealth,
     pub(crate) quality: Quality,
     pub(crate) mtu: MtuSearch,
-    /// Whether the address is only hearsay. Probes to it are few, and are not repeated after a failure.
+    /// Whether the address is unconfirmed. Probes to it are few, and are not repeated after a failure.
     pub(crate) is_guess: bool,
     /// Address from which the peer sees this host's probes come.
     pub(crate) observed: Option<SocketAddr>,
@@ -171,7 +171,7 @@ impl Path {
         self.is_guess && self.is_down() && self.probed_at + super::KEEPALIVE <= now
     }
 
-    /// Takes the path for neither working nor down.
+    /// Marks the path as neither working nor down until its next reply.
     pub(crate) fn revalidate(&mut self) {
         self.health = PathHealth::Validating;
         self.unanswered = 0;
@@ -190,6 +190,7 @@ impl Path {
         if self.wanted_at.take().is_some() || self.awaited.is_none() {
             self.awaited = Some(self.round);
         }
+
         let mut sizes = if self.is_working() {
             self.mtu.next_round()
         } else {
@@ -203,6 +204,7 @@ impl Path {
         if self.in_flight.len() == MAX_IN_FLIGHT {
             self.in_flight.pop_front();
         }
+
         self.in_flight.push_back(InFlight {
             nonce,
             round: self.round,
@@ -219,6 +221,7 @@ impl Path {
             .iter()
             .position(|probe| probe.nonce == nonce)?;
         let probe = self.in_flight.remove(index)?;
+
         if !self.is_working() {
             // An outage says nothing about the rate of loss, but the route may be another one now.
             self.excuse_losses();
@@ -228,20 +231,24 @@ impl Path {
                 self.want_probe(now);
             }
         }
+
         for _ in 0..std::mem::take(&mut self.losses_in_a_row) {
             self.quality.record_loss();
         }
+
         self.mtu.on_reply(probe.size);
         self.answered_at = Some(now);
         self.heard_at = Some(now);
         self.unanswered = 0;
         self.answered_round = self.answered_round.max(probe.round);
         self.awaited.take_if(|round| *round <= probe.round);
+
         if probe.size == 0 {
             self.quality
                 .record_reply(probe.sent_at, now.saturating_sub(probe.sent_at));
             self.samples_needed = self.samples_needed.saturating_sub(1);
         }
+
         Some(probe)
     }
 
@@ -260,6 +267,7 @@ impl Path {
             if probe.is_settled || probe.sent_at > horizon || now < probe.sent_at + timeout {
                 continue;
             }
+
             probe.is_settled = true;
             if probe.round < self.answered_round {
                 self.quality.record_loss();
@@ -267,7 +275,8 @@ impl Path {
                 self.losses_in_a_row = self.losses_in_a_row.saturating_add(1);
             }
         }
-        // A stream delays what it would otherwise lose.
+
+        // Allow more losses on a lossy path, and on TCP, which delays packets instead of losing them.
         let is_excused = self.quality.loss_percent() > 0 || id == PathId::Tcp;
         let limit = if is_excused {
             MAX_EXCUSED_LOSSES

@@ -7,7 +7,7 @@ use weave_types::Now;
 
 /// Number of round trips that are kept.
 pub(crate) const ROUND_TRIPS: usize = 8;
-/// Number of probes from which on a low loss is believed.
+/// Minimum number of probes before a low loss rate is trusted.
 pub(crate) const MIN_OUTCOMES: u32 = 20;
 /// Number of probes over which the loss is taken.
 pub(crate) const MAX_OUTCOMES: u32 = u64::BITS;
@@ -61,14 +61,16 @@ impl Quality {
     pub(crate) fn median_during(&self, other: &Self) -> Option<Duration> {
         let (start, _) = other.round_trips.front()?;
         let (end, _) = other.round_trips.back()?;
-        let during = self
+        let mut times: Vec<Duration> = self
             .round_trips
             .iter()
-            .filter(|(at, _)| (start..=end).contains(&at));
-        let mut times: Vec<Duration> = during.map(|(_, time)| *time).collect();
+            .filter(|(at, _)| (start..=end).contains(&at))
+            .map(|(_, time)| *time)
+            .collect();
         if other.round_trips.len() < ROUND_TRIPS || times.len() < ROUND_TRIPS / 2 {
             return None;
         }
+
         times.sort_unstable();
         times.get(times.len() / 2).copied()
     }

@@ -42,7 +42,10 @@ impl Fixture {
         for _ in 0..100 * seconds {
             let requests = self.poll();
             self.now += Duration::from_millis(10);
-            for request in requests.iter().filter(|one| answering.contains(&one.path)) {
+            for request in requests
+                .iter()
+                .filter(|request| answering.contains(&request.path))
+            {
                 self.prober.on_reply(self.now, request.path, request.nonce);
             }
         }
@@ -57,6 +60,7 @@ fn a_reply_counts_once_and_only_with_its_nonce_and_path() {
     assert_eq!(prober.on_reply(INTERVAL, USED, nonce ^ 1), None);
     assert_eq!(prober.on_reply(INTERVAL, PathId::Mesh, nonce), None);
     assert!(!prober.is_working(USED));
+
     assert_eq!(prober.on_reply(INTERVAL, USED, nonce), Some(0));
     assert_eq!(prober.on_reply(INTERVAL, USED, nonce), None);
     assert!(prober.is_working(USED));
@@ -68,6 +72,7 @@ fn a_silent_peer_loses_nothing() {
     fixture.run(60, &[]);
     assert!(fixture.prober.silent_since().is_some());
     assert!(fixture.prober.is_working(USED));
+
     fixture.run(90, &[USED, PathId::Mesh]);
     assert_eq!(fixture.prober.silent_since(), None);
     assert_eq!(fixture.prober.paths[&USED].quality.loss_percent(), 0);
@@ -102,6 +107,7 @@ fn addresses_are_bounded_and_the_one_in_use_stays() {
     for port in 1..100 {
         prober.insert_address(Now::ZERO, address(port));
     }
+
     let addresses = prober.iter().filter_map(|(id, _)| id.udp_address());
     assert_eq!(addresses.count(), MAX_ADDRESSES);
     assert!(prober.get(used).is_some());

@@ -7,14 +7,14 @@ use weave_types::Now;
 use crate::TrafficSample;
 use crate::clock::Clock;
 
-/// Time for which frames may stay without any in return. It exceeds [`crate::SAMPLE_INTERVAL`].
+/// Time for which frames may be sent without any arriving in return. It exceeds [`crate::SAMPLE_INTERVAL`].
 const UNANSWERED: Duration = Duration::from_millis(250);
-/// Number of sent frames that pay for a probe.
+/// Number of sent frames that justify a probe.
 const FRAMES_PER_PROBE: u64 = 20;
 /// Shortest and longest interval between probes while frames pass in both directions.
 const MIN_INTERVAL: Duration = Duration::from_millis(500);
 const MAX_INTERVAL: Duration = Duration::from_secs(10);
-/// Number of small frames that pay for a full-size probe.
+/// Number of small frames that justify a full-size probe.
 const FRAMES_PER_MTU_CHECK: u64 = 100;
 /// Shortest interval between full-size probes while frames arrive, and while none do.
 const MTU_INTERVAL: Duration = Duration::from_secs(5);
@@ -47,6 +47,7 @@ impl TrafficWatch {
         } else if sample.sent_packets > 0 {
             self.unanswered_since.get_or_insert(now);
         }
+
         self.frames = self.frames.saturating_add(sample.sent_packets);
         self.frames_since_mtu_check = self
             .frames_since_mtu_check
@@ -63,6 +64,7 @@ impl TrafficWatch {
         if self.frames == 0 {
             return None;
         }
+
         let is_stalled = self
             .unanswered_since
             .is_some_and(|since| clock.has_reached(since + UNANSWERED));
@@ -71,9 +73,11 @@ impl TrafficWatch {
         } else {
             MTU_INTERVAL
         };
-        let needs_full_size = (self.has_large_frames
-            || self.frames_since_mtu_check >= FRAMES_PER_MTU_CHECK)
-            && clock.has_reached(self.mtu_checked_at + mtu_interval);
+        let wants_mtu_check =
+            self.has_large_frames || self.frames_since_mtu_check >= FRAMES_PER_MTU_CHECK;
+        let needs_full_size =
+            wants_mtu_check && clock.has_reached(self.mtu_checked_at + mtu_interval);
+
         let interval = if self.frames >= FRAMES_PER_PROBE {
             MIN_INTERVAL
         } else {
@@ -82,12 +86,14 @@ impl TrafficWatch {
         if !is_stalled && !needs_full_size && clock.now < self.checked_at + interval {
             return None;
         }
+
         self.unanswered_since = None;
         self.frames = 0;
         self.checked_at = clock.now;
         if !needs_full_size {
             return Some(Check::Small);
         }
+
         self.frames_since_mtu_check = 0;
         self.has_large_frames = false;
         self.mtu_checked_at = clock.now;

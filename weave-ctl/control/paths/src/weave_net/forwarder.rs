@@ -151,6 +151,7 @@ impl Forwarder {
             if this.timing.tick(now) {
                 actions.push(this.heartbeat());
             }
+
             if this.next_tests.is_some_and(|at| at <= now) {
                 this.next_tests = Some(now + TEST_INTERVAL);
                 // While no heartbeats arrive, no test would arrive either. The next heartbeat starts the
@@ -159,6 +160,7 @@ impl Forwarder {
                     this.start_tests(now, actions);
                 }
             }
+
             let test = this.search.tick(now);
             if test.is_some() && this.search.wants_hint() {
                 actions.push(Action::Send(SpecialFrame::MtuProvocation));
@@ -218,6 +220,7 @@ impl Forwarder {
         if before.is_none() {
             actions.push(self.heartbeat());
         }
+
         let outcome = self.timing.on_heartbeat(now);
         if outcome.first {
             actions.push(Action::Control {
@@ -225,6 +228,7 @@ impl Forwarder {
                 data: Vec::new(),
             });
         }
+
         // After a change of address or an outage, the path may be another one.
         if self.established() && (outcome.recovered || before != Some(from)) {
             self.start_tests(now, actions);
@@ -258,6 +262,7 @@ impl Forwarder {
             *since = now;
             *count = 0;
         }
+
         *count += 1;
         if *count <= MAX_REPLIES {
             actions.push(Action::Control { tag, data });
@@ -269,8 +274,10 @@ impl Forwarder {
     fn track_changes(&mut self, event: impl FnOnce(&mut Self, &mut Vec<Action>)) -> Vec<Action> {
         let usable = self.usable();
         let limits = self.limits();
+
         let mut actions = Vec::new();
         event(self, &mut actions);
+
         if self.search.mtu() < limits.mtu && limits.mtu != u16::MAX {
             // The path's MTU has decreased. The kernel's fragments may no longer arrive.
             self.fragmentation = false;
@@ -279,12 +286,14 @@ impl Forwarder {
         if self.remote.is_none() {
             actions.retain(|action| !matches!(action, Action::Send(_)));
         }
+
         if limits != self.limits() {
             actions.push(Action::Limits);
         }
         if usable != self.usable() {
             actions.push(Action::Changed);
         }
+
         actions
     }
 }

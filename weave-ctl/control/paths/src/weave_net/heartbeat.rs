@@ -104,11 +104,13 @@ impl Path {
         if heartbeat.conn_uid != self.conn_uid || other_family || damaged {
             return Vec::new();
         }
+
         self.track_changes(|path, actions| {
             if heartbeat.from != path.remote {
                 path.remote = heartbeat.from;
                 actions.push(Action::Moved);
             }
+
             let outcome = path.timing.on_heartbeat(now);
             if outcome.first {
                 actions.push(Action::SendAck);

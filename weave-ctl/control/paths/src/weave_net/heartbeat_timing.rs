@@ -95,6 +95,7 @@ impl HeartbeatTiming {
             self.timeout = None;
             self.healthy = false;
         }
+
         let is_due = self.next_heartbeat <= now;
         if is_due {
             let is_new = self.healthy && !self.established;

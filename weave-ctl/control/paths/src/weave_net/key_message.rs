@@ -13,6 +13,7 @@ pub fn decode(tag: u8, data: &[u8]) -> Option<KeyParameters> {
     if tag != CONTROL_KEY || data.len() != PADDED_LEN {
         return None;
     }
+
     let (nonce, rest) = data.split_first_chunk::<32>()?;
     let spi = u32::from_be_bytes(*rest.first_chunk()?);
     (spi >= MIN_SPI).then_some(KeyParameters { nonce: *nonce, spi })

@@ -65,7 +65,9 @@ impl LivenessCheck {
         if self.due.is_none_or(|due| now < due) {
             return false;
         }
-        let is_needed = (std::mem::take(&mut self.has_traffic) || self.unanswered > 0) && is_in_use;
+
+        let had_traffic = std::mem::take(&mut self.has_traffic);
+        let is_needed = (had_traffic || self.unanswered > 0) && is_in_use;
         self.due = is_needed.then(|| now + if self.has_failed() { RETRY } else { INTERVAL });
         self.unanswered = if is_needed {
             self.unanswered.saturating_add(1)

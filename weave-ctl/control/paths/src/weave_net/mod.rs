@@ -103,7 +103,10 @@ impl Adapter {
     }
 
     pub(crate) fn status(&self, peer: PeerName) -> Option<PathStatus> {
-        let neighbour = self.neighbours.values().find(|one| one.remote == peer)?;
+        let neighbour = self
+            .neighbours
+            .values()
+            .find(|neighbour| neighbour.remote == peer)?;
         Some(neighbour.status(self.config.mtu.bytes()))
     }
 
@@ -115,6 +118,7 @@ impl Adapter {
             Ok(neighbour) => neighbour,
             Err(error) => return self.out.push(PathOutput::Close(conn, error.into())),
         };
+
         if let Some(state) = neighbour.sleeve_state(self.config.mtu.bytes()) {
             let connection = SleeveConnection {
                 id,
@@ -130,9 +134,11 @@ impl Adapter {
             };
             self.sleeve(SleeveCommand::Add(connection, state));
         }
+
         self.kernel(KernelCommand::Open(id, neighbour.path.clone()));
         self.neighbours.insert(conn, neighbour);
         self.is_changed = true;
+
         // This starts the neighbour's timer.
         self.drive(now, mesh, conn, |_| Vec::new());
     }
@@ -161,6 +167,7 @@ impl Adapter {
         {
             self.kernel(KernelCommand::Carries(SessionId::Connection(conn), bytes));
         }
+
         self.drive(now, mesh, conn, |switch| {
             switch.on_control(now, index, tag, data)
         });
@@ -171,6 +178,7 @@ impl Adapter {
         let Some(neighbour) = self.neighbours.get_mut(&conn) else {
             return;
         };
+
         match input {
             PathInput::Heartbeat(heartbeat) => {
                 let received = ReceivedHeartbeat {
@@ -196,7 +204,7 @@ impl Adapter {
                 let source = TrafficSource::Sleeve(neighbour.remote);
                 if samples
                     .iter()
-                    .any(|one| one.source == source && one.sent_packets > 0)
+                    .any(|sample| sample.source == source && sample.sent_packets > 0)
                 {
                     neighbour.switch.on_sleeve_traffic(now);
                     self.drive(now, mesh, conn, |_| Vec::new());
@@ -210,6 +218,7 @@ impl Adapter {
                     .switch
                     .sleeve()
                     .is_some_and(Forwarder::established);
+
                 let earlier = neighbour.route.replace(route);
                 if is_measured && earlier.as_ref().map(UnderlayRoute::limit) != Some(limit) {
                     self.drive(now, mesh, conn, |switch| switch.on_sleeve(now, limit));
@@ -233,8 +242,11 @@ impl Adapter {
 
     /// Handles expired timers.
     pub(crate) fn tick(&mut self, now: Now, mesh: &Mesh) {
-        let due = self.timers.range(..=(now, ConnId(u64::MAX)));
-        let due = Vec::from_iter(due.map(|(_, conn)| *conn));
+        let due: Vec<_> = self
+            .timers
+            .range(..=(now, ConnId(u64::MAX)))
+            .map(|(_, conn)| *conn)
+            .collect();
         for conn in due {
             self.drive(now, mesh, conn, |switch| switch.tick(now));
         }
@@ -261,16 +273,19 @@ impl Adapter {
         let Some(neighbour) = self.neighbours.get_mut(&conn) else {
             return;
         };
+
         let mtu = self.config.mtu.bytes();
         if let Some(limits) = neighbour.sleeve_limits(mtu) {
             neighbour
                 .switch
                 .set_sleeve_mtu(u32::from(limits.mtu).min(mtu) as u16);
         }
+
         let actions = event(&mut neighbour.switch);
         self.timers.remove(&(neighbour.deadline, conn));
         neighbour.deadline = neighbour.switch.next_deadline();
         self.timers.insert((neighbour.deadline, conn));
+
         for action in actions {
             self.act(now, mesh, conn, action);
         }
@@ -282,6 +297,7 @@ impl Adapter {
         };
         let mtu = self.config.mtu.bytes();
         let session = SessionId::Connection(conn);
+
         match action {
             // An acknowledged heartbeat moves frames to the path, and their next hop needs the route.
             Action::FastdpHeartbeat if neighbour.route.is_none() => {}
@@ -346,12 +362,14 @@ impl Adapter {
         let Some(address) = neighbour.switch.fastdp().map(Path::remote) else {
             return;
         };
+
         let mtu = neighbour.mtu(self.config.mtu.bytes());
         let is_too_big = result == Err(SendError::TooBig);
         let problem = result.err().map(|error| match error {
             SendError::TooBig => Fallback::MtuTooLarge { address, mtu },
             SendError::Other(error) => Fallback::SendFailed { address, error },
         });
+
         let is_new = problem != neighbour.problem;
         neighbour.problem = problem;
         if is_new && is_too_big {

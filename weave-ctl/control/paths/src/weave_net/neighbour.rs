@@ -83,6 +83,7 @@ impl Neighbour {
         if remote.is_ipv6() {
             return Err(Unusable::WeaveNetOverIpv6);
         }
+
         let fastdp = match &config.no_fastdp {
             // A link-local address needs its interface, which the VXLAN device cannot select.
             _ if is_link_local(local) || is_link_local(remote.ip()) => Err(Fallback::LinkLocal),
@@ -101,12 +102,14 @@ impl Neighbour {
                 sealed: new.key.is_some(),
             },
         };
+
         let tcp_port = if new.outbound {
             remote.port()
         } else {
             config.port
         };
         let switch = Switch::new(now, switch)?;
+
         Ok(Self {
             remote: new.features.name,
             path: NewPath {
@@ -146,21 +149,24 @@ impl Neighbour {
                 symptom: reason.into(),
             });
         }
-        let path = self.switch.path_mtu().map(u32::from);
-        Some(
-            match path.filter(|mtu| self.route.as_ref().is_some_and(|route| *mtu < route.mtu)) {
-                Some(mtu) if mtu < WEAVE_NET_MTU + self.overhead() => Fallback::MtuBelowWeaveNet {
-                    symptom: reason.into(),
-                    mtu,
-                },
-                // The neighbour may still be measuring.
-                Some(mtu) => Fallback::MtuLimited {
-                    symptom: reason.into(),
-                    mtu,
-                },
-                None => reason,
+
+        let path_mtu = self
+            .switch
+            .path_mtu()
+            .map(u32::from)
+            .filter(|mtu| self.route.as_ref().is_some_and(|route| *mtu < route.mtu));
+        Some(match path_mtu {
+            Some(mtu) if mtu < WEAVE_NET_MTU + self.overhead() => Fallback::MtuBelowWeaveNet {
+                symptom: reason.into(),
+                mtu,
             },
-        )
+            // The neighbour may still be measuring.
+            Some(mtu) => Fallback::MtuLimited {
+                symptom: reason.into(),
+                mtu,
+            },
+            None => reason,
+        })
     }
 
     /// Returns the kind of sleeve's headers.
@@ -245,6 +251,7 @@ impl Neighbour {
         let Some(assumed) = assumed.and_then(|mtu| u16::try_from(mtu).ok()) else {
             return Some(found);
         };
+
         let headers = self.headers();
         let packet = assumed.saturating_add(headers.mtu_overhead() - headers.ip_udp());
         Some(Limits {
@@ -273,10 +280,12 @@ impl Neighbour {
         message: (u8, u8),
         data: &[u8],
     ) -> Option<u32> {
-        /// Interval at which the same length is told again.
+        /// Interval at which the same length is reported again.
         const INTERVAL: Duration = Duration::from_secs(2);
+
         let mtu = self.switch.acknowledged_mtu(message, data)?;
         self.switch.fastdp().filter(|path| !path.usable())?;
+
         let bytes = u32::from(mtu) + u32::from(self.headers().mtu_overhead());
         let is_new = self
             .validated
@@ -284,6 +293,7 @@ impl Neighbour {
         if !is_new {
             return None;
         }
+
         self.validated = Some((now, bytes));
         Some(bytes)
     }
@@ -314,6 +324,7 @@ impl Neighbour {
         let route = self.route.as_ref();
         let devices = route.and_then(|route| Some((route.ifindex, route.vxlan_ifindex?)));
         let (ifindex, vxlan_ifindex) = devices.unwrap_or_default();
+
         Some(FastPath {
             remote: path.remote(),
             local: self.path.local,
@@ -340,6 +351,7 @@ impl Neighbour {
             mtu: limits.mtu.into(),
             usable: self.switch.sleeve().is_some_and(Forwarder::usable),
         });
+
         Adjacency {
             overlay: self.switch.overlay(),
             tries_fast_path: self.switch.fastdp().is_some(),
@@ -360,10 +372,12 @@ impl Neighbour {
         if active == self.logged {
             return;
         }
+
         self.since = now;
         let _span = tracing::info_span!("path", peer = %mesh.full_name(self.remote)).entered();
         let before = std::mem::replace(&mut self.logged, active);
         let reason = self.reason().unwrap_or(Fallback::Unknown);
+
         match (before, active) {
             (_, None) => {}
             (_, Some(Overlay::Fastdp)) => tracing::info!("fastdp is in use"),
@@ -384,12 +398,14 @@ impl Neighbour {
         } else {
             self.sleeve_limits(local_mtu)
         };
+
         let known = self.route.as_ref().map(|route| route.mtu);
         let is_in_use = overlay == Some(Overlay::Fastdp);
         let failure = self.switch.failure().map(|sleeve| match self.reason() {
             Some(fastdp) if has_fast_path => format!("{sleeve}; fastdp: {fastdp}"),
             _ => sleeve.to_owned(),
         });
+
         PathStatus {
             overlay,
             bypasses_stack: is_in_use.then(|| self.may_skip_stack()),

@@ -147,6 +147,7 @@ impl Search {
             .max(MIN_MTU);
         self.ceiling = mtu;
         self.upper = self.upper.min(mtu + 1);
+
         let known = match self.test {
             Some(Test {
                 purpose: Purpose::Down | Purpose::Up,
@@ -159,6 +160,7 @@ impl Search {
         if known {
             return None;
         }
+
         self.upper = mtu + 1;
         if self.confirmed && mtu >= self.mtu {
             self.lower = self.mtu;
@@ -167,6 +169,7 @@ impl Search {
             }
             return self.start(now, Purpose::Up, mtu);
         }
+
         self.confirmed = false;
         self.lower = MIN_MTU;
         self.set(mtu);
@@ -175,8 +178,8 @@ impl Search {
 
     /// Returns whether tests of the MTU in use keep getting lost, so that [`Search::on_hint`] could shorten the search.
     pub(crate) fn wants_hint(&self) -> bool {
-        let is_lost = |test: Test| test.candidate == self.mtu && test.sent >= MAX_LOST_TESTS;
-        self.test.is_some_and(is_lost)
+        self.test
+            .is_some_and(|test| test.candidate == self.mtu && test.sent >= MAX_LOST_TESTS)
     }
 
     /// Handles an unvalidated claim that the path carries IP packets of at most `path_mtu` bytes. That size is used only if
@@ -185,6 +188,7 @@ impl Search {
         let mtu = path_mtu
             .saturating_sub(self.headers.mtu_overhead())
             .max(MIN_MTU);
+
         if mtu >= self.mtu {
             None
         } else if self.confirmed && self.test.is_none() {
@@ -208,6 +212,7 @@ impl Search {
             Purpose::Smaller => self.upper = self.mtu,
             Purpose::Verify | Purpose::Down | Purpose::Up => {}
         }
+
         self.lower = mtu;
         let purpose = match test.purpose {
             Purpose::Down => Purpose::Down,
@@ -228,11 +233,13 @@ impl Search {
         if now < test.due {
             return None;
         }
+
         if test.sent < MAX_TESTS {
             test.due = now + FIRST_TIMEOUT * (1 << test.sent);
             test.sent += 1;
             return Some(test.candidate);
         }
+
         let Test {
             purpose, candidate, ..
         } = *test;
@@ -281,6 +288,7 @@ impl Search {
         if self.mtu >= self.ceiling {
             return self.finish(now);
         }
+
         self.lower = self.mtu;
         self.upper = self.ceiling.saturating_add(1);
         self.start(now, Purpose::Up, self.mtu + 1)

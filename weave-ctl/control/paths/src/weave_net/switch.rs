@@ -108,18 +108,13 @@ impl Switch {
     ///
     /// Returns [`NoCommonOverlay`] if neither overlay is available.
     pub(crate) fn new(now: Now, config: SwitchConfig<'_>) -> Result<Self, NoCommonOverlay> {
-        let common = |name: &str| {
+        let is_common = |name: &str| {
             config.ours.contains(&name) && config.theirs.iter().any(|theirs| theirs == name)
         };
         // An overlay that both peers offer keeps its index even if it cannot be used on this connection.
-        let mut index = 0;
-        let mut slot = |name: &str| {
-            let at = common(name).then_some(index);
-            index += u8::from(at.is_some());
-            at
-        };
-        let fastdp_index = slot(FASTDP);
-        let sleeve_index = slot(SLEEVE);
+        let fastdp_index = is_common(FASTDP).then_some(0);
+        let sleeve_index = is_common(SLEEVE).then_some(u8::from(fastdp_index.is_some()));
+
         let mut fastdp_unavailable = None;
         let fastdp = match (fastdp_index, config.fastdp) {
             (Some(at), Ok(remote)) => Some((at, Path::new(now, config.conn_uid, remote))),
@@ -132,6 +127,7 @@ impl Switch {
                 None
             }
         };
+
         let sleeve = sleeve_index.map(|at| {
             (
                 at,
@@ -141,6 +137,7 @@ impl Switch {
         if fastdp.is_none() && sleeve.is_none() {
             return Err(NoCommonOverlay);
         }
+
         Ok(Self {
             conn_uid: config.conn_uid,
             fastdp,
@@ -218,6 +215,7 @@ impl Switch {
         if self.awaits_keys {
             return Some(Fallback::AwaitingKeys);
         }
+
         let heartbeats = path.problem()?;
         if self.encrypted {
             Some(Fallback::NativeEspBlocked {
@@ -240,22 +238,33 @@ impl Switch {
     #[must_use]
     pub(crate) fn send_key(&self, key: &KeyParameters) -> Vec<Action> {
         let (tag, data) = key_message::encode(key);
-        Vec::from_iter(
-            self.fastdp
-                .as_ref()
-                .map(|&(index, _)| Action::Control { index, tag, data }),
-        )
+        self.fastdp
+            .iter()
+            .map(|&(index, _)| Action::Control {
+                index,
+                tag,
+                data: data.clone(),
+            })
+            .collect()
     }
 
     /// Starts the heartbeats of an encrypted fast path, after the remote's keys were installed.
     pub(crate) fn on_keys(&mut self) -> Vec<Action> {
-        Vec::from_iter(std::mem::take(&mut self.awaits_keys).then_some(Action::FastdpHeartbeat))
+        if std::mem::take(&mut self.awaits_keys) {
+            vec![Action::FastdpHeartbeat]
+        } else {
+            Vec::new()
+        }
     }
 
     /// Returns a heartbeat ahead of its time, if the fast path may send one.
     #[must_use]
     pub(crate) fn fastdp_heartbeat(&self) -> Vec<Action> {
-        Vec::from_iter((!self.awaits_keys).then_some(Action::FastdpHeartbeat))
+        if self.awaits_keys {
+            Vec::new()
+        } else {
+            vec![Action::FastdpHeartbeat]
+        }
     }
 
     /// Gives up the fast path of this connection.
@@ -287,6 +296,7 @@ impl Switch {
             self.last_heartbeat = now;
             return vec![Action::Close];
         }
+
         let fastdp = self
             .fastdp
             .as_mut()
@@ -295,8 +305,9 @@ impl Switch {
         let mut sleeve = self
             .sleeve
             .as_mut()
-            .map(|(_, f)| f.tick(now))
+            .map(|(_, forwarder)| forwarder.tick(now))
             .unwrap_or_default();
+
         let is_tested = self.overlay == Some(Overlay::Sleeve)
             && self.sleeve().is_some_and(Forwarder::established);
         if self.liveness.tick(now, is_tested) {
@@ -304,6 +315,7 @@ impl Switch {
                 mtu: self.liveness.mtu,
             }));
         }
+
         self.apply(now, fastdp, sleeve)
     }
 
@@ -316,6 +328,7 @@ impl Switch {
         if self.encrypted && received.from != path.remote() {
             return Vec::new();
         }
+
         if received.conn_uid == self.conn_uid {
             self.last_heartbeat = now;
         }
@@ -349,15 +362,18 @@ impl Switch {
                     let actions = path.on_ack();
                     self.apply(now, actions, Vec::new())
                 }
-                _ if self.encrypted => {
-                    Vec::from_iter(key_message::decode(tag, data).map(Action::UseKey))
-                }
+                _ if self.encrypted => key_message::decode(tag, data)
+                    .map(Action::UseKey)
+                    .into_iter()
+                    .collect(),
                 _ => Vec::new(),
             };
         }
+
         if let Some(mtu) = self.acknowledged_mtu((index, tag), data) {
             self.liveness.on_acknowledged(mtu);
         }
+
         if let Some((_, forwarder)) = self.sleeve.as_mut().filter(|(at, _)| *at == index) {
             let actions = forwarder.on_control(now, tag, data);
             return self.apply(now, Vec::new(), actions);
@@ -377,25 +393,30 @@ impl Switch {
         let mut established = false;
         let fastdp_index = self.fastdp.as_ref().map_or(0, |(at, _)| *at);
         let sleeve_index = self.sleeve.as_ref().map_or(0, |(at, _)| *at);
-        let control = |index, tag, data| Action::Control { index, tag, data };
+
         for action in fastdp {
             match action {
                 heartbeat::Action::SendHeartbeat if self.awaits_keys => {}
                 heartbeat::Action::SendHeartbeat => actions.push(Action::FastdpHeartbeat),
-                heartbeat::Action::SendAck => {
-                    actions.push(control(fastdp_index, CONTROL_ACK, Vec::new()))
-                }
+                heartbeat::Action::SendAck => actions.push(Action::Control {
+                    index: fastdp_index,
+                    tag: CONTROL_ACK,
+                    data: Vec::new(),
+                }),
                 heartbeat::Action::Established => established = true,
                 heartbeat::Action::Changed => changed = true,
                 heartbeat::Action::Moved => actions.push(Action::FastdpMoved),
             }
         }
+
         for action in sleeve {
             match action {
                 forwarder::Action::Send(special) => actions.push(Action::Sleeve(special)),
-                forwarder::Action::Control { tag, data } => {
-                    actions.push(control(sleeve_index, tag, data))
-                }
+                forwarder::Action::Control { tag, data } => actions.push(Action::Control {
+                    index: sleeve_index,
+                    tag,
+                    data,
+                }),
                 forwarder::Action::Established => established = true,
                 forwarder::Action::Changed => changed = true,
                 // The new address must be known before the next packet is sent.
@@ -405,12 +426,15 @@ impl Switch {
                 }
             }
         }
-        if established && !std::mem::replace(&mut self.established, true) {
+
+        if established && !self.established {
+            self.established = true;
             actions.push(Action::Established);
         }
         if changed || established {
             actions.push(Action::Changed);
         }
+
         self.select_overlay(now, &mut actions);
         self.adopt_path_mtu(&mut actions);
         actions
@@ -427,6 +451,7 @@ impl Switch {
             } else {
                 found != self.path_mtu
             };
+
         if adopt {
             self.path_mtu = found;
             if !actions.contains(&Action::Changed) {
@@ -444,12 +469,14 @@ impl Switch {
         } else if self.sleeve().is_some_and(Forwarder::usable) {
             self.overlay = Some(Overlay::Sleeve);
         }
+
         if (before, self.overlay) == (Some(Overlay::Fastdp), Some(Overlay::Sleeve)) {
             self.liveness.mark_suspect(now);
         }
         if let Some((_, sleeve)) = &mut self.sleeve {
             sleeve.set_standby(now, self.overlay == Some(Overlay::Fastdp));
         }
+
         if self.overlay != before && !actions.contains(&Action::Changed) {
             actions.push(Action::Changed);
         }

@@ -54,6 +54,7 @@ fn running() -> Switch {
     let mut switch = both();
     switch.on_sleeve(at(1), sleeve_beat());
     switch.on_heartbeat(at(1), beat());
+
     // Acknowledgements of heartbeats: index 1 and tag 1 for sleeve, index 0 and tag 0 for the fast path.
     switch.on_control(at(2), 1, 1, &[]);
     assert_eq!(
@@ -61,6 +62,7 @@ fn running() -> Switch {
         Some(Overlay::Sleeve),
         "the first overlay that works"
     );
+
     let actions = switch.on_control(at(3), 0, 0, &[]);
     assert!(actions.contains(&Action::Changed) && !actions.contains(&Action::Established));
     assert_eq!(switch.overlay(), Some(Overlay::Fastdp));
@@ -99,27 +101,31 @@ fn frames_leave_a_silent_fast_path_after_one_minute() {
     assert_eq!(switch.overlay(), Some(Overlay::Sleeve));
 }
 
+/// Lets sleeve measure a path MTU: the kernel reports it, and a test packet of that size arrives.
+fn measure_mtu(switch: &mut Switch, now: Now, path_mtu: u16) -> Vec<Action> {
+    switch.on_sleeve(now, PathEvent::TooBig { path_mtu });
+    switch.on_control(now, 1, 3, &(path_mtu - 62).to_be_bytes())
+}
+
 #[test]
 fn the_path_mtu_measured_by_sleeve_is_used_when_the_fast_path_fails() {
     let mut switch = running();
-    // The kernel reports the MTU, and a test packet of that size arrives.
-    let measured = |switch: &mut Switch, now, path_mtu: u16| {
-        switch.on_sleeve(now, PathEvent::TooBig { path_mtu });
-        switch.on_control(now, 1, 3, &(path_mtu - 62).to_be_bytes())
-    };
-    measured(&mut switch, at(200), 1400);
+    measure_mtu(&mut switch, at(200), 1400);
     assert_eq!(switch.path_mtu(), None, "full-size heartbeats arrive");
+
     switch.on_sleeve(at(59_000), sleeve_beat());
     switch.tick(at(60_100));
     assert_eq!(switch.path_mtu(), Some(1400));
+
     switch.on_heartbeat(at(62_000), beat());
-    measured(&mut switch, at(62_100), 1300);
+    measure_mtu(&mut switch, at(62_100), 1300);
     assert_eq!(
         switch.path_mtu(),
         Some(1400),
         "heartbeats of that size arrive"
     );
-    let actions = measured(&mut switch, at(62_200), 1500);
+
+    let actions = measure_mtu(&mut switch, at(62_200), 1500);
     assert!(actions.contains(&Action::Changed));
     assert_eq!(switch.path_mtu(), Some(1500), "a larger size is adopted");
 }
@@ -145,6 +151,7 @@ fn control_messages_use_the_index_in_the_common_overlays() {
             sealed: true,
         },
     };
+
     let mut switch = Switch::new(at(0), new(Ok(PEER), &theirs)).unwrap();
     assert_eq!(switch.reason(), Some(Fallback::NotOffered));
     switch.on_control(at(1), 0, 1, &[]);
@@ -204,6 +211,7 @@ fn an_encrypted_fast_path_waits_for_keys_and_never_moves() {
     assert!(!switch.tick(at(0)).contains(&Action::FastdpHeartbeat));
     assert_eq!(switch.on_keys(), [Action::FastdpHeartbeat]);
     assert!(switch.tick(at(1000)).contains(&Action::FastdpHeartbeat));
+
     let from = [192, 0, 2, 9].into();
     assert_eq!(
         switch.on_heartbeat(at(1001), ReceivedHeartbeat { from, ..beat() }),

@@ -41,6 +41,7 @@ impl Initiator {
     fn receive(&mut self, flight: &str) -> Vec<u8> {
         let records = BASE64.decode(flight.as_bytes()).unwrap();
         self.0.read_tls(&mut records.as_slice()).unwrap();
+
         let mut text = vec![
             0;
             self.0
@@ -75,11 +76,13 @@ fn the_recorded_sample_of_the_key_exchange_gives_the_same_keys() {
     };
     let (_, hello) = Handshake::initiate(names, &locked(0)).unwrap();
     assert!(Handshake::respond(names, &locked(1), &sample.recorded("hello", &hello)).is_ok());
+
     let password = "old".parse().unwrap();
     sample.check_bytes(
         "proof of a password",
         &exchange_proof(&password, &[7; 32]).0,
     );
+
     let greeting = json!({"from": name(0), "to": name(1), "parameters": parameters(0), "knows_key": true, "proofs": []});
     let mut greeting: Value = sample
         .recorded("greeting", &greeting.to_string())
@@ -91,6 +94,7 @@ fn the_recorded_sample_of_the_key_exchange_gives_the_same_keys() {
         let (mut responder, reply) =
             Handshake::respond(names, &credentials, &peer.flight()).unwrap();
         peer.receive(&reply);
+
         greeting["proofs"] = json!([exchange_proof(
             &password,
             &peer.export::<32>("EXPORTER-weave-password", [0, 1])
@@ -107,6 +111,7 @@ fn the_recorded_sample_of_the_key_exchange_gives_the_same_keys() {
         // Proofs differ in each handshake.
         answer["proofs"].as_array_mut().unwrap().fill(Value::Null);
         sample.check_json(&format!("answer with {kind}"), &answer);
+
         assert_eq!(agreed.theirs, parameters(0));
         assert!(agreed.sleeve_key == SessionKey::new(peer.export("EXPORTER-weave-sleeve", [0, 1])));
         assert!(agreed.esp_secret == SessionKey::new(peer.export("EXPORTER-weave-esp", [0, 1])));
@@ -148,6 +153,7 @@ fn the_recorded_sample_of_the_messages_about_paths_is_only_extended() {
         tunnels: 5,
         observed: Some(address),
     };
+
     sample.check_json("control", &CONTROL);
     sample.check_json(
         "flights",
