@@ -13,7 +13,7 @@ impl Entry {
         Digest::hash_of(self.line.as_bytes())
     }
 
-    /// Returns whether the record's own signature makes it count.
+    /// Returns whether the record's own signature authorises it.
     fn is_signed_rightly(&self, roster: &Roster) -> bool {
         let Some((key, host)) = self
             .signer
@@ -21,15 +21,26 @@ impl Entry {
         else {
             return false;
         };
+
         let is_origin = host.name == self.record.origin;
         match self.document_id() {
             Some(_) => is_origin && roster.is_by_admin(*key, self.digest()),
             // An admin withdraws the labels of a host that has left.
             None => {
-                is_origin && host.is_member()
-                    || !self.describes_host() && roster.is_by_admin(*key, self.digest())
+                (is_origin && host.is_member())
+                    || (!self.describes_host() && roster.is_by_admin(*key, self.digest()))
             }
         }
+    }
+
+    /// Returns whether the record's signer is an admin.
+    fn has_admin_signer(&self, roster: &Roster) -> bool {
+        self.signer.is_some_and(|key| roster.is_admin(key))
+    }
+
+    /// Returns whether the record is a document whose signer's status is contested.
+    fn is_contested(&self, roster: &Roster) -> bool {
+        self.document.is_some() && self.signer.is_some_and(|key| roster.is_contested(key))
     }
 }
 
@@ -44,8 +55,9 @@ impl Records {
     /// Returns whether this host may publish documents, and withdraw the labels of other hosts.
     #[must_use]
     pub fn may_administer(&self) -> bool {
-        let all = self.locked().zip(self.own_key());
-        all.is_none_or(|(roster, key)| roster.is_admin(key))
+        self.locked()
+            .zip(self.own_key())
+            .is_none_or(|(roster, key)| roster.is_admin(key))
     }
 
     fn own_key(&self) -> Option<PublicKey> {
@@ -56,13 +68,14 @@ impl Records {
         self.locked().is_none_or(|roster| {
             // A revoked host goes on enforcing the policies between its own containers.
             let own_key = self.own_key();
-            entry.document_id().is_none()
-                && entry.record.origin == self.own
-                && entry.signer == own_key
+            let is_document = entry.document_id().is_some();
+            let is_own_labels =
+                !is_document && entry.record.origin == self.own && entry.signer == own_key;
+
+            is_own_labels
                 || entry.is_signed_rightly(roster)
-                || roster.was_kept_at_lock(entry.digest())
-                    && (entry.document_id().is_some()
-                        || roster.names().contains(&entry.record.origin))
+                || (roster.was_kept_at_lock(entry.digest())
+                    && (is_document || roster.names().contains(&entry.record.origin)))
         })
     }
 
@@ -72,12 +85,17 @@ impl Records {
         &'a self,
         keys: impl IntoIterator<Item = &'a u64>,
     ) -> Vec<&'a Entry> {
-        let mut entries = Vec::from_iter(keys.into_iter().filter_map(|key| self.entries.get(key)));
+        let mut entries: Vec<_> = keys
+            .into_iter()
+            .filter_map(|key| self.entries.get(key))
+            .collect();
         if let Some(roster) = self.locked() {
-            let is_by_admin = |entry: &Entry| entry.signer.is_some_and(|key| roster.is_admin(key));
-            let by_admins = entries.iter().filter(|entry| is_by_admin(entry));
-            let latest = by_admins.map(|entry| entry.version).max();
-            entries.retain(|entry| is_by_admin(entry) || Some(entry.version) > latest);
+            let latest = entries
+                .iter()
+                .filter(|entry| entry.has_admin_signer(roster))
+                .map(|entry| entry.version)
+                .max();
+            entries.retain(|entry| entry.has_admin_signer(roster) || Some(entry.version) > latest);
         }
         entries
     }
@@ -86,15 +104,15 @@ impl Records {
     /// records that this one lacks now: those that the removed ones had replaced, and those that were refused.
     pub fn set_credentials(&mut self, credentials: Arc<Credentials>) -> bool {
         self.credentials = Some(Arc::clone(&credentials));
-        // An admin that answers its revocation must not be able to open the cluster by voiding the other's policies.
-        let is_contested = |entry: &Entry| {
-            entry.document.is_some()
-                && entry
-                    .signer
-                    .is_some_and(|key| credentials.roster.is_contested(key))
-        };
-        let is_void = |entry: &&Entry| !self.is_authorised(entry) && !is_contested(entry);
-        let void = Vec::from_iter(self.entries.values().filter(is_void).map(Entry::key));
+
+        // Contested documents stay. Otherwise a revoked admin could revoke the other admin in turn, void its policies, and so open the cluster.
+        let void: Vec<_> = self
+            .entries
+            .values()
+            .filter(|entry| !self.is_authorised(entry) && !entry.is_contested(&credentials.roster))
+            .map(Entry::key)
+            .collect();
+
         for key in &void {
             // The creator of a cluster keeps the policies that it had before.
             let unsigned = self.entries.get(key).filter(|entry| {
@@ -105,30 +123,33 @@ impl Records {
                 *record.get_mut("origin")? = serde_json::json!(self.own);
                 Entry::decode(&credentials.key.sign(Purpose::Policy, &record), u64::MAX).ok()
             });
+
             self.set(*key, None);
             if let Some(entry) = adopted {
                 self.set(entry.key(), Some(entry));
             }
         }
+
         std::mem::take(&mut self.has_refused) || !void.is_empty()
     }
 
     /// Returns the documents and deletions that a key has signed, for its revocation to keep.
     #[must_use]
     pub fn signed_by(&self, key: PublicKey) -> BTreeSet<Digest> {
-        let signed = self
-            .entries
+        self.entries
             .values()
-            .filter(|entry| entry.signer == Some(key));
-        let lasting = signed.filter(|entry| !entry.describes_host());
-        lasting.map(Entry::digest).collect()
+            .filter(|entry| entry.signer == Some(key) && !entry.describes_host())
+            .map(Entry::digest)
+            .collect()
     }
 
     /// Returns the records that would not count with host keys, for the lock to keep.
     #[must_use]
     pub fn unauthorised(&self, roster: &Roster) -> BTreeSet<Digest> {
-        let entries = self.entries.values();
-        let others = entries.filter(|entry| !entry.is_signed_rightly(roster));
-        others.map(Entry::digest).collect()
+        self.entries
+            .values()
+            .filter(|entry| !entry.is_signed_rightly(roster))
+            .map(Entry::digest)
+            .collect()
     }
 }

@@ -26,42 +26,49 @@ fn name(number: u8) -> PeerName {
     PeerName::from_u64(number.into()).unwrap()
 }
 
-/// Returns a roster in which the member and the observer are the only other hosts.
-fn roster(is_locked: bool) -> Roster {
-    let host = |number| Applicant {
+fn applicant(number: u8) -> Applicant {
+    Applicant {
         name: name(number),
         nickname: String::new(),
+    }
+}
+
+/// Returns the record in which the admin admits a host as a member.
+fn admit_member(number: u8) -> String {
+    let statement = Statement::Admit {
+        ephemeral: None,
+        grants: Default::default(),
+        key: secret(number).public(),
+        host: applicant(number),
+        admin: false,
+        token: None,
     };
-    let admit = |number| {
-        secret(ADMIN).sign(
-            Purpose::Roster,
-            &Statement::Admit {
-                ephemeral: None,
-                grants: Default::default(),
-                key: secret(number).public(),
-                host: host(number),
-                admin: false,
-                token: None,
-            },
-        )
-    };
+    secret(ADMIN).sign(Purpose::Roster, &statement)
+}
+
+/// Returns a roster in which the member and the observer are the only other hosts.
+fn roster(is_locked: bool) -> Roster {
     let create = if is_locked {
         Roster::create
     } else {
         Roster::create_unlocked
     };
-    let created = create(&secret(0), (secret(ADMIN).public(), host(ADMIN))).unwrap();
+    let created = create(&secret(0), (secret(ADMIN).public(), applicant(ADMIN))).unwrap();
     created
-        .with([admit(MEMBER), admit(OBSERVER)].iter().map(String::as_str))
+        .with(
+            [admit_member(MEMBER), admit_member(OBSERVER)]
+                .iter()
+                .map(String::as_str),
+        )
         .unwrap()
 }
 
 /// Returns the records of a host that calls itself `origin`, signs with the key `signer`, and obeys no rule.
 fn publisher(origin: u8, signer: Option<u8>) -> Records {
     let mut records = Records::restore(name(origin), 1, [].into_iter());
-    signer.map(|signer| {
-        records.set_credentials(Arc::new(Credentials::new(secret(signer), roster(false))))
-    });
+    if let Some(signer) = signer {
+        records.set_credentials(Arc::new(Credentials::new(secret(signer), roster(false))));
+    }
     records
 }
 
@@ -113,6 +120,7 @@ fn labels_count_only_from_their_host_and_for_its_own_addresses() {
         grants: [(name(MEMBER), prefix("192.0.2.2"))].into(),
         ..Default::default()
     };
+
     for (origin, signer, address, counts) in [
         (MEMBER, Some(MEMBER), "10.32.0.2", true),
         (MEMBER, Some(MEMBER), "10.32.0.1", false),
@@ -132,6 +140,7 @@ fn labels_count_only_from_their_host_and_for_its_own_addresses() {
         };
         let mut sent = publisher(origin, signer);
         sent.set_endpoints(1, [(0, endpoint)].into_iter()).unwrap();
+
         let received = observe(&sent);
         let credible = received.credible_endpoints(
             1,
@@ -151,6 +160,7 @@ fn labels_count_only_from_their_host_and_for_its_own_addresses() {
 fn the_creator_keeps_its_earlier_policies() {
     let mut records = publisher(ADMIN, None);
     apply(&mut records);
+
     let host = Applicant {
         name: name(ADMIN),
         nickname: String::new(),
@@ -190,6 +200,7 @@ fn a_file_that_has_moved_to_an_admin_leaves_no_policy_behind() {
     let mut member = publisher(MEMBER, Some(MEMBER));
     let mut admin = publisher(ADMIN, Some(ADMIN));
     directory(&mut member, 1, true).unwrap();
+
     let lock = secret(ADMIN).sign(
         Purpose::Roster,
         &Statement::Lock {
@@ -199,9 +210,11 @@ fn a_file_that_has_moved_to_an_admin_leaves_no_policy_behind() {
     let locked = roster(false).with([lock.as_str()].into_iter()).unwrap();
     member.set_credentials(Arc::new(Credentials::new(secret(MEMBER), locked.clone())));
     admin.set_credentials(Arc::new(Credentials::new(secret(ADMIN), locked)));
+
     copy(&member, &mut admin);
     directory(&mut member, 2, false).unwrap();
     assert_eq!(admin.documents().count(), 1);
+
     directory(&mut admin, 3, true).unwrap();
     directory(&mut admin, 4, false).unwrap();
     assert_eq!(admin.documents().count(), 0);
@@ -212,6 +225,7 @@ fn an_answer_to_a_revocation_removes_no_policy() {
     let mut sent = publisher(ADMIN, Some(ADMIN));
     apply(&mut sent);
     let mut observer = observe(&sent);
+
     let sign = |by, statement| secret(by).sign(Purpose::Roster, &statement);
     let key = secret(MEMBER).public();
     let host = Applicant {
@@ -249,6 +263,7 @@ fn an_answer_to_a_revocation_removes_no_policy() {
             },
         ),
     ];
+
     let contested = roster(true).with(lines.iter().map(String::as_str)).unwrap();
     observer.set_credentials(Arc::new(Credentials::new(secret(OBSERVER), contested)));
     assert_eq!(observer.documents().count(), 1);

@@ -82,8 +82,8 @@ pub struct Compiler {
 }
 
 impl Compiler {
-    /// Returns what has to change in the `tables` of the latest compilation, which stand for `earlier`. Returns `None` unless
-    /// only containers of other hosts have come, gone or changed, and the rules know their like.
+    /// Returns what has to change in the `tables` of the latest compilation, which were compiled from `earlier`. Returns `None` unless
+    /// only containers of other hosts have come, gone or changed, and each of them falls under an existing identity.
     #[must_use]
     pub fn changes(
         &self,
@@ -91,29 +91,41 @@ impl Compiler {
         earlier: &World,
         world: &World,
     ) -> Option<AddressChanges> {
-        let changed = world.changed_holders(earlier)?.into_iter();
-        let change = |address: std::net::IpAddr| {
-            let remote = world.remote(address);
-            let is_known =
-                world.holders.contains_key(&address) || remote.node.is_some() || remote.is_host;
-            if !is_known && !self.criteria.names(remote.addresses) {
-                return Some((remote.addresses, None));
-            }
-            let identity = self.identities.get(&self.criteria.properties(&remote))?;
-            let owner = world.owner(address);
-            Some((remote.addresses, Some(AddressIdentity { identity, owner })))
-        };
+        let changed = world.changed_holders(earlier)?;
+
         // Without rules, no address has an entry.
         if tables.addresses.is_empty() {
             return Some(AddressChanges::default());
         }
-        changed.map(change).collect()
+        changed
+            .into_iter()
+            .map(|address| self.address_change(world, address))
+            .collect()
+    }
+
+    /// Returns the new entry of one address, or `None` if the address needs an identity that does not exist yet.
+    fn address_change(
+        &self,
+        world: &World,
+        address: std::net::IpAddr,
+    ) -> Option<(Block, Option<AddressIdentity>)> {
+        let remote = world.remote(address);
+        let is_known =
+            world.holders.contains_key(&address) || remote.node.is_some() || remote.is_host;
+        if !is_known && !self.criteria.names(remote.addresses) {
+            return Some((remote.addresses, None));
+        }
+
+        let identity = self.identities.get(&self.criteria.properties(&remote))?;
+        let owner = world.owner(address);
+        Some((remote.addresses, Some(AddressIdentity { identity, owner })))
     }
 
     /// Translates a world. If the rules do not fit into the maps, the largest rule sets are closed.
     pub fn compile(&mut self, world: &World) -> Tables {
         self.identities.begin_round();
         self.rule_sets.begin_round();
+
         let mut tables = Tables::default();
         let mut sets = BTreeMap::new();
         let mut by_labels = HashMap::new();
@@ -121,6 +133,7 @@ impl Compiler {
             let Some(workload) = port.workload.as_deref() else {
                 continue;
             };
+
             let key = (
                 &workload.namespace,
                 &workload.labels,
@@ -137,6 +150,7 @@ impl Compiler {
                     self.number(RuleSet::new(world, workload, direction), &mut sets)
                 })
             });
+
             let rules = PortRules {
                 rule_sets,
                 netns_id: port.netns_id.unwrap_or(-1),
@@ -146,17 +160,25 @@ impl Compiler {
             };
             tables.ports.insert(*ifindex, rules);
         }
+
         if sets.is_empty() {
             return tables;
         }
-        let mut sets = Vec::from_iter(sets);
-        let peers = |placed: &PlacedRule<'_>| placed.rule.peers.len();
-        sets.sort_by_cached_key(|(_, set)| set.rules.iter().map(peers).sum::<usize>());
+
+        let mut sets: Vec<_> = sets.into_iter().collect();
+        sets.sort_by_cached_key(|(_, set)| {
+            set.rules
+                .iter()
+                .map(|placed| placed.rule.peers.len())
+                .sum::<usize>()
+        });
+
         self.criteria = Criteria::default();
-        let fits = Vec::from_iter(
-            sets.iter()
-                .map(|(_, set)| self.criteria.add(set, MAX_BLOCKS)),
-        );
+        let fits: Vec<_> = sets
+            .iter()
+            .map(|(_, set)| self.criteria.add(set, MAX_BLOCKS))
+            .collect();
+
         let mut identities = Identities::new(world, &self.criteria, &mut self.identities);
         let mut compiled = BTreeMap::new();
         let mut entries = 0;
@@ -169,11 +191,13 @@ impl Compiler {
                 entries -= compiled.pop_last().map_or(entries, |((size, _), _)| size);
             }
         }
-        let done = BTreeSet::from_iter(compiled.keys().map(|(_, number)| *number));
+
+        let done: BTreeSet<_> = compiled.keys().map(|(_, number)| *number).collect();
         tables.verdicts = compiled.into_values().flatten().collect();
         for (number, set) in sets.iter().filter(|(number, _)| !done.contains(number)) {
             tables.close(*number, set);
         }
+
         tables.addresses = identities.addresses;
         // Link-local addresses are treated like unreadable frames. Otherwise a container could use its link-local
         // address to escape a rule that denies it by its labels.
@@ -181,10 +205,12 @@ impl Compiler {
             identity: AddressIdentity::UNREADABLE,
             owner: 0,
         };
+
         tables
             .addresses
             .entry(Block::LINK_LOCAL)
             .or_insert(unreadable);
+
         tables
     }
 
@@ -216,6 +242,7 @@ impl Tables {
             };
             Decisions::new(set, &remote, set.about(&remote))
         });
+
         let mut verdicts = Vec::new();
         for (ports, decision) in named.differences(&plain) {
             let verdict = decision.verdict(|position| self.number_of(&set.rules[position]).0);
@@ -239,6 +266,7 @@ impl Tables {
             Verdict::OPEN
         };
         self.verdicts.insert(everything, verdict);
+
         let users = self
             .ports
             .iter()
@@ -258,6 +286,7 @@ impl Tables {
             .iter()
             .map(|placed| self.name_rule(placed))
             .collect();
+
         let mut add = |identity, ports: Range<u32>, decision: Decision| {
             let verdict = decision.verdict(|position| numbers[position]);
             for (first, bits) in ranges::prefixes(ports) {
@@ -273,6 +302,7 @@ impl Tables {
                 .then_some(())
                 .ok_or(TooLarge)
         };
+
         let positions_where = |wanted: fn(&PlacedRule<'_>) -> bool| {
             (0..set.rules.len()).filter(move |at| wanted(&set.rules[*at]))
         };
@@ -305,17 +335,19 @@ impl Tables {
         if set.direction != Direction::Egress {
             return Ok(verdicts);
         }
+
         // A flooded frame reaches every container, so it is denied where the rules single out any of them.
         for identity in identities.known.iter() {
             let is_excepted = is_excepted(set, identities.representatives[identity].addresses);
-            let is_explicit =
-                |position: usize| is_excepted || set.rules[position].rule.tier != Tier::Isolation;
             for (ports, decision) in named.get(identity).unwrap_or(&anyone).ranges() {
-                if matches!(decision, Decision::Denied(position) if is_explicit(position)) {
+                if let Decision::Denied(position) = decision
+                    && (is_excepted || set.rules[position].rule.tier != Tier::Isolation)
+                {
                     add(AddressIdentity::EVERYONE, ports, decision)?;
                 }
             }
         }
+
         Ok(verdicts)
     }
 
@@ -334,6 +366,7 @@ impl Tables {
             is_audit: placed.document.is_audit,
             denies: placed.rule.action == Action::Deny,
         };
+
         let mut number = hash(format!("{placed} {}", name.is_audit).as_bytes()) as u32;
         loop {
             number = (number.wrapping_add(1) & !Verdict::ISOLATION).max(Verdict::FIRST_RULE);
@@ -349,6 +382,11 @@ impl Tables {
 
 /// Returns whether the `except` of any rule contains these addresses.
 fn is_excepted(set: &RuleSet<'_>, addresses: Block) -> bool {
-    let mut peers = set.rules.iter().flat_map(|placed| &placed.rule.peers);
-    peers.any(|peer| matches!(peer, Peer::Addresses { except, .. } if except.iter().any(|block| block.contains(addresses))))
+    set.rules
+        .iter()
+        .flat_map(|placed| &placed.rule.peers)
+        .any(|peer| match peer {
+            Peer::Addresses { except, .. } => except.iter().any(|block| block.contains(addresses)),
+            _ => false,
+        })
 }

@@ -87,6 +87,7 @@ impl Document {
             namespaces: Selector::default(),
             labels: Selector::default(),
         };
+
         Self {
             id: DocumentId {
                 kind,
@@ -104,12 +105,13 @@ impl Document {
         }
     }
 
-    /// Returns a copy whose `Deny` rules also have the addresses that their own imply; `None` if there are none.
+    /// Returns a copy whose `Deny` rules also cover the addresses that `implied` derives from their blocks, or `None` if that adds nothing.
     pub(crate) fn denying_implied(&self, implied: &impl Fn(Block) -> Vec<Block>) -> Option<Self> {
         let mut rules = self.policy.as_ref()?.rules.iter().flatten();
         if rules.all(|rule| rule.implied_denials(implied).is_empty()) {
             return None;
         }
+
         let mut copy = self.clone();
         for rule in copy.policy.as_mut()?.rules.iter_mut().flatten() {
             rule.peers.extend(rule.implied_denials(implied));
@@ -163,11 +165,15 @@ pub(crate) struct Rule {
 
 impl Rule {
     fn implied_denials(&self, implied: &impl Fn(Block) -> Vec<Block>) -> Vec<Peer> {
-        let denied = self.peers.iter().filter_map(|peer| match peer {
-            Peer::Addresses { block, .. } if self.action == Action::Deny => Some(*block),
-            _ => None,
-        });
-        denied.flat_map(implied).map(Peer::from).collect()
+        self.peers
+            .iter()
+            .filter_map(|peer| match peer {
+                Peer::Addresses { block, .. } if self.action == Action::Deny => Some(*block),
+                _ => None,
+            })
+            .flat_map(implied)
+            .map(Peer::from)
+            .collect()
     }
 }
 

@@ -35,10 +35,11 @@ impl FromStr for DomainPattern {
             .rsplit('.')
             .next()
             .unwrap_or(name);
-        if name.parse::<Hostname>().is_err() || last_label.bytes().all(|byte| byte.is_ascii_digit())
-        {
+        let is_numeric = last_label.bytes().all(|byte| byte.is_ascii_digit());
+        if name.parse::<Hostname>().is_err() || is_numeric {
             return Err(PolicyError::Domain(text.chars().take(80).collect()));
         }
+
         Ok(Self(text.trim_end_matches('.').to_ascii_lowercase()))
     }
 }
@@ -90,38 +91,42 @@ struct DnsDenial {
 }
 
 impl DnsDenial {
+    /// Returns the position of the rule that denies queries to WeaveDNS at this address.
+    fn position_at(set: &RuleSet<'_>, address: IpAddr) -> Option<usize> {
+        let server = Remote {
+            is_host: true,
+            exemption: Some(Exemption::Dns),
+            ..set.world.remote(address)
+        };
+        let port = Port {
+            protocol: UDP,
+            number: 53,
+        };
+
+        match set.decide_for(&server, port) {
+            Decision::Denied(position) => Some(position),
+            _ => None,
+        }
+    }
+
     /// Returns the denial if it holds at all addresses of WeaveDNS.
     fn find(set: &RuleSet<'_>) -> Option<Self> {
-        let denial_at = |address| {
-            let server = Remote {
-                is_host: true,
-                exemption: Some(Exemption::Dns),
-                ..set.world.remote(address)
-            };
-            match set.decide_for(
-                &server,
-                Port {
-                    protocol: UDP,
-                    number: 53,
-                },
-            ) {
-                Decision::Denied(position) => Some(position),
-                _ => None,
-            }
-        };
-        let position = denial_at(EMBEDDED_DNS.into())?;
+        let position = Self::position_at(set, EMBEDDED_DNS.into())?;
         if set
             .world
             .exempt
             .keys()
-            .any(|address| denial_at(*address).is_none())
+            .any(|address| Self::position_at(set, *address).is_none())
         {
             return None;
         }
-        let earlier = set.rules.iter().take(position);
-        let enforced =
-            earlier.filter(|placed| placed.rule.tier == Tier::Admin && !placed.document.is_audit);
-        let peers = enforced.flat_map(|placed| &placed.rule.peers);
+
+        let peers = set
+            .rules
+            .iter()
+            .take(position)
+            .filter(|placed| placed.rule.tier == Tier::Admin && !placed.document.is_audit)
+            .flat_map(|placed| &placed.rule.peers);
         Some(Self {
             rule: set.rules.get(position)?.to_string(),
             except: peers.filter_map(Peer::domain).cloned().collect(),
@@ -160,12 +165,11 @@ impl NameRules {
 
     /// Returns the names without a wildcard in the container's label.
     pub fn listed_names(&self) -> impl Iterator<Item = &str> {
-        let patterns = self
-            .listed
+        self.listed
             .iter()
             .flatten()
-            .map(|pattern| pattern.0.as_str());
-        patterns.filter(|pattern| !pattern.starts_with('*'))
+            .map(|pattern| pattern.0.as_str())
+            .filter(|pattern| !pattern.starts_with('*'))
     }
 
     /// Returns whether any rule has a name.
@@ -183,13 +187,9 @@ impl NameRules {
     /// Returns whether a rule for outside names has this name. A wildcard such as `*.local` also covers the local `domain`.
     #[must_use]
     pub fn has_as_outside(&self, name: &str, domain: &str) -> bool {
-        let is_outside = |pattern: &&DomainPattern| {
-            pattern.0.contains('.') && strip_domain(&pattern.0, domain).is_none()
-        };
-
         self.named
             .iter()
-            .filter(is_outside)
+            .filter(|pattern| pattern.0.contains('.') && strip_domain(&pattern.0, domain).is_none())
             .any(|pattern| pattern.matches(name))
     }
 }
@@ -224,6 +224,7 @@ impl World {
             denial: DnsDenial::find(&set),
             ..NameRules::default()
         };
+
         for placed in &set.rules {
             let patterns = placed.rule.peers.iter().filter_map(Peer::domain).cloned();
             rules.named.extend(patterns.clone());
@@ -231,6 +232,7 @@ impl World {
                 rules.listed.get_or_insert_default().extend(patterns);
             }
         }
+
         (!set.rules.is_empty()).then_some(rules)
     }
 
@@ -251,7 +253,7 @@ impl World {
             .is_some_and(|rules| rules.limits_lookups())
     }
 
-    /// Returns whether a name may open something else than in `earlier`.
+    /// Returns whether a name may now allow other connections than it did in `earlier`.
     #[must_use]
     pub fn has_other_names_than(&self, earlier: &Self) -> bool {
         !self.has_same_documents(earlier) || !self.sandboxes.keys().eq(earlier.sandboxes.keys())
@@ -262,6 +264,7 @@ impl World {
     pub fn clients(&self) -> Clients {
         let mut clients = Clients::new();
         let closes_unknown = self.closes_unknown();
+
         for (ifindex, port) in &self.ports {
             let restriction = match port
                 .workload
@@ -272,6 +275,7 @@ impl World {
                 None if closes_unknown => Restriction::Unknown,
                 Some(None) | None => Restriction::None,
             };
+
             let client = Client {
                 port: *ifindex,
                 restriction,
@@ -282,6 +286,7 @@ impl World {
                     .map(|address| (*address, client.clone())),
             );
         }
+
         clients
     }
 
@@ -291,11 +296,11 @@ impl World {
     pub fn accepts(&self, resolution: &Resolution) -> bool {
         let remote = self.remote(resolution.address);
         resolution.is_local
-            || is_public(resolution.address) && !remote.is_host && remote.workload.is_none()
+            || (is_public(resolution.address) && !remote.is_host && remote.workload.is_none())
     }
 
     /// As [`Self::accepts`], at the port with this interface index. Through Docker's own interfaces, an address of weave's networks
-    /// leads to a stranger.
+    /// leads to an unrelated machine.
     #[must_use]
     pub fn accepts_at(&self, ifindex: u32, resolution: &Resolution) -> bool {
         let is_secondary = self
@@ -308,6 +313,7 @@ impl World {
                 .subnets
                 .iter()
                 .any(|subnet| subnet.contains(resolution.address));
+
         self.accepts(resolution) && !(is_secondary && is_on_weave)
     }
 
@@ -327,6 +333,7 @@ impl World {
         } else {
             format!("which needs a rule of its own for {port}")
         };
+
         is_ignored.then(|| format!("{name} is allowed, but names don't open private addresses: it resolves to {address}, {advice}"))
     }
 

@@ -26,6 +26,7 @@ fn world((key, value): (&str, &str), documents: &str) -> World {
         .into_iter()
         .map(Arc::new)
         .collect();
+
     world.set_holder(
         &[ip(OWN)],
         Some(&Holder {
@@ -102,6 +103,7 @@ fn every_form_of_an_entry_opens_only_what_it_names() {
                 is_local: false,
             },
         );
+
         assert_eq!(
             explain::objection(
                 &world,
@@ -154,6 +156,7 @@ fn the_most_specific_block_decides_about_a_client_of_a_published_port() {
         };
         published::chains(&world, checked)
     };
+
     assert_eq!(chains("443"), None);
     let expected = "ip6 saddr { 2001:db8:1::/48 } counter drop\nip6 saddr { 2001:db8::/32 } return\nip6 saddr { ::/0 } counter drop\n";
     assert!(

@@ -1,4 +1,6 @@
 //! Answers to `weave policy list`, `show` and `check`.
+//!
+//! The functions here evaluate the documents of a `World` and describe the outcome for people. `check` splits a connection into the checks that it has to pass at each end, and gives each of them a `Ruling` with the deciding rule.
 
 mod interfaces;
 mod near_miss;
@@ -43,6 +45,9 @@ impl From<Port> for ProtocolPort {
         Self { protocol, number }
     }
 }
+
+/// Order in which a connection meets the rules: those of the client, then those of the server.
+const CHECK_ORDER: [Direction; 2] = [Direction::Egress, Direction::Ingress];
 
 /// One check that a connection has to pass.
 struct Check {
@@ -107,6 +112,7 @@ pub fn addresses(world: &World, text: &str) -> Result<Vec<IpAddr>, PolicyError> 
     if let Ok(address) = bare.parse::<IpAddr>() {
         return Ok(vec![address.to_canonical()]);
     }
+
     let mut found: BTreeMap<(bool, String), Vec<IpAddr>> = BTreeMap::new();
     for (address, holder) in &world.holders {
         let Workload {
@@ -124,6 +130,7 @@ pub fn addresses(world: &World, text: &str) -> Result<Vec<IpAddr>, PolicyError> 
             found.entry(key).or_default().push(*address);
         }
     }
+
     // As in other commands, a name means this host's container if there is one.
     let has_local = found.keys().any(|(is_local, _)| *is_local);
     found.retain(|(is_local, _), _| *is_local == has_local);
@@ -131,8 +138,11 @@ pub fn addresses(world: &World, text: &str) -> Result<Vec<IpAddr>, PolicyError> 
         let names = found.into_keys().map(|(_, name)| name).collect();
         return Err(PolicyError::Ambiguous(text.to_owned(), names));
     }
-    let missing = || PolicyError::NoContainer(text.to_owned());
-    found.into_values().next().ok_or_else(missing)
+
+    found
+        .into_values()
+        .next()
+        .ok_or_else(|| PolicyError::NoContainer(text.to_owned()))
 }
 
 /// Returns the container that has an address, or else the address.
@@ -150,16 +160,17 @@ pub fn find_document<'a>(
     ids: impl Iterator<Item = &'a DocumentId>,
     text: &str,
 ) -> Result<DocumentId, PolicyError> {
-    let full = DocumentId::full_path;
     let found: Vec<_> = ids
-        .filter(|id| id.name == text || id.path() == text || full(id).eq_ignore_ascii_case(text))
+        .filter(|id| {
+            id.name == text || id.path() == text || id.full_path().eq_ignore_ascii_case(text)
+        })
         .collect();
     match found.as_slice() {
         [only] => Ok((*only).clone()),
         [] => Err(PolicyError::NoDocument(text.to_owned())),
         _ => Err(PolicyError::Ambiguous(
             text.to_owned(),
-            found.into_iter().map(full).collect(),
+            found.into_iter().map(DocumentId::full_path).collect(),
         )),
     }
 }
@@ -180,6 +191,7 @@ pub fn describe_applied(before: &World, document: &Document) -> AppliedDocument 
     } else {
         document.policy.as_ref()
     };
+
     AppliedDocument {
         document: (&document.id).into(),
         is_audit: document.is_audit,
@@ -204,6 +216,7 @@ pub fn list(
             workload,
         );
     }
+
     let mut rows = Vec::new();
     // One row stands for the labels of all sandboxes.
     for document in world
@@ -214,6 +227,7 @@ pub fn list(
         let Some((source, denied)) = facts(document) else {
             continue;
         };
+
         let selected = containers
             .values()
             .filter(|workload| match document.id.kind {
@@ -226,12 +240,14 @@ pub fn list(
             containers: selected,
             denied_packets: denied,
         };
+
         rows.push(ListedDocument {
             document: (&document.id).into(),
             source,
             effect: document.is_policy().then_some(effect),
         });
     }
+
     rows
 }
 
@@ -241,27 +257,28 @@ pub fn list(
 /// Fails if there is no such container.
 pub fn show(world: &World, container: &str) -> Result<ContainerRules, PolicyError> {
     let address = addresses(world, container)?[0];
-    let holder = world.holders.get(&address);
-    let holder = holder.ok_or(PolicyError::NoHolder(address))?;
+    let holder = world
+        .holders
+        .get(&address)
+        .ok_or(PolicyError::NoHolder(address))?;
     let workload = &holder.workload;
+
     let all = world
         .holders
         .iter()
         .filter(|(_, other)| other.instance == holder.instance && other.workload == *workload);
-    let rules = |direction| {
-        let set = RuleSet::new(world, workload, direction);
-        set.rules.iter().map(describe_rule).collect()
-    };
     let ports = workload
         .ports
         .iter()
         .map(|(name, port)| format!("{name}={port}"));
+
     let mut labels = workload.labels.clone();
     let mut ignored_labels = workload.inherited.labels.clone();
     if let Some(value) = &workload.egress {
         labels.insert(sandbox::LABEL.to_owned(), value.clone());
         ignored_labels.remove(sandbox::LABEL);
     }
+
     Ok(ContainerRules {
         name: workload.name.clone(),
         namespace: workload.namespace.clone(),
@@ -270,9 +287,14 @@ pub fn show(world: &World, container: &str) -> Result<ContainerRules, PolicyErro
         ports: ports.collect(),
         ignored_labels,
         other_namespaces: workload.inherited.namespaces.iter().cloned().collect(),
-        ingress: rules(Direction::Ingress),
-        egress: rules(Direction::Egress),
+        ingress: describe_rules(world, workload, Direction::Ingress),
+        egress: describe_rules(world, workload, Direction::Egress),
     })
+}
+
+fn describe_rules(world: &World, workload: &Workload, direction: Direction) -> Vec<Rule> {
+    let set = RuleSet::new(world, workload, direction);
+    set.rules.iter().map(describe_rule).collect()
 }
 
 fn describe_rule(placed: &PlacedRule<'_>) -> Rule {
@@ -309,13 +331,13 @@ pub fn check<E: From<PolicyError>>(
     if port.protocol == ICMP && source.is_ipv6() {
         port.protocol = ICMPV6;
     }
+
     let direct = [(destination, port)];
     let translation = node_port::follow(world, source, destination, port);
     let backends = translation.backends.as_ref();
-    let in_order = [Direction::Egress, Direction::Ingress];
     let mut sides = Vec::new();
     for (target, port) in backends.map_or(&direct[..], Vec::as_slice) {
-        sides.extend(in_order.map(|direction| Check {
+        sides.extend(CHECK_ORDER.map(|direction| Check {
             direction,
             source,
             destination: *target,
@@ -323,33 +345,14 @@ pub fn check<E: From<PolicyError>>(
             is_direct: true,
         }));
     }
+
     let frontend = SocketAddr::new(destination, port.number);
-    let is_frontend = |one: &&Forwarded| (one.frontend, one.protocol) == (frontend, port.protocol);
-    for one in forwarded.iter().filter(is_frontend) {
-        sides.retain(|side| side.direction == Direction::Egress || side.destination != destination);
-        let target = one.target.ip();
-        let number = one.target.port();
-        let port = Port { number, ..port };
-        let is_host = source.is_loopback() || world.remote(source).is_host;
-        let client = if is_host { one.source } else { source };
-        sides.extend(in_order.map(|direction| Check {
-            direction,
-            source: client,
-            destination: target,
-            port,
-            is_direct: false,
-        }));
-        if client != one.source
-            && world.workload(target).is_some()
-            && world.port_of(target).is_none()
-        {
-            sides.push(Check {
-                direction: Direction::Ingress,
-                source: one.source,
-                destination: target,
-                port,
-                is_direct: false,
+    for service in forwarded {
+        if (service.frontend, service.protocol) == (frontend, port.protocol) {
+            sides.retain(|side| {
+                side.direction == Direction::Egress || side.destination != destination
             });
+            sides.extend(behind_service(world, source, service));
         }
     }
 
@@ -363,73 +366,15 @@ pub fn check<E: From<PolicyError>>(
     if separation.is_some() || stays_in_container {
         sides.clear();
     }
+
     let mut verdicts = Vec::new();
-    for side in sides
-        .into_iter()
-        .filter(|side| side.source != side.destination)
-    {
-        let Check {
-            direction,
-            source,
-            destination,
-            port,
-            is_direct,
-        } = side;
-        let (own, other) = match direction {
-            Direction::Egress => (source, destination),
-            Direction::Ingress => (destination, source),
-        };
-        let ifindex = world.port_of(own);
-        let rules_of = if is_direct {
-            RuleSet::new
-        } else {
-            RuleSet::for_forwarding_with_audit
-        };
-        let Ruling {
-            action,
-            reason,
-            near_miss,
-        } = match world.workload(own) {
-            Some(workload) => explain_side(&rules_of(world, workload, direction), own, other, port),
-            None if !is_direct => continue,
-            None => Ruling {
-                action: Verdict::ALLOW,
-                reason: "not a known container, so no policy applies".to_owned(),
-                near_miss: None,
-            },
-        };
-        let is_remote = ifindex.is_none() && world.workload(own).is_some();
-        let is_translated = !is_direct || (backends.is_some() && direction == Direction::Egress);
-        let mut enforced = action;
-        let is_assumed = direction == Direction::Egress && world.assumed.contains(&destination);
-        if is_direct
-            && !is_assumed
-            && let Some(ifindex) = ifindex
-        {
-            let is_from_host = world.remote(source).is_host;
-            enforced = kernel(&Probe {
-                ifindex,
-                direction,
-                source,
-                destination,
-                port,
-                is_from_host,
-            })?
-            .action;
+    for side in sides {
+        if side.source != side.destination {
+            verdicts.extend(run_check(world, side, backends.is_some(), &mut kernel)?);
         }
-        verdicts.push(Side {
-            name: name_of(world, own),
-            is_egress: direction == Direction::Egress,
-            is_container: world.workload(own).is_some(),
-            is_remote,
-            translated_peer: is_translated.then(|| format!("{} {port}", name_of(world, other))),
-            denied: enforced == Verdict::DENY,
-            is_overruled: enforced != action,
-            reason,
-            near_miss,
-        });
     }
     verdicts.extend(translation.sides);
+
     let denied = separation.is_some() || verdicts.iter().any(|side| side.denied);
     Ok(ConnectionVerdict {
         denied,
@@ -442,6 +387,107 @@ pub fn check<E: From<PolicyError>>(
         sides: verdicts,
         has_several_backends: backends.is_some_and(|all| all.len() > 1),
     })
+}
+
+/// Returns the checks between a client and the target of a service that this host forwards.
+fn behind_service(world: &World, source: IpAddr, service: &Forwarded) -> Vec<Check> {
+    let target = service.target.ip();
+    let port = Port {
+        protocol: service.protocol,
+        number: service.target.port(),
+    };
+    let is_host = source.is_loopback() || world.remote(source).is_host;
+    let client = if is_host { service.source } else { source };
+
+    let mut checks = Vec::from(CHECK_ORDER.map(|direction| Check {
+        direction,
+        source: client,
+        destination: target,
+        port,
+        is_direct: false,
+    }));
+
+    // A target on another host sees this host's address instead of the client's.
+    if client != service.source
+        && world.workload(target).is_some()
+        && world.port_of(target).is_none()
+    {
+        checks.push(Check {
+            direction: Direction::Ingress,
+            source: service.source,
+            destination: target,
+            port,
+            is_direct: false,
+        });
+    }
+    checks
+}
+
+/// Returns the verdict of one check, or `None` if it is an indirect check of an address that no container has.
+fn run_check<E>(
+    world: &World,
+    check: Check,
+    has_backends: bool,
+    kernel: &mut impl FnMut(&Probe) -> Result<Verdict, E>,
+) -> Result<Option<Side>, E> {
+    let Check {
+        direction,
+        source,
+        destination,
+        port,
+        is_direct,
+    } = check;
+    let (own, other) = match direction {
+        Direction::Egress => (source, destination),
+        Direction::Ingress => (destination, source),
+    };
+    let ifindex = world.port_of(own);
+
+    let rules_of = if is_direct {
+        RuleSet::new
+    } else {
+        RuleSet::for_forwarding_with_audit
+    };
+    let ruling = match world.workload(own) {
+        Some(workload) => explain_side(&rules_of(world, workload, direction), own, other, port),
+        None if !is_direct => return Ok(None),
+        None => Ruling {
+            action: Verdict::ALLOW,
+            reason: "not a known container, so no policy applies".to_owned(),
+            near_miss: None,
+        },
+    };
+
+    let mut enforced = ruling.action;
+    let is_assumed = direction == Direction::Egress && world.assumed.contains(&destination);
+    if is_direct
+        && !is_assumed
+        && let Some(ifindex) = ifindex
+    {
+        let probe = Probe {
+            ifindex,
+            direction,
+            source,
+            destination,
+            port,
+            is_from_host: world.remote(source).is_host,
+        };
+        enforced = kernel(&probe)?.action;
+    }
+
+    let is_container = world.workload(own).is_some();
+    let is_translated = !is_direct || (has_backends && direction == Direction::Egress);
+    Ok(Some(Side {
+        name: name_of(world, own),
+        is_egress: direction == Direction::Egress,
+        is_container,
+        is_remote: ifindex.is_none() && is_container,
+        translated_peer: is_translated.then(|| format!("{} {port}", name_of(world, other))),
+        denied: enforced == Verdict::DENY,
+        is_overruled: enforced != ruling.action,
+        reason: ruling.reason,
+        near_miss: ruling.near_miss,
+    }))
 }
 
 /// Returns the addresses that a connection would most likely have; `None` if the ends have no family in common.
@@ -461,6 +507,7 @@ fn choose_ends(
             }
         }
     }
+
     pairs.retain(|(source, destination)| source.is_ipv4() == destination.is_ipv4());
     pairs.into_iter().min_by_key(|&(source, destination)| {
         let is_separated = separation::explain(world, networks, source, destination).is_some();
@@ -486,6 +533,7 @@ fn behind_published_port(
             is_direct: false,
         }]);
     }
+
     let (destination, port) = world.published_at(frontend, port)?;
     let mut checks = Vec::new();
     if !world.addresses_beside(destination).contains(&source) {
@@ -502,6 +550,7 @@ fn behind_published_port(
             is_direct: false,
         });
     }
+
     Some(checks)
 }
 
@@ -511,6 +560,7 @@ pub fn later_objection(world: &World, [client, server]: [IpAddr; 2], port: Port)
     let Some(mut checks) = behind_published_port(world, [client, server], port) else {
         return objection(world, Direction::Ingress, [server, client], port);
     };
+
     let check = checks.pop()?;
     let ends = match check.direction {
         Direction::Egress => [client, check.destination],
@@ -568,6 +618,7 @@ fn explain_remote(set: &RuleSet<'_>, remote: &Remote<'_>, port: Port) -> Ruling 
         ),
         Decision::Denied(position) => format!("blocked by {}", set.rules[position]),
     };
+
     let mut near_miss = None;
     if let Decision::Audited(position) | Decision::Denied(position) = decision {
         let tier = set.rules[position].rule.tier;
@@ -579,6 +630,7 @@ fn explain_remote(set: &RuleSet<'_>, remote: &Remote<'_>, port: Port) -> Ruling 
             near_miss = near_miss::closest(set, &set.rules[position], remote, port);
         }
     }
+
     Ruling {
         action: decision.verdict(|_| 0).action,
         reason,

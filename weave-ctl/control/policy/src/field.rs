@@ -82,8 +82,10 @@ impl<'a> Field<'a> {
     /// Returns the named fields of a mapping. In strict mode any other field is refused, since a misspelt restriction
     /// would allow too much.
     pub(crate) fn fields<const N: usize>(&self, names: [&str; N]) -> Result<[Self; N], Invalid> {
-        let is_unknown = |key: &&String| self.is_strict && !names.contains(&key.as_str());
-        if let Some(key) = self.keys()?.find(is_unknown) {
+        if let Some(key) = self
+            .keys()?
+            .find(|key| self.is_strict && !names.contains(&key.as_str()))
+        {
             let known = names.join(", ");
             return Err(self
                 .get(key)
@@ -100,20 +102,20 @@ impl<'a> Field<'a> {
         if self.exists() && !self.value.is_array() {
             return Err(self.expected("a list"));
         }
-        let item = |(index, value)| {
+
+        let mut items = Vec::new();
+        for (index, value) in self.value.as_array().into_iter().flatten().enumerate() {
             let item = Self {
                 value,
                 path: format!("{}[{index}]", self.path),
                 is_strict: self.is_strict,
             };
-            if item.exists() {
-                read(&item)
-            } else {
-                Err(item.invalid("is empty: fill it in or remove it"))
+            if !item.exists() {
+                return Err(item.invalid("is empty: fill it in or remove it"));
             }
-        };
-        let items = self.value.as_array().into_iter().flatten();
-        items.enumerate().map(item).collect()
+            items.push(read(&item)?);
+        }
+        Ok(items)
     }
 
     pub(crate) fn text(&self) -> Result<&'a str, Invalid> {
@@ -135,35 +137,35 @@ impl<'a> Field<'a> {
     }
 
     pub(crate) fn number(&self, range: RangeInclusive<u16>) -> Result<u16, Invalid> {
-        let number = self
-            .value
+        self.value
             .as_u64()
-            .and_then(|number| u16::try_from(number).ok());
-        let wanted = || {
-            self.expected(&format!(
-                "a number from {} to {}",
-                range.start(),
-                range.end()
-            ))
-        };
-        number
+            .and_then(|number| u16::try_from(number).ok())
             .filter(|number| range.contains(number))
-            .ok_or_else(wanted)
+            .ok_or_else(|| {
+                self.expected(&format!(
+                    "a number from {} to {}",
+                    range.start(),
+                    range.end()
+                ))
+            })
     }
 
     /// Reads one of the given words, and returns its meaning.
     pub(crate) fn one_of<T: Copy>(&self, choices: &[(&str, T)]) -> Result<T, Invalid> {
-        let found = choices.iter().find(|(word, _)| self.value == word);
-        let wanted = || self.expected(&join(choices.iter().map(|(word, _)| word), " or "));
-        found.map(|(_, meaning)| *meaning).ok_or_else(wanted)
+        choices
+            .iter()
+            .find(|(word, _)| self.value == word)
+            .map(|(_, meaning)| *meaning)
+            .ok_or_else(|| self.expected(&join(choices.iter().map(|(word, _)| word), " or ")))
     }
 
     pub(crate) fn labels(&self) -> Result<Labels, Invalid> {
-        let label = |key: &String| {
+        let mut labels = Labels::new();
+        for key in self.keys()? {
             let value = self.get(key);
             check_key(key).map_err(|why| value.invalid(why))?;
-            Ok((key.clone(), value.validated_text(check_value)?))
-        };
-        self.keys()?.map(label).collect()
+            labels.insert(key.clone(), value.validated_text(check_value)?);
+        }
+        Ok(labels)
     }
 }

@@ -44,11 +44,13 @@ pub fn documents(data: &[u8]) {
             "other hosts accept what this one accepts"
         );
     }
+
     let Ok(workload) = Workload::of_container("web", [("app".into(), "web".into())].into()) else {
         return;
     };
     let workload = Arc::new(workload);
     let addresses = vec![[10, 32, 0, 1].into()];
+
     let mut world = World::default();
     world.documents.extend(documents.into_iter().map(Arc::new));
     world.set_holder(
@@ -66,6 +68,7 @@ pub fn documents(data: &[u8]) {
             ..LocalPort::default()
         },
     );
+
     let world = world.finish();
     Compiler::default().compile(&world);
     let _ = (

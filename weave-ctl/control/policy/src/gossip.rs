@@ -161,7 +161,7 @@ impl PolicyChannel {
     pub fn has_unsent(&self) -> bool {
         !self.records.unsent.is_empty()
             || !self.to_ask.is_empty()
-            || self.is_in_use() && !self.has_announced
+            || (self.is_in_use() && !self.has_announced)
     }
 
     /// Returns whether another host has replaced a record of this host, which must then publish its containers and its
@@ -173,12 +173,14 @@ impl PolicyChannel {
     /// Sends this host's changes to all others.
     pub fn send_changes(&mut self, out: &mut dyn ChannelContext) {
         let mut keys = std::mem::take(&mut self.records.unsent);
-        if self.is_in_use() && !std::mem::replace(&mut self.has_announced, true) {
+        if self.is_in_use() && !self.has_announced {
+            self.has_announced = true;
             // All of this host's records are sent once: hosts behind Weave Net peers received none while no document
             // existed.
             keys.extend(self.records.own_entries().map(Entry::key));
         }
         self.broadcast(out, keys);
+
         for host in std::mem::take(&mut self.to_ask) {
             let claims = self.claims.get(&host).into_iter().flatten();
             let question = Question {
@@ -201,8 +203,8 @@ impl PolicyChannel {
 
     /// Returns the versions of the records with this host's containers.
     fn container_versions(&self) -> Versions {
-        let containers = self.records.own_containers();
-        containers
+        self.records
+            .own_containers()
             .map(|entry| (entry.key(), entry.version.number))
             .collect()
     }
@@ -210,8 +212,9 @@ impl PolicyChannel {
     /// Returns whether this host's containers have changed since [`Self::send_changes`].
     #[must_use]
     pub fn has_unsent_containers(&self) -> bool {
-        let mut containers = self.records.own_containers();
-        containers.any(|entry| self.records.unsent.contains(&entry.key()))
+        self.records
+            .own_containers()
+            .any(|entry| self.records.unsent.contains(&entry.key()))
     }
 
     /// Returns a [`Delivery`] that waits for `hosts` to confirm this host's containers, as they are now.
@@ -229,12 +232,18 @@ impl PolicyChannel {
         if self.has_unsent_containers() {
             self.to_ask.extend(&hosts);
         }
-        let version = |key: &u64| {
-            let entry = self.records.entries.get(key)?;
-            (entry.record.origin == self.records.own).then_some((*key, entry.version.number))
-        };
+
+        let versions = self
+            .records
+            .unsent
+            .iter()
+            .filter_map(|key| {
+                let entry = self.records.entries.get(key)?;
+                (entry.record.origin == self.records.own).then_some((*key, entry.version.number))
+            })
+            .collect();
         Delivery {
-            versions: self.records.unsent.iter().filter_map(version).collect(),
+            versions,
             missing: hosts,
             failed: BTreeSet::new(),
         }
@@ -251,14 +260,18 @@ impl PolicyChannel {
                     delivery.failed.insert(*host);
                 }
             }
+
             delivery.missing.retain(|host| {
                 let confirmation = self.confirmed.get(host);
-                let confirmed = |key| confirmation?.versions.get(key).copied();
-                let mut versions = delivery.versions.iter();
-                versions.any(|(key, version)| !is_at_least(confirmed(key), *version))
+                delivery.versions.iter().any(|(key, version)| {
+                    let confirmed =
+                        confirmation.and_then(|confirmation| confirmation.versions.get(key));
+                    !is_at_least(confirmed.copied(), *version)
+                })
             });
             is_needed |= !delivery.missing.is_empty();
         }
+
         if !is_needed {
             self.confirmed.clear();
         }
@@ -267,17 +280,19 @@ impl PolicyChannel {
     /// Returns the documents that were received since the last call, and the received records that a host has asked about.
     pub fn take_receipts(&mut self) -> Receipts {
         let mut receipts = std::mem::take(&mut self.receipts);
+
         let entries = &self.records.entries;
-        let has_arrived = |(key, version): (&u64, &u64)| {
-            is_at_least(entries.get(key).map(|entry| entry.version.number), *version)
-        };
-        let is_complete =
-            |_: &PeerName, asked: &mut Question| asked.versions.iter().all(has_arrived);
-        for (host, asked) in self.questions.extract_if(.., is_complete) {
+        let answerable = self.questions.extract_if(.., |_, asked| {
+            asked.versions.iter().all(|(key, version)| {
+                is_at_least(entries.get(key).map(|entry| entry.version.number), *version)
+            })
+        });
+        for (host, asked) in answerable {
             let receipt = receipts.0.entry(host).or_default();
             receipt.versions.extend(asked.versions);
             receipt.claims = asked.claims;
         }
+
         receipts
     }
 }
@@ -305,11 +320,13 @@ impl PolicyChannel {
         let version = entry.version.number;
         let is_document = entry.document_id().is_some();
         valid.insert(key);
+
         let standing = if out.is_known(origin) {
             Standing::Present
         } else {
             self.records.standing(origin).min(Standing::Absent)
         };
+
         let known = self
             .records
             .entries
@@ -318,6 +335,7 @@ impl PolicyChannel {
         if known.is_none() && entry.has_expired(now_ms(out), standing) {
             return Ok(());
         }
+
         self.records.shares.set_standing(origin, standing);
         let is_first_hand = out
             .neighbour()
@@ -327,6 +345,7 @@ impl PolicyChannel {
         } else {
             Provenance::Relayed
         };
+
         if self.records.merge(entry, provenance)? {
             new.insert(key);
             // Keys are hashes, so a record of another origin can be made to replace one of this host.
@@ -340,6 +359,7 @@ impl PolicyChannel {
                     .insert(key, version);
             }
         }
+
         Ok(())
     }
 }
@@ -351,6 +371,7 @@ impl RecordSet for PolicyChannel {
         self.has_received = true;
         let mut valid = Keys::new();
         let mut new = Keys::new();
+
         for line in str::from_utf8(payload).unwrap_or("?").lines() {
             if let Err(why) = self.receive_line(out, line, &mut valid, &mut new) {
                 self.refused += 1;
@@ -366,6 +387,7 @@ impl RecordSet for PolicyChannel {
                 }
             }
         }
+
         valid.retain(|key| self.records.entries.contains_key(key));
         (valid, new)
     }
@@ -417,6 +439,7 @@ impl RecordSet for PolicyChannel {
         if !out.is_known(from) {
             return;
         }
+
         match serde_json::from_slice(payload) {
             Ok(Unicast::Question(question))
                 if question.versions.len() <= BUCKETS.into()
@@ -438,11 +461,13 @@ impl RecordSet for PolicyChannel {
                     self.confirmed_claims
                         .extend(answered.map(|claim| (from, claim)));
                 }
+
                 let confirmed = self.confirmed.entry(from).or_default();
-                let is_known = |(key, _): &(u64, u64)| self.records.entries.contains_key(key);
-                confirmed
-                    .versions
-                    .extend(versions.into_iter().filter(is_known));
+                confirmed.versions.extend(
+                    versions
+                        .into_iter()
+                        .filter(|(key, _)| self.records.entries.contains_key(key)),
+                );
                 confirmed.enforced = enforced;
             }
             _ => {}

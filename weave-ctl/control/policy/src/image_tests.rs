@@ -17,14 +17,16 @@ const CLIENT: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 32, 0, 1));
 const SERVER: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 32, 0, 2));
 const LABELS: [&str; 4] = ["a=1", "b=1", "weave.namespace=x", "weave.port.http=80"];
 
+fn labels(texts: &[&str]) -> Labels {
+    texts
+        .iter()
+        .map(|text| text.split_once('=').unwrap())
+        .map(|(key, value)| (key.to_owned(), value.to_owned()))
+        .collect()
+}
+
 /// Returns a container with the labels `given`, and the labels `inherited` from its image.
 fn container(given: &[&str], inherited: &[&str]) -> Workload {
-    let labels = |texts: &[&str]| -> Labels {
-        let pairs = texts.iter().map(|text| text.split_once('=').unwrap());
-        pairs
-            .map(|(key, value)| (key.to_owned(), value.to_owned()))
-            .collect()
-    };
     let all = labels(&[given, inherited].concat());
     Workload::of_docker("c", all, &labels(inherited).into_keys().collect()).unwrap()
 }
@@ -37,6 +39,7 @@ fn accepts(documents: &[Value], client: Workload, server: &Workload) -> bool {
         let parsed = yaml::parse("f", &document.to_string()).unwrap();
         world.documents.extend(parsed.into_iter().map(Arc::new));
     }
+
     for (address, workload) in [(CLIENT, client), (SERVER, server.clone())] {
         let workload = Arc::new(workload);
         world.set_holder(
@@ -47,6 +50,7 @@ fn accepts(documents: &[Value], client: Workload, server: &Workload) -> bool {
             }),
         );
     }
+
     let world = world.finish();
     RuleSet::new(&world, server, Direction::Ingress).decide(CLIENT, "80".parse().unwrap())
         < Decision::Denied(0)
@@ -88,6 +92,7 @@ fn document() -> impl Strategy<Value = Value> {
         .prop_map(|(namespace, selector, rules)| {
             network_policy(namespace, &selector, &json!(rules))
         });
+
     let rule = (
         select(&["Accept", "Deny", "Pass"][..]),
         pods(),
@@ -109,6 +114,7 @@ fn document() -> impl Strategy<Value = Value> {
             json!({"apiVersion": "policy.networking.k8s.io/v1alpha2", "kind": "ClusterNetworkPolicy",
             "spec": {"tier": tier, "priority": 1, "subject": {"pods": pods}, "ingress": rules}})
         });
+
     prop_oneof![namespaced, cluster_wide]
 }
 
@@ -142,12 +148,14 @@ fn connections_that_are_allowed_with_and_without_the_labels_stay_allowed() {
             &json!([{"from": [{"podSelector": app("web")}]}]),
         ),
     ];
+
     let project = "com.docker.compose.project=shop";
     let server = container(
         &[project],
         &["app=db", "weave.namespace=x", "weave.port.http=invalid"],
     );
     let web = container(&[project, "app=web"], &["a=1", "weave.namespace=x"]);
+
     assert!(accepts(&documents, web, &server));
     assert!(!accepts(
         &documents,

@@ -1,4 +1,6 @@
 //! Copy of the Kubernetes objects that network policy depends on (control.md 6.6).
+//!
+//! The caller reduces each event of a watch to an update, and applies that to its copy of the cluster. The copy starts from the objects on the disk, and replaces them only after the API server has listed every kind. It then supplies the documents, pods, nodes and Services of each snapshot that is compiled.
 
 pub mod directory;
 mod ipvs;
@@ -74,24 +76,37 @@ impl Update {
     /// Extracts what network policy needs from a change to objects of this kind.
     #[must_use]
     pub fn new(kind: Kind, change: &Change) -> Self {
-        let key = |value: &Value| {
-            let text = |field| objects::text(&value["metadata"][field]);
-            (kind, text("namespace"), text("name"))
-        };
-        let read = |value| {
-            let key = key(value);
-            let object = Object::read(kind, value).map_err(|why| {
-                PolicyError::from(why).at(format!("cannot read {kind:?} {}/{}", key.1, key.2))
-            });
-            (key, object)
-        };
         let (replaces, objects) = match change {
-            Change::ReplaceAll(values) => (Some(kind), values.iter().map(read).collect()),
-            Change::Upsert(value) => (None, [read(value)].into()),
-            Change::Delete(value) => (None, [(key(value), Ok(None))].into()),
+            Change::ReplaceAll(values) => (
+                Some(kind),
+                values
+                    .iter()
+                    .map(|value| read_object(kind, value))
+                    .collect(),
+            ),
+            Change::Upsert(value) => (None, [read_object(kind, value)].into()),
+            Change::Delete(value) => (None, [(key_of(kind, value), Ok(None))].into()),
         };
         Self { replaces, objects }
     }
+}
+
+fn key_of(kind: Kind, value: &Value) -> Key {
+    let metadata = &value["metadata"];
+    (
+        kind,
+        objects::text(&metadata["namespace"]),
+        objects::text(&metadata["name"]),
+    )
+}
+
+/// Reduces an object to the fields that matter. An error names the object.
+fn read_object(kind: Kind, value: &Value) -> (Key, Result<Option<Object>, PolicyError>) {
+    let key = key_of(kind, value);
+    let object = Object::read(kind, value).map_err(|why| {
+        PolicyError::from(why).at(format!("cannot read {kind:?} {}/{}", key.1, key.2))
+    });
+    (key, object)
 }
 
 /// Objects of the cluster.
@@ -132,14 +147,19 @@ impl Cluster {
     /// Applies an event. Returns a line for each object in it that cannot be read.
     pub fn update(&mut self, update: Update) -> Vec<String> {
         let mut objects = update.objects;
-        let errors = objects.values().filter_map(|object| object.as_ref().err());
-        let problems = errors.map(ToString::to_string).collect();
+        let problems = objects
+            .values()
+            .filter_map(|object| object.as_ref().err())
+            .map(ToString::to_string)
+            .collect();
+
         let had_synced = self.has_synced();
         let target = if had_synced {
             &mut self.objects
         } else {
             &mut self.staged
         };
+
         if let Some(kind) = update.replaces {
             let known = target.keys().chain(self.problems.keys());
             for key in known.filter(|key| key.0 == kind) {
@@ -147,6 +167,7 @@ impl Cluster {
             }
             self.listed.insert(kind);
         }
+
         for (key, object) in objects {
             self.problems.remove(&key);
             match object {
@@ -159,42 +180,49 @@ impl Cluster {
                 }
             }
         }
+
         if self.has_synced() && !had_synced {
             // An object that cannot be read stays in force in its earlier version, also if that is from the disk.
-            let is_unreadable =
-                |key: &Key| self.problems.contains_key(key) && !self.staged.contains_key(key);
-            let kept = Vec::from_iter(self.objects.extract_if(.., |key, _| is_unreadable(key)));
-            let all = self.objects.keys().chain(self.staged.keys());
-            self.changes = all
+            let kept: Vec<_> = self
+                .objects
+                .extract_if(.., |key, _| {
+                    self.problems.contains_key(key) && !self.staged.contains_key(key)
+                })
+                .collect();
+            self.changes = self
+                .objects
+                .keys()
+                .chain(self.staged.keys())
                 .filter(|key| self.objects.get(key) != self.staged.get(key))
                 .cloned()
                 .collect();
             self.objects = std::mem::take(&mut self.staged);
             self.objects.extend(kept);
         }
+
         problems
     }
 
     /// Returns a name for each object that has changed, with the value to save, or `None` if it is gone.
     pub fn take_changes(&mut self) -> Vec<(String, Option<Value>)> {
-        let saved = |key: Key| {
-            (
-                format!("{:?}/{}/{}", key.0, key.1, key.2),
-                self.objects.get(&key).map(|object| json!([key, object])),
-            )
-        };
         std::mem::take(&mut self.changes)
             .into_iter()
-            .map(saved)
+            .map(|key| {
+                let name = format!("{:?}/{}/{}", key.0, key.1, key.2);
+                (
+                    name,
+                    self.objects.get(&key).map(|object| json!([key, object])),
+                )
+            })
             .collect()
     }
 
     /// Returns a line for each object that could not be read, or only in part.
     pub fn problems(&self) -> impl Iterator<Item = String> {
-        let with_names = self
+        let refused = self
             .documents()
-            .filter(|document| objects::has_domain_names(document));
-        let refused = with_names.map(|document| format!("{}: {NO_DOMAIN_NAMES}", document.id));
+            .filter(|document| objects::has_domain_names(document))
+            .map(|document| format!("{}: {NO_DOMAIN_NAMES}", document.id));
         self.problems.values().cloned().chain(refused)
     }
 
@@ -255,14 +283,16 @@ impl Cluster {
     }
 
     fn all(&self, kind: Kind) -> impl Iterator<Item = (&Key, &Object)> {
-        let from = self.objects.range((kind, String::new(), String::new())..);
-        from.take_while(move |(key, _)| key.0 == kind)
+        self.objects
+            .range((kind, String::new(), String::new())..)
+            .take_while(move |(key, _)| key.0 == kind)
     }
 
     /// Adds documents, pods and nodes to a world that has the addresses of its host. Returns the addresses about which the
-    /// API server has the last word.
+    /// API server is authoritative.
     pub fn fill(&self, world: &mut World) -> Settled {
         world.documents.extend(self.documents().cloned());
+
         let mut settled = Vec::new();
         for ((_, _, name), object) in self.all(Kind::Node) {
             let Object::Node {
@@ -274,8 +304,9 @@ impl Cluster {
             else {
                 continue;
             };
+
             let is_this_host = addresses.iter().any(|address| world.host.contains(address));
-            let mut all = Vec::from_iter(addresses.iter().chain(bridge));
+            let mut all: Vec<_> = addresses.iter().chain(bridge).collect();
             if is_this_host {
                 all.extend(world.host.iter());
             }
@@ -293,28 +324,33 @@ impl Cluster {
                 bridge: bridge.clone(),
             });
         }
+
         world.directory.node_ports = [self.node_ports(), self.host_ports()].concat();
         if world.has_ipvs() {
             world.host_backends = self.backends_at(&world.host);
         }
-        let pods = self
+
+        let mut pods: Vec<_> = self
             .pods()
-            .flat_map(|pod| pod.addresses.iter().map(move |address| (*address, pod)));
-        let mut pods = Vec::from_iter(pods);
+            .flat_map(|pod| pod.addresses.iter().map(move |address| (*address, pod)))
+            .collect();
         // An ended pod still shows its address for a while, so the newest pod with an address wins.
         pods.sort_unstable_by_key(|(address, pod)| {
             (*address, std::cmp::Reverse(&pod.created), &pod.uid)
         });
         pods.dedup_by_key(|(address, _)| *address);
-        world.holders =
-            BTreeMap::from_iter(pods.iter().map(|(address, pod)| (*address, holder(pod))));
+        world.holders = pods
+            .iter()
+            .map(|(address, pod)| (*address, holder(pod)))
+            .collect();
+
         let running = pods.iter().filter(|(_, pod)| !pod.is_ending);
         settled.extend(running.map(|(address, _)| address));
         settled.sort();
         Settled(settled)
     }
 
-    /// Returns whether the API server has given a pod its addresses, after which no other word on them counts.
+    /// Returns whether the API server has given a pod its addresses, after which claims from other sources are ignored.
     #[must_use]
     pub fn has_addresses(&self, endpoint: &Endpoint) -> bool {
         let pod = endpoint
@@ -346,6 +382,7 @@ impl Cluster {
                 continue;
             };
             let slices = slices.remove(&(namespace, name)).unwrap_or_default();
+
             for (name, port, node_port) in &service.ports {
                 all.extend(node_port.map(|number| NodePort {
                     addresses: None,
@@ -358,6 +395,7 @@ impl Cluster {
                 }));
             }
         }
+
         all
     }
 
@@ -393,14 +431,18 @@ impl Cluster {
             else {
                 continue;
             };
-            for one in &pod.host_ports {
+
+            for host_port in &pod.host_ports {
                 let mut addresses = [addresses.as_slice(), bridge].concat();
-                addresses.retain(|address| one.address.is_none_or(|only| only == *address));
-                let backend = |address: &IpAddr| SocketAddr::new(*address, one.target);
+                addresses.retain(|address| host_port.address.is_none_or(|only| only == *address));
                 all.push(NodePort {
                     addresses: Some(addresses),
-                    port: one.port,
-                    backends: pod.addresses.iter().map(backend).collect(),
+                    port: host_port.port,
+                    backends: pod
+                        .addresses
+                        .iter()
+                        .map(|address| SocketAddr::new(*address, host_port.target))
+                        .collect(),
                     unready: Vec::new(),
                     is_local: true,
                     namespace: pod.workload.namespace.clone(),
@@ -408,6 +450,7 @@ impl Cluster {
                 });
             }
         }
+
         all
     }
 
@@ -417,37 +460,43 @@ impl Cluster {
         let mut slices = self.slices();
         // With IPVS the host has the addresses of all Services. Otherwise it serves such an address itself, as NodeLocal
         // DNSCache does.
-        let is_local = |address: &IpAddr| world.host.contains(address);
         let is_ipvs = world.has_ipvs();
+
         for ((_, namespace, name), object) in self.all(Kind::Service) {
             let Object::Service(service) = object else {
                 continue;
             };
             let slices = slices.remove(&(namespace, name)).unwrap_or_default();
-            let ports =
-                Vec::from_iter(
-                    service
-                        .ports
-                        .iter()
-                        .map(|(name, port, node_port)| ServicePort {
-                            port: *port,
-                            node_port: *node_port,
-                            backends: backends(&slices, name, |slice| &slice.ready),
-                        }),
-                );
-            for one in &ports {
-                let with = |number| Port { number, ..one.port };
+            let ports: Vec<_> = service
+                .ports
+                .iter()
+                .map(|(name, port, node_port)| ServicePort {
+                    port: *port,
+                    node_port: *node_port,
+                    backends: backends(&slices, name, |slice| &slice.ready),
+                })
+                .collect();
+
+            for service_port in &ports {
+                let with = |number| Port {
+                    number,
+                    ..service_port.port
+                };
                 let at_host = world
                     .host
                     .iter()
-                    .filter_map(|host| Some((*host, with(one.node_port?))));
+                    .filter_map(|host| Some((*host, with(service_port.node_port?))));
                 let cluster = service
                     .addresses
                     .iter()
-                    .filter(|address| is_ipvs || !is_local(address));
+                    .filter(|address| is_ipvs || !world.host.contains(*address));
                 let own = cluster.chain(&service.external);
-                for (address, port) in own.map(|address| (*address, one.port)).chain(at_host) {
-                    for backend in one
+
+                for (address, port) in own
+                    .map(|address| (*address, service_port.port))
+                    .chain(at_host)
+                {
+                    for backend in service_port
                         .backends
                         .iter()
                         .filter(|backend| backend.is_ipv4() == address.is_ipv4())
@@ -467,6 +516,7 @@ impl Cluster {
                     }
                 }
             }
+
             world.directory.services.push(Service {
                 namespace: namespace.clone(),
                 name: name.clone(),
@@ -481,6 +531,7 @@ impl Cluster {
                     .collect(),
             });
         }
+
         for (address, holder) in &world.holders {
             if let Some(pod) = self.pod(&holder.workload) {
                 world.directory.placement.insert(*address, pod.node.clone());

@@ -28,6 +28,7 @@ pub fn chains(world: &World, bridge: &str) -> Option<String> {
     let mut text = String::new();
     let mut numbers = BTreeMap::new();
     let mut jumps: BTreeMap<(Direction, &str, &str), Vec<String>> = BTreeMap::new();
+
     // Another container can get an address of a secondary port while no daemon runs, and must not lose its own way out.
     let into_bridge = format!("oifname \"{bridge}\" ");
     // Masquerading hides a client on the weave bridge from the secondary port of its target.
@@ -42,12 +43,14 @@ pub fn chains(world: &World, bridge: &str) -> Option<String> {
             (entry, &[Direction::Ingress][..], from_bridge.as_str()),
         ]
     });
+
     for ((address, holder), directions, condition) in primary.chain(secondary) {
         for &direction in directions {
             let set = RuleSet::for_forwarding(world, &holder.workload, direction);
             if set.rules.is_empty() {
                 continue;
             }
+
             let next = numbers.len();
             let number = *numbers.entry(set.key()).or_insert_with(|| {
                 write_rule_set(&mut text, &set, next);
@@ -60,9 +63,11 @@ pub fn chains(world: &World, bridge: &str) -> Option<String> {
                 .push(jump);
         }
     }
+
     if jumps.is_empty() {
         return None;
     }
+
     let denied = Text(DENIED);
     let trusted = Text(TRUSTED);
     // The BPF programs see the real ends of an untranslated packet to a container.
@@ -71,6 +76,7 @@ pub fn chains(world: &World, bridge: &str) -> Option<String> {
         "chain judge {{\nmeta priority {trusted} return\nct state related return\n\
          oifname \"{bridge}\" ct status & (snat | dnat) == 0 return"
     );
+
     for ((direction, ip, condition), jumps) in jumps.iter().rev() {
         let container = match direction {
             Direction::Egress => "ct original".to_owned(),
@@ -82,6 +88,7 @@ pub fn chains(world: &World, bridge: &str) -> Option<String> {
             jumps.join(", ")
         );
     }
+
     // Masquerading is decided after the first packet was forwarded, and only the forward hook can send a reset.
     // The daemon resets the sockets of containers, which that reset misses behind br_netfilter.
     let _ = write!(
@@ -98,7 +105,10 @@ pub fn chains(world: &World, bridge: &str) -> Option<String> {
 /// Writes a chain for each tier of each of [`RuleSet::readings`]. They leave their verdict in the packet's priority mark, where a
 /// denial stays. So where labels from images leave a doubt, a `jump` tries one case, and the chain goes on with the other.
 fn write_rule_set(text: &mut String, set: &RuleSet<'_>, number: usize) {
-    let tiers = Vec::from_iter(set.rules.chunk_by(|a, b| a.rule.tier == b.rule.tier));
+    let tiers = set
+        .rules
+        .chunk_by(|a, b| a.rule.tier == b.rule.tier)
+        .collect::<Vec<_>>();
     for (count, reading) in set.readings.iter().enumerate() {
         let first = count * tiers.len();
         let mut selections = reading.iter().copied();
@@ -108,6 +118,7 @@ fn write_rule_set(text: &mut String, set: &RuleSet<'_>, number: usize) {
             let pass = next
                 .as_ref()
                 .map_or("return".to_owned(), |next| format!("goto {next}"));
+
             let _ = writeln!(text, "chain rules{number}_{at} {{");
             if at == 0 && set.direction == Direction::Ingress {
                 let _ = writeln!(text, "meta priority set {}", Text(TRUSTED));
@@ -115,6 +126,7 @@ fn write_rule_set(text: &mut String, set: &RuleSet<'_>, number: usize) {
             if at == first && count + 1 < set.readings.len() {
                 let _ = writeln!(text, "jump rules{number}_{end}");
             }
+
             for placed in *tier {
                 let selects = selections.next().unwrap_or(Match::Yes);
                 let is_certain =
@@ -136,6 +148,7 @@ fn write_rule_set(text: &mut String, set: &RuleSet<'_>, number: usize) {
                     Action::Deny => write(&|_| true, &denial(placed)),
                 }
             }
+
             let _ = writeln!(text, "{pass}\n}}");
         }
     }
@@ -143,15 +156,24 @@ fn write_rule_set(text: &mut String, set: &RuleSet<'_>, number: usize) {
 
 /// Returns the statements of a rule that denies.
 fn denial(placed: &PlacedRule<'_>) -> String {
-    let name = placed.to_string();
-    let name = name
+    let name: String = placed
+        .to_string()
         .chars()
-        .filter(|c| c.is_ascii_alphanumeric() || " ,./-".contains(*c));
-    let name = String::from_iter(name.take(MAX_COMMENT));
+        .filter(|c| c.is_ascii_alphanumeric() || " ,./-".contains(*c))
+        .take(MAX_COMMENT)
+        .collect();
     format!(
         "counter meta priority set {} return comment \"{name}\"",
         Text(DENIED)
     )
+}
+
+/// Returns the nftables expression for the address of a connection's other end.
+fn other_end(direction: Direction, block: Block) -> String {
+    match direction {
+        Direction::Ingress => format!("ct original {} saddr", family(block)),
+        Direction::Egress => format!("ct reply {} saddr", family(block)),
+    }
 }
 
 /// Returns the matches of nftables, any of which makes a rule apply to one of the other ends that are wanted.
@@ -162,15 +184,15 @@ fn conditions(
 ) -> Vec<String> {
     let world = set.world;
     let peers = &placed.rule.peers;
-    let other_end = |block| match set.direction {
-        Direction::Ingress => format!("ct original {} saddr", family(block)),
-        Direction::Egress => format!("ct reply {} saddr", family(block)),
-    };
+
     let common = placed.ports(set.subject, &Remote::outside(Block::IPV6));
-    let mut ends = Vec::from_iter(peers.is_empty().then(|| (String::new(), common.clone())));
+    let mut ends = Vec::new();
+    if peers.is_empty() {
+        ends.push((String::new(), common.clone()));
+    }
     for peer in peers {
         if let Peer::Addresses { block, except } = peer {
-            let end = other_end(*block);
+            let end = other_end(set.direction, *block);
             let except = join(
                 except.iter().map(|except| format!("{end} != {except} ")),
                 "",
@@ -178,29 +200,33 @@ fn conditions(
             ends.push((format!("{end} {block} {except}"), common.clone()));
         }
     }
+
     // Only the sender's port knows its names. It has judged the same destination, unless this host translates that.
     if peers.iter().any(|peer| peer.domain().is_some()) {
         ends.push(("ct status & dnat == 0 ".to_owned(), common.clone()));
     }
     ends.retain(|_| is_wanted(&Remote::outside(Block::IPV6)));
+
     // A named port depends on the container at the other end, also where a block of addresses has matched it.
     let has_names = placed.has_named_ports();
     let mut groups: BTreeMap<_, Vec<&IpAddr>> = BTreeMap::new();
     for address in world.holders.keys().chain(world.secondary.keys()) {
         let remote = world.remote(*address);
-        let is_named = |peer: &Peer| {
+        let is_named = peers.iter().any(|peer| {
             (has_names || matches!(peer, Peer::Pods(_)))
                 && world.matches(peer, &remote) != Match::No
-        };
-        if (peers.is_empty() && has_names || peers.iter().any(is_named)) && is_wanted(&remote) {
-            let ports = placed
+        });
+        if ((peers.is_empty() && has_names) || is_named) && is_wanted(&remote) {
+            let ports: Vec<_> = placed
                 .ports(set.subject, &remote)
                 .into_iter()
-                .map(|range| (range.start, range.end));
-            let key = (other_end(remote.addresses), Vec::from_iter(ports));
+                .map(|range| (range.start, range.end))
+                .collect();
+            let key = (other_end(set.direction, remote.addresses), ports);
             groups.entry(key).or_default().push(address);
         }
     }
+
     for ((end, ports), addresses) in groups {
         let ports = ports.into_iter().map(|(start, end)| start..end);
         ends.push((
@@ -208,14 +234,16 @@ fn conditions(
             ports.collect(),
         ));
     }
-    let with_ports = |(end, ports): &(String, Vec<Range<u32>>)| {
-        Vec::from_iter(
+
+    let mut conditions = Vec::new();
+    for (end, ports) in &ends {
+        conditions.extend(
             ports
                 .iter()
                 .map(|range| format!("{end}{}", port_match(range))),
-        )
-    };
-    ends.iter().flat_map(with_ports).collect()
+        );
+    }
+    conditions
 }
 
 /// Returns the match for all ports, or for a range of [`Port::index`] within one protocol.

@@ -1,5 +1,7 @@
 //! Checks and reads NetworkPolicy (networking.k8s.io/v1), ClusterNetworkPolicy (policy.networking.k8s.io/v1alpha2) and
 //! Namespace objects.
+//!
+//! Each function reads one part of a document from a `Field`, so that an error names the position of the mistake. Documents that users have written are read strictly. Those from the API server may have newer fields, which are tolerated.
 
 use std::ops::RangeInclusive;
 
@@ -72,6 +74,7 @@ impl Document {
         let [_, _, metadata, spec, _] =
             root.fields(["apiVersion", "kind", "metadata", "spec", "status"])?;
         let [name, namespace, labels, annotations, ..] = metadata.fields(METADATA)?;
+
         let name = name.validated_text(check_name)?;
         let namespace = match kind {
             DocumentKind::NetworkPolicy if namespace.exists() => {
@@ -80,12 +83,14 @@ impl Document {
             DocumentKind::NetworkPolicy => DEFAULT_NAMESPACE.to_owned(),
             _ => String::new(),
         };
+
         let audit = annotations.get(AUDIT_ANNOTATION);
         if audit.exists() && root.is_strict {
             audit
                 .text()
                 .and(audit.one_of(&[("true", ()), ("false", ())]))?;
         }
+
         let (labels, policy) = match kind {
             DocumentKind::Namespace | DocumentKind::Label => (labels.labels()?, None),
             _ if !spec.exists() && root.is_strict => return Err(spec.invalid("is missing")),
@@ -94,6 +99,7 @@ impl Document {
             }
             DocumentKind::ClusterNetworkPolicy => (Labels::new(), Some(cluster_policy(&spec)?)),
         };
+
         let source = json!({
             "apiVersion": kind.api_version(),
             "kind": kind,
@@ -112,6 +118,7 @@ impl Document {
             labels,
             policy,
         };
+
         Ok(if audit.value == "true" {
             document.into_audit_mode()
         } else {
@@ -139,6 +146,7 @@ pub(crate) fn peers_field(direction: Direction) -> &'static str {
 fn network_policy(spec: &Field<'_>, namespace: &str) -> Result<Policy, Invalid> {
     let [pods, types, ingress, egress] =
         spec.fields(["podSelector", "policyTypes", "ingress", "egress"])?;
+
     let mut types = types.list(|item| {
         item.one_of(&[
             ("Ingress", Direction::Ingress),
@@ -149,25 +157,9 @@ fn network_policy(spec: &Field<'_>, namespace: &str) -> Result<Policy, Invalid> 
         types.push(Direction::Ingress);
         types.extend(egress.exists().then_some(Direction::Egress));
     }
+
     let own = Selector::equal(NAME_LABEL, namespace);
-    let rule = |tier, action, peers, ports| Rule {
-        tier,
-        action,
-        name: String::new(),
-        peers,
-        ports,
-    };
-    let rules = |direction, section: Field<'_>| {
-        let mut rules = section.list(|item| {
-            let [peers, ports] = item.fields([peers_field(direction), "ports"])?;
-            let peers = peers.list(|item| peer(item, &own))?;
-            let ports = ports.list(port)?;
-            Ok(rule(Tier::NetworkPolicy, Action::Accept, peers, ports))
-        })?;
-        rules.push(rule(Tier::Isolation, Action::Deny, Vec::new(), Vec::new()));
-        rules.retain(|_| types.contains(&direction));
-        Ok(rules)
-    };
+
     Ok(Policy {
         priority: 0,
         subject: Pods {
@@ -175,15 +167,47 @@ fn network_policy(spec: &Field<'_>, namespace: &str) -> Result<Policy, Invalid> 
             labels: Selector::parse(&pods)?,
         },
         rules: [
-            rules(Direction::Ingress, ingress)?,
-            rules(Direction::Egress, egress)?,
+            network_policy_rules(&ingress, Direction::Ingress, &types, &own)?,
+            network_policy_rules(&egress, Direction::Egress, &types, &own)?,
         ],
     })
+}
+
+/// Reads one direction of a NetworkPolicy, and appends the rule that denies everything else. A direction that is not among `types` is validated, but yields no rules.
+fn network_policy_rules(
+    section: &Field<'_>,
+    direction: Direction,
+    types: &[Direction],
+    own_namespace: &Selector,
+) -> Result<Vec<Rule>, Invalid> {
+    let mut rules = section.list(|item| {
+        let [peers, ports] = item.fields([peers_field(direction), "ports"])?;
+        Ok(Rule {
+            tier: Tier::NetworkPolicy,
+            action: Action::Accept,
+            name: String::new(),
+            peers: peers.list(|item| peer(item, own_namespace))?,
+            ports: ports.list(port)?,
+        })
+    })?;
+    if !types.contains(&direction) {
+        return Ok(Vec::new());
+    }
+
+    rules.push(Rule {
+        tier: Tier::Isolation,
+        action: Action::Deny,
+        name: String::new(),
+        peers: Vec::new(),
+        ports: Vec::new(),
+    });
+    Ok(rules)
 }
 
 fn peer(field: &Field<'_>, own_namespace: &Selector) -> Result<Peer, Invalid> {
     let [pods, namespaces, addresses] =
         field.fields(["podSelector", "namespaceSelector", "ipBlock"])?;
+
     match (pods.exists() || namespaces.exists(), addresses.exists()) {
         (true, false) => Ok(Peer::Pods(Pods {
             namespaces: if namespaces.exists() {
@@ -197,7 +221,7 @@ fn peer(field: &Field<'_>, own_namespace: &Selector) -> Result<Peer, Invalid> {
             let [cidr, except] = addresses.fields(["cidr", "except"])?;
             let outer = block(&cidr)?;
             let except = except.list(|item| match block(item)? {
-                inner if outer.contains(inner) && inner != outer || !item.is_strict => Ok(inner),
+                inner if (outer.contains(inner) && inner != outer) || !item.is_strict => Ok(inner),
                 inner => {
                     Err(item.invalid(format!("{inner} must be a smaller block inside {outer}")))
                 }
@@ -230,6 +254,7 @@ fn port(field: &Field<'_>) -> Result<Ports, Invalid> {
     } else {
         TCP
     };
+
     match first.value {
         Value::Null | Value::String(_) if last.exists() => {
             Err(last.invalid("needs a port with a number"))
@@ -264,6 +289,7 @@ fn cluster_policy(spec: &Field<'_>) -> Result<Policy, Invalid> {
         spec.fields(["tier", "priority", "subject", "ingress", "egress"])?;
     let tier = tier.one_of(&[("Admin", Tier::Admin), ("Baseline", Tier::Baseline)])?;
     let (name, subject) = choice(&subject, ["namespaces", "pods"])?;
+
     Ok(Policy {
         priority: priority.number(0..=1000)?,
         subject: cluster_pods(name, &subject)?,
@@ -296,6 +322,7 @@ fn cluster_pods(name: &str, field: &Field<'_>) -> Result<Pods, Invalid> {
             labels: Selector::default(),
         });
     }
+
     let [namespaces, labels] = field.fields(["namespaceSelector", "podSelector"])?;
     Ok(Pods {
         namespaces: Selector::parse(&namespaces)?,
@@ -306,6 +333,7 @@ fn cluster_pods(name: &str, field: &Field<'_>) -> Result<Pods, Invalid> {
 fn cluster_rule(field: &Field<'_>, tier: Tier, direction: Direction) -> Result<Rule, Invalid> {
     let [name, action, peers, protocols] =
         field.fields(["name", "action", peers_field(direction), "protocols"])?;
+
     let mut rule = Rule {
         tier,
         action: action.one_of(&[
@@ -321,9 +349,11 @@ fn cluster_rule(field: &Field<'_>, tier: Tier, direction: Direction) -> Result<R
         peers: peers.list(cluster_peers)?.into_iter().flatten().collect(),
         ports: protocols.list(cluster_ports)?,
     };
+
     if rule.peers.is_empty() {
         return Err(peers.invalid("needs at least one peer"));
     }
+
     // A container could avoid a denial by not resolving the name.
     let has_domains = rule.peers.iter().any(|peer| peer.domain().is_some());
     if has_domains && (direction, rule.action) != (Direction::Egress, Action::Accept) {
@@ -331,11 +361,13 @@ fn cluster_rule(field: &Field<'_>, tier: Tier, direction: Direction) -> Result<R
             peers.invalid("may have domainNames only in an egress rule with the action Accept")
         );
     }
+
     // The API demands that a rule with an unknown type of peer fails closed.
     if rule.action != Action::Accept && rule.peers.contains(&Peer::Unsupported) {
         rule.action = Action::Deny;
         rule.peers = Vec::new();
     }
+
     Ok(rule)
 }
 
@@ -369,10 +401,12 @@ fn cluster_ports(field: &Field<'_>) -> Result<Ports, Invalid> {
     else {
         return Ok(Ports::Named(None, field.validated_text(check_port_name)?));
     };
+
     let [port] = field.fields(["destinationPort"])?;
     if !port.exists() {
         return Ok(Ports::Range(protocol, 0..=u16::MAX));
     }
+
     match choice(&port, ["number", "range"])? {
         ("number", number) => range(protocol, &number, &number),
         (_, ends) => {

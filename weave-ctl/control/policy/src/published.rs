@@ -46,9 +46,11 @@ impl PublishedPort {
 /// Returns the ports of one container that concern other hosts.
 #[must_use]
 pub fn announced(all: &[PublishedPort]) -> Vec<PublishedPort> {
-    let is_reachable =
-        |port: &PublishedPort| has_ports(port.target.protocol) && !port.frontend.ip().is_loopback();
-    let mut ports = Vec::from_iter(all.iter().copied().filter(is_reachable));
+    let mut ports: Vec<_> = all
+        .iter()
+        .copied()
+        .filter(|port| has_ports(port.target.protocol) && !port.frontend.ip().is_loopback())
+        .collect();
     ports.sort_by_key(|port| port.frontend.port());
     ports.truncate(MAX_ANNOUNCED);
     ports
@@ -58,9 +60,11 @@ impl World {
     /// Returns whether any rule of the tier `Admin` denies something.
     #[must_use]
     pub fn has_admin_denials(&self) -> bool {
-        let policies = self.documents.iter().flat_map(|document| &document.policy);
-        let mut rules = policies.flat_map(|policy| policy.rules.iter().flatten());
-        rules.any(|rule| rule.tier == Tier::Admin && rule.action == Action::Deny)
+        self.documents
+            .iter()
+            .flat_map(|document| &document.policy)
+            .flat_map(|policy| policy.rules.iter().flatten())
+            .any(|rule| rule.tier == Tier::Admin && rule.action == Action::Deny)
     }
 
     /// Adds the ports that another host, which has the addresses `host`, publishes for its container at `server`.
@@ -96,6 +100,7 @@ impl World {
         (host, port): (IpAddr, Port),
     ) -> Option<(Direction, IpAddr, Port)> {
         self.workload(client)?;
+
         let pending = Port {
             number: PublishedPort::PENDING,
             ..port
@@ -109,8 +114,8 @@ impl World {
                 if let Some(holder) = self.unjoined.get(&server) {
                     ends[1].workload = Some(&holder.workload);
                 }
-                let mut directions = Direction::BOTH.into_iter();
-                let direction = directions
+                let direction = Direction::BOTH
+                    .into_iter()
                     .find(|direction| self.admin_denies_between(*direction, &ends, port))?;
                 Some((direction, server, port))
             })
@@ -119,17 +124,17 @@ impl World {
     /// Returns the weave address of the container that is published at an address and port of this host, and its own port.
     #[must_use]
     pub fn published_at(&self, address: IpAddr, port: Port) -> Option<(IpAddr, Port)> {
-        let is_meant = |PublishedPort { frontend, target }: &PublishedPort| {
-            let is_wildcard =
-                frontend.ip().is_unspecified() && frontend.is_ipv4() == address.is_ipv4();
-            let has_address =
-                frontend.ip() == address || is_wildcard && self.host.contains(&address);
-            has_address && (target.protocol, frontend.port()) == (port.protocol, port.number)
-        };
-        let (published, server) = self
-            .published
-            .iter()
-            .find(|(published, _)| is_meant(published))?;
+        let (published, server) =
+            self.published
+                .iter()
+                .find(|(PublishedPort { frontend, target }, _)| {
+                    let is_wildcard =
+                        frontend.ip().is_unspecified() && frontend.is_ipv4() == address.is_ipv4();
+                    let has_address =
+                        frontend.ip() == address || (is_wildcard && self.host.contains(&address));
+                    has_address
+                        && (target.protocol, frontend.port()) == (port.protocol, port.number)
+                })?;
         Some((*server, published.target))
     }
 
@@ -149,6 +154,7 @@ impl World {
             Direction::Egress => (client, server),
             Direction::Ingress => (server, client),
         };
+
         let Some(workload) = own.workload else {
             return false;
         };
@@ -181,9 +187,11 @@ pub fn chain_for_other_hosts(world: &World) -> Option<String> {
             }
         }
     }
+
     if closed.is_empty() {
         return None;
     }
+
     let mut text = "chain other_hosts {\ntype filter hook forward priority 10; policy accept;\nct direction reply accept\n".to_owned();
     for (expression, elements) in closed {
         let _ = writeln!(
@@ -231,6 +239,7 @@ pub fn chains(world: &World, checked: CheckedInterfaces<'_>) -> Option<String> {
                 bodies.push(body);
                 bodies.len() - 1
             });
+
         let jumps = servers
             .entry(chain_of(world.port_of(*server).unwrap_or_default()))
             .or_default();
@@ -249,15 +258,18 @@ pub fn chains(world: &World, checked: CheckedInterfaces<'_>) -> Option<String> {
             frontend.port()
         );
     }
+
     let mut text = String::new();
     for (number, body) in bodies.iter().enumerate() {
         let _ = writeln!(text, "chain published{number} {{\n{body}}}");
     }
+
     let mut jumps = String::new();
     for (name, body) in servers {
         let _ = writeln!(text, "chain {name} {{\n{body}}}");
         let _ = writeln!(jumps, "jump {name}");
     }
+
     let _ = writeln!(
         text,
         "chain input {{\ntype filter hook input priority 10; policy accept;\niifname \"lo\" accept\n{jumps}}}"
@@ -326,9 +338,10 @@ fn client_rules(world: &World, server: IpAddr, port: Port, is_ipv4: bool) -> Opt
             && (is_refused(&world.remote(**client))
                 || world.admin_denies(Direction::Egress, [**client, server], port))
     };
+
     let containers = world.holders.keys().chain(world.secondary.keys());
     let (denied, allowed): (Vec<&IpAddr>, Vec<&IpAddr>) = containers
-        .filter(|one| one.is_ipv4() == is_ipv4)
+        .filter(|client| client.is_ipv4() == is_ipv4)
         .partition(is_denied);
     let mut verdicts = vec![(join(denied, ", "), true), (join(allowed, ", "), false)];
     verdicts.retain(|(addresses, _)| !addresses.is_empty());
@@ -341,10 +354,11 @@ fn client_rules(world: &World, server: IpAddr, port: Port, is_ipv4: bool) -> Opt
                 except
                     .iter()
                     .chain([block])
-                    .filter(|one| one.is_ipv4() == is_ipv4),
+                    .filter(|block| block.is_ipv4() == is_ipv4),
             );
         }
     }
+
     // A block sorts before those that it contains.
     verdicts.extend(
         blocks
@@ -352,12 +366,15 @@ fn client_rules(world: &World, server: IpAddr, port: Port, is_ipv4: bool) -> Opt
             .rev()
             .map(|block| (block.to_string(), is_refused(&Remote::outside(block)))),
     );
-    let rule = |(addresses, is_denied): &(String, bool)| {
-        let action = if *is_denied { "counter drop" } else { "return" };
-        format!("{} saddr {{ {addresses} }} {action}\n", family(all))
-    };
-    verdicts
-        .iter()
-        .any(|(_, is_denied)| *is_denied)
-        .then(|| verdicts.iter().map(rule).collect())
+
+    if !verdicts.iter().any(|(_, is_denied)| *is_denied) {
+        return None;
+    }
+
+    let mut rules = String::new();
+    for (addresses, is_denied) in verdicts {
+        let action = if is_denied { "counter drop" } else { "return" };
+        let _ = writeln!(rules, "{} saddr {{ {addresses} }} {action}", family(all));
+    }
+    Some(rules)
 }

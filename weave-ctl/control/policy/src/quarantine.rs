@@ -41,7 +41,6 @@ pub(crate) struct Quarantine {
 impl UnconfirmedHost {
     /// Returns the rule that denies all traffic with the host; `None` if it has no address.
     fn rule(&self) -> Option<Rule> {
-        let peer = |network: &IpNetwork| Peer::from(Block::from(*network));
         // A rule without peers would apply to everybody.
         (!self.networks.is_empty()).then(|| Rule {
             tier: Tier::Admin,
@@ -50,7 +49,11 @@ impl UnconfirmedHost {
                 "until host {} confirms the new holder of the address",
                 self.name
             ),
-            peers: self.networks.iter().map(peer).collect(),
+            peers: self
+                .networks
+                .iter()
+                .map(|network| Peer::from(Block::from(*network)))
+                .collect(),
             ports: Vec::new(),
         })
     }
@@ -65,6 +68,7 @@ impl World {
         let Some(workload) = port.and_then(|port| port.workload.clone()) else {
             return;
         };
+
         let rules =
             Direction::BOTH.map(|_| hosts.iter().filter_map(UnconfirmedHost::rule).collect());
         // No valid name begins with a parenthesis, and all sort after it.
@@ -79,9 +83,10 @@ impl World {
         &'a self,
         workload: &'a Workload,
     ) -> impl Iterator<Item = &'a Document> {
-        let all = self.quarantines.iter();
-        let own = all.filter(move |one| std::ptr::eq(&*one.workload, workload));
-        own.map(|one| &one.document)
+        self.quarantines
+            .iter()
+            .filter(move |quarantine| std::ptr::eq(&*quarantine.workload, workload))
+            .map(|quarantine| &quarantine.document)
     }
 
     /// Returns whether the snapshot gives the address of a claim to no other container.

@@ -1,5 +1,7 @@
 //! Records that all hosts share by gossip: policy documents, and the labels and addresses of containers (control.md
 //! 6.4).
+//!
+//! Each record is one line of JSON, signed if the cluster has host keys. Of two records with the same key, the later version wins. This module validates, merges and expires records, and limits the space that each origin may take.
 
 mod publishing;
 
@@ -150,11 +152,13 @@ impl Entry {
         if line.len() > MAX_RECORD {
             return Err(PolicyError::TooLarge("it".to_owned(), MAX_RECORD));
         }
+
         let mut record: PolicyRecord =
             serde_json::from_str(line).map_err(|_| PolicyError::Record("it is not a record"))?;
         if record.version > highest_timestamp(now) {
             return Err(PolicyError::Record("its version is too high"));
         }
+
         let (is_valid, document) = match &mut record.content {
             Content::Endpoints {
                 bucket, endpoints, ..
@@ -176,6 +180,7 @@ impl Entry {
                 )
             }
         };
+
         let version = Version {
             number: record.version,
             tag: hash(line.as_bytes()) as u32,
@@ -204,7 +209,7 @@ impl Entry {
         self.version > other.version
     }
 
-    /// `standing`: that of the origin.
+    /// Returns whether the record is old enough to be forgotten, given the `standing` of its origin.
     pub(crate) fn has_expired(&self, now_ms: u64, standing: Standing) -> bool {
         let age = now_ms.saturating_sub(self.record.version);
         match self.record.content {
@@ -308,6 +313,7 @@ impl Records {
             credentials: None,
             has_refused: false,
         };
+
         for line in saved {
             match Entry::decode(line, now) {
                 Ok(entry) => records.set(entry.key(), Some(entry)),
@@ -316,14 +322,16 @@ impl Records {
                 }
             }
         }
+
         records.changes.clear();
         records
     }
 
     /// Returns the keys of the records that have changed, each with its encoding, or `None` if it is gone.
     pub fn take_changes(&mut self) -> Vec<(u64, Option<String>)> {
-        let keys = std::mem::take(&mut self.changes).into_iter();
-        keys.map(|key| (key, self.entries.get(&key).map(|entry| entry.line.clone())))
+        std::mem::take(&mut self.changes)
+            .into_iter()
+            .map(|key| (key, self.entries.get(&key).map(|entry| entry.line.clone())))
             .collect()
     }
 
@@ -338,19 +346,22 @@ impl Records {
         if known.is_some_and(|known| !entry.is_newer_than(known)) {
             return Ok(false);
         }
+
         // Keys are hashes, so a member could choose a name for which its record takes the place of another.
-        let displaces = |known: &Entry| {
+        let displaces_other = known.is_some_and(|known| {
             known.document_id() != entry.document_id()
-                || entry.document_id().is_none() && known.record.origin != origin
-        };
-        if !self.is_authorised(&entry) || self.locked().is_some() && known.is_some_and(displaces) {
+                || (entry.document_id().is_none() && known.record.origin != origin)
+        });
+        if !self.is_authorised(&entry) || (self.locked().is_some() && displaces_other) {
             self.has_refused = true;
             return Err(PolicyError::Unauthorised);
         }
+
         // This host must see the version of a forged list of its containers in order to correct it. There are only few.
         if origin != self.own || entry.document_id().is_some() {
             self.check_room(origin, std::slice::from_ref(&entry), provenance)?;
         }
+
         self.set(entry.key(), Some(entry));
         Ok(true)
     }
@@ -361,12 +372,15 @@ impl Records {
         new: &[Entry],
         provenance: Provenance,
     ) -> Result<(), PolicyError> {
-        let replaced = new
+        let replaced: usize = new
             .iter()
-            .filter_map(|entry| self.entries.get(&entry.key()));
-        let replaced = replaced.filter(|entry| entry.record.origin == origin);
-        let more = new.iter().map(Entry::size).sum::<usize>();
-        let more = more.saturating_sub(replaced.map(Entry::size).sum());
+            .filter_map(|entry| self.entries.get(&entry.key()))
+            .filter(|entry| entry.record.origin == origin)
+            .map(Entry::size)
+            .sum();
+        let added: usize = new.iter().map(Entry::size).sum();
+        let more = added.saturating_sub(replaced);
+
         if self.shares.admits(origin, more, provenance) {
             Ok(())
         } else {
@@ -379,11 +393,13 @@ impl Records {
 
     pub(crate) fn set(&mut self, key: u64, entry: Option<Entry>) {
         self.changes.insert(key);
+
         // The new record is counted first, so that its origin keeps its standing.
         if let Some(entry) = &entry {
             self.shares.add(entry.record.origin, entry.size());
             self.checksum.add(key, entry.version);
         }
+
         if let Some(old) = self.entries.remove(&key) {
             self.checksum.remove(key, old.version);
             self.shares.remove(old.record.origin, old.size());
@@ -395,6 +411,7 @@ impl Records {
                 self.by_document.remove(id);
             }
         }
+
         if let Some(entry) = entry {
             if let Some(id) = entry.document_id() {
                 self.by_document.entry(id.clone()).or_default().insert(key);
@@ -404,8 +421,9 @@ impl Records {
     }
 
     pub(crate) fn own_entries(&self) -> impl Iterator<Item = &Entry> {
-        let all = self.entries.values();
-        all.filter(|entry| entry.record.origin == self.own)
+        self.entries
+            .values()
+            .filter(|entry| entry.record.origin == self.own)
     }
 
     /// Returns the records with this host's containers.
@@ -422,44 +440,47 @@ impl Records {
         if host == self.own {
             return Ok(());
         }
-        let empty = (0..BUCKETS).map(|bucket| Content::Endpoints {
-            bucket,
-            endpoints: Vec::new(),
-            run: 0,
-            forwards: false,
-        });
-        let has_any = |content: &Content| {
-            self.entries
-                .get(&content.key(host))
-                .is_some_and(Entry::describes_host)
-        };
-        self.publish(now, host, empty.filter(has_any).collect())
+
+        let withdrawals = (0..BUCKETS)
+            .map(|bucket| Content::Endpoints {
+                bucket,
+                endpoints: Vec::new(),
+                run: 0,
+                forwards: false,
+            })
+            .filter(|content| {
+                self.entries
+                    .get(&content.key(host))
+                    .is_some_and(Entry::describes_host)
+            })
+            .collect();
+        self.publish(now, host, withdrawals)
     }
 
     /// Removes old deletions, and the containers of hosts that have been absent for long.
     pub fn expire(&mut self, now: u64) {
-        // A deletion by `policy delete` is kept while the document has another record, which could otherwise come back
-        // into force.
-        let hides_file = |entry: &Entry| {
-            let keys = entry.document_id().and_then(|id| self.by_document.get(id));
-            entry.file().is_none() && keys.is_some_and(|keys| keys.len() > 1)
-        };
         let old = self.entries.values().filter(|entry| {
-            entry.has_expired(now, self.standing(entry.record.origin)) && !hides_file(entry)
+            entry.has_expired(now, self.standing(entry.record.origin)) && !self.hides_file(entry)
         });
+
         for key in old.map(Entry::key).collect::<Vec<_>>() {
             self.set(key, None);
         }
+    }
+
+    /// Returns whether a record from a command shares its document with another record. Such a deletion must not expire, because the other record would come back into force.
+    fn hides_file(&self, entry: &Entry) -> bool {
+        let keys = entry.document_id().and_then(|id| self.by_document.get(id));
+        entry.file().is_none() && keys.is_some_and(|keys| keys.len() > 1)
     }
 
     /// Returns the documents in force, ordered by their IDs.
     pub fn documents(&self) -> impl Iterator<Item = Published<'_>> {
         self.by_document.values().filter_map(|keys| {
             // A deleted file withdraws only its own publication.
-            let entries = self.without_orphans(keys).into_iter();
-            let entries =
-                entries.filter(|entry| entry.document.is_some() || entry.file().is_none());
-            entries
+            self.without_orphans(keys)
+                .into_iter()
+                .filter(|entry| entry.document.is_some() || entry.file().is_none())
                 .reduce(|a, b| if b.is_newer_than(a) { b } else { a })?
                 .published()
         })
@@ -468,32 +489,38 @@ impl Records {
     /// Returns the documents in directories that a later `policy apply` or `policy delete` has put out of force.
     pub fn overridden_files(&self) -> impl Iterator<Item = Published<'_>> {
         self.by_document.values().flat_map(|keys| {
-            let entries = || self.without_orphans(keys).into_iter();
-            let command = entries().find(|entry| entry.file().is_none());
-            let is_overridden = move |file: &&Entry| {
-                command.is_some_and(|command| {
-                    command.is_newer_than(file) && command.document != file.document
+            let entries = self.without_orphans(keys);
+            let command = entries.iter().copied().find(|entry| entry.file().is_none());
+            entries
+                .into_iter()
+                .filter(move |file| {
+                    command.is_some_and(|command| {
+                        command.is_newer_than(file) && command.document != file.document
+                    })
                 })
-            };
-            entries().filter(is_overridden).filter_map(Entry::published)
+                .filter_map(Entry::published)
         })
     }
 
     /// Returns the other hosts that have containers or forward, each with the UID of the daemon that has published that.
     #[must_use]
     pub fn hosts(&self) -> BTreeMap<PeerName, u64> {
-        let all = self.entries.values().filter(|entry| entry.describes_host());
-        let used = all.filter_map(|Entry { record, .. }| match &record.content {
-            Content::Endpoints { run, .. } => Some((record.origin, *run)),
-            Content::Document { .. } => None,
-        });
-        used.filter(|(host, _)| *host != self.own).collect()
+        self.entries
+            .values()
+            .filter(|entry| entry.describes_host())
+            .filter_map(|Entry { record, .. }| match &record.content {
+                Content::Endpoints { run, .. } => Some((record.origin, *run)),
+                Content::Document { .. } => None,
+            })
+            .filter(|(host, _)| *host != self.own)
+            .collect()
     }
 
     /// Returns the other hosts that can forward connections.
     pub fn forwarders(&self) -> impl Iterator<Item = PeerName> {
-        let flagged = self.entries.values().filter(|entry| entry.forwards());
-        flagged
+        self.entries
+            .values()
+            .filter(|entry| entry.forwards())
             .map(|entry| entry.record.origin)
             .filter(|host| *host != self.own)
     }

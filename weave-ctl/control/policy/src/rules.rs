@@ -1,4 +1,6 @@
 //! Policy evaluation: the ordered rules of a container, and the one that decides about a connection.
+//!
+//! A `RuleSet` collects the rules that apply to one container in one direction, in the order of evaluation. It yields a `Decision` for each connection. The compiler, the nftables rules and the explanations all evaluate rules through it.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -39,16 +41,17 @@ pub(crate) struct PlacedRule<'a> {
 impl<'a> PlacedRule<'a> {
     /// Returns the rules of one section of a document.
     pub(crate) fn all(document: &'a Document, direction: Direction) -> impl Iterator<Item = Self> {
-        let rules = document
+        document
             .policy
             .iter()
-            .flat_map(move |policy| &policy.rules[direction as usize]);
-        rules.enumerate().map(move |(index, rule)| Self {
-            document,
-            direction,
-            index,
-            rule,
-        })
+            .flat_map(move |policy| &policy.rules[direction as usize])
+            .enumerate()
+            .map(move |(index, rule)| Self {
+                document,
+                direction,
+                index,
+                rule,
+            })
     }
 
     /// Returns the key by which rules are ordered for evaluation.
@@ -72,18 +75,23 @@ impl<'a> PlacedRule<'a> {
     /// Returns the ports to which the rule applies, as ranges of [`Port::index`].
     pub(crate) fn ports(&self, subject: &Workload, remote: &Remote<'_>) -> Vec<Range<u32>> {
         let destination = self.destination(subject, remote);
-        // An image opens no port by naming it.
+        // Port names from an image count only in rules that don't accept, so that an image cannot open a port.
         let inherited = if self.rule.action != Action::Accept {
             destination
         } else {
             None
         };
-        let mut ranges = Vec::from_iter(self.rule.ports.is_empty().then_some(ALL_PORTS));
+
+        let mut ranges = Vec::new();
+        if self.rule.ports.is_empty() {
+            ranges.push(ALL_PORTS);
+        }
         for ports in &self.rule.ports {
             match ports {
                 Ports::Range(protocol, range) => {
-                    let index = |number: &u16| protocol_port(*protocol, *number);
-                    ranges.push(index(range.start())..index(range.end()) + 1);
+                    let first = protocol_port(*protocol, *range.start());
+                    let last = protocol_port(*protocol, *range.end());
+                    ranges.push(first..last + 1);
                 }
                 Ports::Named(protocol, name) => {
                     let named = destination.into_iter().flat_map(|workload| &workload.ports);
@@ -97,6 +105,7 @@ impl<'a> PlacedRule<'a> {
                 }
             }
         }
+
         ranges
     }
 
@@ -219,22 +228,28 @@ impl<'a> RuleSet<'a> {
         .flat_map(|document| PlacedRule::all(document, direction))
         .collect();
         rules.sort_by_key(PlacedRule::order);
-        let reading = |namespace: &String| {
-            let policies = rules
-                .iter()
-                .filter_map(|placed| placed.document.policy.as_ref());
-            let each = policies.map(|policy| world.selects_in(&policy.subject, subject, namespace));
-            if subject.inherited.is_empty() || each.clone().all(|found| found == Match::Yes) {
-                Vec::new()
-            } else {
-                each.collect()
-            }
-        };
+
+        let readings = subject
+            .namespaces()
+            .map(|namespace| {
+                let matches = rules
+                    .iter()
+                    .filter_map(|placed| placed.document.policy.as_ref())
+                    .map(|policy| world.selects_in(&policy.subject, subject, namespace));
+                if subject.inherited.is_empty() || matches.clone().all(|found| found == Match::Yes)
+                {
+                    Vec::new()
+                } else {
+                    matches.collect()
+                }
+            })
+            .collect();
+
         Self {
             world,
             subject,
             direction,
-            readings: subject.namespaces().map(reading).collect(),
+            readings,
             rules,
         }
     }
@@ -256,6 +271,7 @@ impl<'a> RuleSet<'a> {
         } else {
             Default::default()
         };
+
         (
             self.direction,
             documents.into_iter().cloned().collect(),
@@ -298,6 +314,7 @@ impl<'a> RuleSet<'a> {
         if self.direction == Direction::Ingress && remote.is_host {
             return Decision::Host;
         }
+
         let matching = self.about(remote).filter(|position| {
             let ranges = self.rules[*position].ports(self.subject, remote);
             ranges.iter().any(|range| range.contains(&port.index()))
@@ -319,57 +336,72 @@ impl<'a> RuleSet<'a> {
                 .exempt_ports()
                 .iter()
                 .any(|ports| ports.contains(&port));
-        let is_judged_later = remote.exemption.is_some_and(Exemption::is_translated);
-        let decide_in = |reading: &[Match], audited: Audited| {
-            // Tier whose remaining rules are certainly skipped, and tier whose remaining rules may be.
-            let mut passed = None;
-            let mut maybe_passed = None;
-            // Subjects that have accepted the connection if they select the container. If they do not, they deny
-            // nothing either.
-            let mut accepted = Vec::new();
-            let mut decision = Decision::Open;
-            for position in matching.clone() {
-                let placed @ PlacedRule { document, rule, .. } = &self.rules[position];
-                let selects = reading.get(position).copied().unwrap_or(Match::Yes);
-                let subject = document.policy.as_ref().map(|policy| &policy.subject);
-                match rule.action {
-                    _ if is_exempt && (is_judged_later || rule.tier != Tier::Admin) => {
-                        decision = decision.max(Decision::Host)
-                    }
-                    _ if document.is_audit && audited == Audited::Ignored
-                        || passed == Some(rule.tier) => {}
-                    _ if selects == Match::No || accepted.contains(&subject) => {}
-                    Action::Deny => return Decision::Denied(position),
-                    Action::Pass if selects == Match::Yes && self.is_certain(placed, remote) => {
-                        passed = Some(rule.tier);
-                    }
-                    Action::Pass => maybe_passed = Some(rule.tier),
-                    Action::Accept if !self.is_certain(placed, remote) => {}
-                    Action::Accept => {
-                        decision = Decision::Allowed(position);
-                        match (selects == Match::Yes, maybe_passed == Some(rule.tier)) {
-                            (true, false) => break,
-                            (true, true) => passed = Some(rule.tier),
-                            (false, false) => accepted.push(subject),
-                            (false, true) => {}
-                        }
-                    }
-                }
-            }
-            decision
-        };
-        let decide = |audited| {
-            let each = self
-                .readings
+        let [enforced, with_audit] = [Audited::Ignored, Audited::Included].map(|audited| {
+            self.readings
                 .iter()
-                .map(|reading| decide_in(reading, audited));
-            each.max().unwrap_or(Decision::Open)
-        };
-        match (decide(Audited::Ignored), decide(Audited::Included)) {
+                .map(|reading| {
+                    self.decide_in(reading, matching.clone(), remote, is_exempt, audited)
+                })
+                .max()
+                .unwrap_or(Decision::Open)
+        });
+
+        match (enforced, with_audit) {
             (denied @ Decision::Denied(_), _) => denied,
             (_, Decision::Denied(position)) => Decision::Audited(position),
             (allowed, _) => allowed,
         }
+    }
+
+    /// Walks through the matching rules for one of the `readings`, and returns their decision.
+    fn decide_in(
+        &self,
+        reading: &[Match],
+        matching: impl Iterator<Item = usize>,
+        remote: &Remote<'_>,
+        is_exempt: bool,
+        audited: Audited,
+    ) -> Decision {
+        let is_judged_later = remote.exemption.is_some_and(Exemption::is_translated);
+        // Tier whose remaining rules are certainly skipped, and tier whose remaining rules may be.
+        let mut passed = None;
+        let mut maybe_passed = None;
+        // Subjects that have accepted the connection if they select the container. If they do not, they deny
+        // nothing either.
+        let mut accepted = Vec::new();
+        let mut decision = Decision::Open;
+
+        for position in matching {
+            let placed @ PlacedRule { document, rule, .. } = &self.rules[position];
+            let selects = reading.get(position).copied().unwrap_or(Match::Yes);
+            let subject = document.policy.as_ref().map(|policy| &policy.subject);
+            let is_ignored = document.is_audit && audited == Audited::Ignored;
+
+            match rule.action {
+                _ if is_exempt && (is_judged_later || rule.tier != Tier::Admin) => {
+                    decision = decision.max(Decision::Host)
+                }
+                _ if is_ignored || passed == Some(rule.tier) => {}
+                _ if selects == Match::No || accepted.contains(&subject) => {}
+                Action::Deny => return Decision::Denied(position),
+                Action::Pass if selects == Match::Yes && self.is_certain(placed, remote) => {
+                    passed = Some(rule.tier);
+                }
+                Action::Pass => maybe_passed = Some(rule.tier),
+                Action::Accept if !self.is_certain(placed, remote) => {}
+                Action::Accept => {
+                    decision = Decision::Allowed(position);
+                    match (selects == Match::Yes, maybe_passed == Some(rule.tier)) {
+                        (true, false) => break,
+                        (true, true) => passed = Some(rule.tier),
+                        (false, false) => accepted.push(subject),
+                        (false, true) => {}
+                    }
+                }
+            }
+        }
+
+        decision
     }
 
     /// Returns whether peers and ports of a rule that may match a connection do so without any label from an image.
@@ -379,10 +411,16 @@ impl<'a> RuleSet<'a> {
         let may_use_inherited_port = placed.rule.action != Action::Accept
             && placed.has_named_ports()
             && destination.is_some_and(|workload| !workload.inherited.ports.is_empty());
+
         let is_plain = remote
             .workload
             .is_none_or(|workload| workload.inherited.is_empty());
-        let matches = |peer| self.world.matches(peer, remote) == Match::Yes;
-        !may_use_inherited_port && (peers.is_empty() || is_plain || peers.iter().any(matches))
+
+        !may_use_inherited_port
+            && (peers.is_empty()
+                || is_plain
+                || peers
+                    .iter()
+                    .any(|peer| self.world.matches(peer, remote) == Match::Yes))
     }
 }

@@ -51,6 +51,7 @@ pub fn chain(world: &World) -> Option<String> {
         .exempt
         .iter()
         .filter(|(ip, kind)| **kind == Exemption::RedirectedDns && !ip.is_loopback());
+
     let mut pairs = Vec::new();
     for port in world.ports.values() {
         let Some(sandbox) = port
@@ -60,19 +61,18 @@ pub fn chain(world: &World) -> Option<String> {
         else {
             continue;
         };
+
         let rules = RuleSet::new(world, sandbox, Direction::Egress);
         for (server, _) in redirected.clone() {
             let other = Remote {
                 exemption: None,
                 ..world.remote(*server)
             };
-            if let Decision::Denied(_) = rules.decide_for(
-                &other,
-                Port {
-                    protocol: UDP,
-                    number: 53,
-                },
-            ) {
+            let dns = Port {
+                protocol: UDP,
+                number: 53,
+            };
+            if let Decision::Denied(_) = rules.decide_for(&other, dns) {
                 pairs.extend(
                     port.addresses
                         .iter()
@@ -82,7 +82,8 @@ pub fn chain(world: &World) -> Option<String> {
             }
         }
     }
-    // Queries for WeaveDNS have got another port at priority 1000.
+
+    // By now, a chain with priority 1000 has redirected the queries for WeaveDNS to another port.
     let chain = format!(
         "chain other_dns {{\ntype filter hook input priority 1001; policy accept;\n\
          meta l4proto {{ tcp, udp }} th dport 53 ip saddr . ip daddr {{ {} }} counter drop\n}}\n",
@@ -109,6 +110,7 @@ pub fn rate_chain(world: &World) -> Option<String> {
             );
         }
     }
+
     let chain = format!(
         "chain dns_rate {{\ntype filter hook input priority 0; policy accept;\n{rules}}}\n"
     );
@@ -117,12 +119,15 @@ pub fn rate_chain(world: &World) -> Option<String> {
 
 /// Returns a value in the form that is gossiped: printable, and of a limited length. A malformed value stays malformed.
 pub(crate) fn normalise(value: &str) -> String {
-    let printable = value.chars().map(|c| match c {
-        _ if c.is_ascii_whitespace() => ' ',
-        _ if c.is_ascii_graphic() => c,
-        _ => '?',
-    });
-    printable.take(MAX_LENGTH + 1).collect()
+    value
+        .chars()
+        .map(|c| match c {
+            _ if c.is_ascii_whitespace() => ' ',
+            _ if c.is_ascii_graphic() => c,
+            _ => '?',
+        })
+        .take(MAX_LENGTH + 1)
+        .collect()
 }
 
 /// Returns the rules for a value of the label. A malformed one lists nothing.
@@ -145,11 +150,11 @@ fn entries(value: &str) -> Result<Vec<Rule>, PolicyError> {
     if value.len() > MAX_LENGTH {
         return Err(PolicyError::LabelTooLong(MAX_LENGTH));
     }
-    let texts = value
+
+    value
         .split(',')
         .map(str::trim)
-        .filter(|text| !text.is_empty());
-    texts
+        .filter(|text| !text.is_empty())
         .map(|text| entry(text).map_err(|why| why.at(format!("entry \"{text:.80}\""))))
         .collect()
 }
@@ -159,6 +164,7 @@ fn entry(text: &str) -> Result<Rule, PolicyError> {
     if text.contains("://") {
         return Err(PolicyError::Url);
     }
+
     let (destination, ports) = match text.rsplit_once(':') {
         Some((destination, ports)) if !text.ends_with(']') => (destination, parse_ports(ports)?),
         _ => (text, Vec::new()),
@@ -182,6 +188,7 @@ fn parse_destination(text: &str) -> Result<Peer, PolicyError> {
         None if text.contains(':') => return Err(PolicyError::Colons),
         None => text,
     };
+
     match bare
         .parse::<IpAddr>()
         .ok()
@@ -198,6 +205,7 @@ fn parse_ports(text: &str) -> Result<Vec<Ports>, PolicyError> {
     let invalid = || PolicyError::Port(text.chars().take(80).collect());
     let (first, last) = text.split_once('-').unzip();
     let last: Port = last.unwrap_or(text).parse().map_err(|_| invalid())?;
+
     match first.map(str::parse) {
         None if last.protocol == ICMP => Ok([ICMP, ICMPV6]
             .map(|protocol| Ports::Range(protocol, 0..=u16::MAX))

@@ -65,18 +65,23 @@ impl Selector {
     pub(crate) fn selects(&self, workload: &Workload) -> Match {
         let own = &workload.labels;
         let inherited = &workload.inherited.labels;
-        let each = self.0.iter().map(|requirement| {
-            let is_met = requirement.matches(own);
-            if inherited.contains_key(&requirement.key) && requirement.matches(inherited) != is_met
-            {
-                Match::Maybe
-            } else if is_met {
-                Match::Yes
-            } else {
-                Match::No
-            }
-        });
-        each.min().unwrap_or(Match::Yes)
+
+        self.0
+            .iter()
+            .map(|requirement| {
+                let is_met = requirement.matches(own);
+                if inherited.contains_key(&requirement.key)
+                    && requirement.matches(inherited) != is_met
+                {
+                    Match::Maybe
+                } else if is_met {
+                    Match::Yes
+                } else {
+                    Match::No
+                }
+            })
+            .min()
+            .unwrap_or(Match::Yes)
     }
 }
 
@@ -100,12 +105,14 @@ impl Requirement {
         ])?;
         let has_values = matches!(operator, Operator::In | Operator::NotIn);
         let is_negated = matches!(operator, Operator::NotIn | Operator::DoesNotExist);
+
         let given = values.list(|value| value.validated_text(check_value))?;
         if given.is_empty() == has_values {
             return Err(
                 values.invalid("In and NotIn need values; Exists and DoesNotExist take none")
             );
         }
+
         Ok(Self {
             key: key.validated_text(check_key)?,
             values: given.into_iter().collect(),
@@ -114,8 +121,10 @@ impl Requirement {
     }
 
     fn matches(&self, labels: &Labels) -> bool {
-        let is_listed = |value| self.values.is_empty() || self.values.contains(value);
-        labels.get(&self.key).is_some_and(is_listed) != self.is_negated
+        let is_listed = labels
+            .get(&self.key)
+            .is_some_and(|value| self.values.is_empty() || self.values.contains(value));
+        is_listed != self.is_negated
     }
 
     /// Returns `VALUE` if this condition is `key=VALUE`, and `None` for any other condition.

@@ -10,7 +10,7 @@ use weave_mesh::records::Standing;
 use weave_types::allowed::AllowedAddresses;
 use weave_types::name::PeerName;
 
-use crate::records::{DAY_MS, Endpoint, Entry, Records};
+use crate::records::{DAY_MS, Endpoint, Records};
 
 /// Result of [`Records::review`].
 #[derive(Debug, Default)]
@@ -39,13 +39,18 @@ impl Records {
         if self.shares.excess() == 0 {
             return review;
         }
-        let rank = |(key, entry): (&u64, &Entry)| {
-            let kind = (entry.document.is_some(), entry.document_id().is_some());
-            let standing = self.standing(entry.record.origin);
-            (standing, kind, Reverse(entry.size()), *key)
-        };
-        let mut ranked: Vec<_> = self.entries.iter().map(rank).collect();
+
+        let mut ranked: Vec<_> = self
+            .entries
+            .iter()
+            .map(|(key, entry)| {
+                let kind = (entry.document.is_some(), entry.document_id().is_some());
+                let standing = self.standing(entry.record.origin);
+                (standing, kind, Reverse(entry.size()), *key)
+            })
+            .collect();
         ranked.sort_unstable();
+
         for (_, (is_document, _), _, key) in ranked {
             if self.shares.excess() == 0 {
                 break;
@@ -58,12 +63,16 @@ impl Records {
 
     /// Returns the containers that other hosts have published, each with its host.
     pub fn remote_endpoints(&self) -> impl Iterator<Item = (PeerName, &Endpoint)> {
-        let all = self
-            .entries
+        self.entries
             .values()
-            .map(|entry| (entry.record.origin, entry));
-        let remote = all.filter(|(origin, _)| *origin != self.own);
-        remote.flat_map(|(origin, entry)| entry.endpoints().iter().map(move |one| (origin, one)))
+            .filter(|entry| entry.record.origin != self.own)
+            .flat_map(|entry| {
+                let origin = entry.record.origin;
+                entry
+                    .endpoints()
+                    .iter()
+                    .map(move |endpoint| (origin, endpoint))
+            })
     }
 
     /// Returns the containers of other hosts without those of strangers. Of two with one address, the one that has it
@@ -79,18 +88,11 @@ impl Records {
         ),
         counts: impl Fn(&Endpoint) -> bool,
     ) -> Vec<Cow<'_, Endpoint>> {
-        let owners = |endpoint: &Endpoint| {
-            Vec::from_iter(
-                endpoint
-                    .addresses
-                    .iter()
-                    .filter_map(|address| owner(*address)),
-            )
-        };
         let limited = self
             .locked()
             .map(Roster::scoped_members)
             .unwrap_or_default();
+
         let mut all = Vec::new();
         for (host, endpoint) in self.remote_endpoints() {
             let may_run = |host: &&Host| host.may_run(&endpoint.workload.namespace);
@@ -100,6 +102,7 @@ impl Records {
             {
                 continue;
             }
+
             let is_allowed = |address: &IpAddr| {
                 allowed.is_none_or(|allowed| allowed.allows(host, address.to_canonical()))
             };
@@ -109,8 +112,13 @@ impl Records {
             }
             all.push((host, endpoint));
         }
+
         all.sort_by_cached_key(|(host, endpoint)| {
-            let owners = owners(endpoint);
+            let owners: Vec<_> = endpoint
+                .addresses
+                .iter()
+                .filter_map(|address| owner(*address))
+                .collect();
             let is_owner = !owners.is_empty() && owners.iter().all(|owner| owner == host);
             // A time in the far future would win for ever.
             let is_plausible = endpoint.since <= now.saturating_add(DAY_MS);

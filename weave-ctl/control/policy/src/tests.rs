@@ -112,57 +112,65 @@ proptest! {
 
     #[test]
     fn the_last_change_wins_whatever_the_clocks_say(changes in prop::collection::vec((any::<bool>(), 0..3_u8, 0..1_u64 << 50), 1..12)) {
-        let mut one = host(1);
+        let mut first = host(1);
         let mut other = host(2);
         for (port, (swap, operation, clock)) in (1..).zip(changes) {
             if swap {
-                std::mem::swap(&mut one, &mut other);
+                std::mem::swap(&mut first, &mut other);
             }
             let document = policy(&format!("ingress: [{{ports: [{{port: {port}}}]}}]"));
-            let expected = Vec::from_iter((operation != 0).then(|| document.source.clone()));
+            let expected: Vec<_> = (operation != 0).then(|| document.source.clone()).into_iter().collect();
             match operation {
-                0 => one.delete(clock, vec![document.id]),
-                1 => one.apply(clock, vec![document]),
-                _ => one.set_directory(clock, &[("f".to_owned(), Some(vec![document]))].into()),
+                0 => first.delete(clock, vec![document.id]),
+                1 => first.apply(clock, vec![document]),
+                _ => first.set_directory(clock, &[("f".to_owned(), Some(vec![document]))].into()),
             }.unwrap();
-            send(&other, &mut one);
-            send(&one, &mut other);
-            prop_assert_eq!([sources(&one), sources(&other)], [expected.clone(), expected]);
+            send(&other, &mut first);
+            send(&first, &mut other);
+            prop_assert_eq!([sources(&first), sources(&other)], [expected.clone(), expected]);
         }
     }
 }
 
 #[test]
 fn a_deleted_file_withdraws_only_its_own_publication() {
-    let mut one = host(1);
-    let mut two = host(2);
-    for (now, records) in [(1, &mut one), (2, &mut two)] {
+    let mut first = host(1);
+    let mut second = host(2);
+    for (now, records) in [(1, &mut first), (2, &mut second)] {
         records
             .set_directory(now, &[("f".to_owned(), Some(vec![policy("{}")]))].into())
             .unwrap();
     }
-    two.set_directory(3, &BTreeMap::new()).unwrap();
-    send(&two, &mut one);
-    assert_eq!(sources(&one).len(), 1);
-    one.set_directory(4, &BTreeMap::new()).unwrap();
-    assert!(sources(&one).is_empty());
+
+    second.set_directory(3, &BTreeMap::new()).unwrap();
+    send(&second, &mut first);
+    assert_eq!(sources(&first).len(), 1);
+
+    first.set_directory(4, &BTreeMap::new()).unwrap();
+    assert!(sources(&first).is_empty());
 }
 
 #[test]
 fn containers_that_come_and_go_leave_nothing() {
-    let mut one = host(1);
-    let mut two = host(2);
+    let mut first = host(1);
+    let mut second = host(2);
     for number in 0..200 {
-        one.set_endpoints(1, [(number, Endpoint::of_pod("n", "p", ""))].into_iter())
+        first
+            .set_endpoints(1, [(number, Endpoint::of_pod("n", "p", ""))].into_iter())
             .unwrap();
-        send(&one, &mut two);
+        send(&first, &mut second);
     }
-    assert_eq!((two.entries.len(), two.remote_endpoints().count()), (16, 1));
-    two.forget_host(1, one.own).unwrap();
-    assert_eq!(two.remote_endpoints().count(), 0);
-    two.review(|_| Standing::Absent);
-    two.expire(1 << 40);
-    assert!(two.entries.is_empty());
+    assert_eq!(
+        (second.entries.len(), second.remote_endpoints().count()),
+        (16, 1)
+    );
+
+    second.forget_host(1, first.own).unwrap();
+    assert_eq!(second.remote_endpoints().count(), 0);
+
+    second.review(|_| Standing::Absent);
+    second.expire(1 << 40);
+    assert!(second.entries.is_empty());
 }
 
 #[test]
@@ -203,6 +211,7 @@ fn the_most_credible_claim_to_an_address_comes_last() {
         (7, 0),
         (8, 9),
     ];
+
     let mut records = host(1);
     for (number, since) in claims {
         let mut other = host(number);
@@ -214,11 +223,13 @@ fn the_most_credible_claim_to_an_address_comes_last() {
         other.set_endpoints(1, [(0, endpoint)].into_iter()).unwrap();
         send(&other, &mut records);
     }
+
     let standing = |host| match host {
         _ if host == self::host(2).own => Standing::Stranger,
         _ if host >= self::host(7).own => Standing::Present,
         _ => Standing::Absent,
     };
+
     let ranked =
         records.credible_endpoints(1, standing, (|_| PeerName::from_u64(6), None), |_| true);
     let names: String = ranked
@@ -302,11 +313,16 @@ fn a_policy_that_cannot_be_read_after_a_restart_keeps_its_saved_version() {
     let (_, mut policy) = to_db();
     let saved = cluster_with(&[to_db()]).take_changes();
     let mut restored = Cluster::restore(saved.iter().flat_map(|(_, value)| value));
+
     policy["spec"] = "unreadable".into();
     for kind in Kind::ALL {
-        let objects = Vec::from_iter((kind == to_db().0).then(|| policy.clone()));
+        let objects: Vec<_> = (kind == to_db().0)
+            .then(|| policy.clone())
+            .into_iter()
+            .collect();
         restored.update(Update::new(kind, &Change::ReplaceAll(objects)));
     }
+
     assert!(restored.has_synced());
     assert_eq!(restored.documents().count(), 1);
 }
@@ -322,6 +338,7 @@ fn a_check_follows_a_service_as_kube_proxy_does() {
         let endpoints = [endpoint("10.0.0.1", true), endpoint("10.0.0.2", is_ready)];
         json!({"metadata": metadata, "ports": [{"port": 5432}], "endpoints": endpoints})
     };
+
     let mut cluster = cluster_with(&[
         to_db(),
         (Kind::Pod, pod("one", "db", "10.0.0.1")),
@@ -330,6 +347,7 @@ fn a_check_follows_a_service_as_kube_proxy_does() {
         (Kind::Service, service.clone()),
         (Kind::EndpointSlice, slice(false)),
     ]);
+
     let allowed = |cluster: &Cluster| {
         [
             ("10.96.0.5", "80"),
@@ -355,6 +373,7 @@ fn a_check_follows_a_service_as_kube_proxy_does() {
         &Change::Upsert(slice(true)),
     ));
     assert_eq!(allowed(&cluster), [false; 4]);
+
     cluster.update(Update::new(
         Kind::EndpointSlice,
         &Change::Upsert(slice(false)),
@@ -384,6 +403,7 @@ fn a_node_port_is_closed_unless_no_backend_can_be_denied() {
     let metadata =
         json!({"namespace": "y", "name": "s", "labels": {"kubernetes.io/service-name": "s"}});
     let service = json!({"metadata": metadata, "spec": {"selector": {"app": "web"}, "ports": [{"port": 80, "nodePort": 2000}]}});
+
     let mut cluster = cluster_with(&[
         (
             Kind::ClusterNetworkPolicy,
@@ -395,6 +415,7 @@ fn a_node_port_is_closed_unless_no_backend_can_be_denied() {
         (Kind::Pod, pod("web", "web", "10.0.0.2")),
         (Kind::Pod, pod("db", "db", "10.0.0.3")),
     ]);
+
     let endpoint = |ip, ready| json!({"addresses": [ip], "conditions": {"ready": ready}});
     for (endpoints, expected) in [
         (json!([]), false),
@@ -414,6 +435,7 @@ fn a_node_port_is_closed_unless_no_backend_can_be_denied() {
             "{endpoints}"
         );
         assert!(is_allowed(&cluster, "web", "192.168.0.2", "2000"));
+
         let chains = crate::kubernetes::node_ports::chains(&on_node(&cluster), "weave").unwrap();
         assert_eq!(
             chains.contains("{ 6 . 2000 } goto denied"),
@@ -440,6 +462,7 @@ fn a_local_node_port_works_only_on_the_nodes_of_its_endpoints() {
         json!({"namespace": "y", "name": "s", "labels": {"kubernetes.io/service-name": "s"}});
     let spec = json!({"selector": {"app": "web"}, "externalTrafficPolicy": "Local", "ports": [{"port": 80, "nodePort": 2000}]});
     let slice = json!({"metadata": metadata, "ports": [{"port": 80}], "endpoints": [{"addresses": ["10.0.0.2"]}]});
+
     let cluster = cluster_with(&[
         node("a", "192.168.0.1"),
         node("b", "192.168.0.2"),
@@ -449,6 +472,7 @@ fn a_local_node_port_works_only_on_the_nodes_of_its_endpoints() {
         (Kind::Service, json!({"metadata": metadata, "spec": spec})),
         (Kind::EndpointSlice, slice),
     ]);
+
     assert!(is_allowed(&cluster, "client", "192.168.0.2", "2000"));
     let elsewhere = verdict(&cluster, "client", "192.168.0.3", "2000");
     assert!(
@@ -466,11 +490,12 @@ fn a_container_on_two_networks_counts_once() {
     let mut second = world.holders.values().next().unwrap().clone();
     second.instance = second.instance.wrapping_add(1);
     world.holders.insert([10, 1, 0, 1].into(), second);
+
     let listed = crate::explain::list(&world, &BTreeMap::new(), |_| Some((String::new(), 0)));
     let counts = listed
         .iter()
         .filter_map(|row| Some(row.effect.as_ref()?.containers));
-    assert_eq!(Vec::from_iter(counts), [1]);
+    assert_eq!(counts.collect::<Vec<_>>(), [1]);
 }
 
 #[test]
@@ -512,6 +537,7 @@ fn a_node_is_also_the_address_of_its_bridge() {
             expected,
             "{block}"
         );
+
         let tables = Compiler::default().compile(&on_node(&cluster));
         let identity = tables.addresses[&std::net::IpAddr::from([10, 0, 0, 9]).into()].identity;
         let mut verdicts = tables
@@ -536,6 +562,7 @@ fn pods_like_known_ones_change_only_their_addresses() {
     let mut compiler = Compiler::default();
     let earlier = on_node(&cluster);
     let mut tables = compiler.compile(&earlier);
+
     cluster.update(Update::new(
         Kind::Pod,
         &Change::Upsert(pod("three", "db", "10.0.0.3")),
@@ -544,9 +571,11 @@ fn pods_like_known_ones_change_only_their_addresses() {
         Kind::Pod,
         &Change::Delete(pod("two", "db", "")),
     ));
+
     let later = on_node(&cluster);
     let changes = compiler.changes(&tables, &earlier, &later).unwrap();
     assert_eq!(changes.len(), 2);
+
     for (block, identity) in changes {
         tables.addresses.remove(&block);
         tables
@@ -564,15 +593,17 @@ fn pods_like_known_ones_change_only_their_addresses() {
 
 #[test]
 fn rules_that_do_not_fit_close_only_their_pods() {
-    let blocks =
-        (0..600).map(|n| json!({"ipBlock": {"cidr": format!("11.{}.{}.0/24", n / 256, n % 256)}}));
-    let ports = (1..600).map(|n| json!({"port": 2 * n}));
+    let blocks: Vec<_> = (0..600)
+        .map(|n| json!({"ipBlock": {"cidr": format!("11.{}.{}.0/24", n / 256, n % 256)}}))
+        .collect();
+    let ports: Vec<_> = (1..600).map(|n| json!({"port": 2 * n})).collect();
     let mut large = to_db().1;
     large["metadata"]["name"] = "large".into();
     large["spec"] = json!({
         "podSelector": {"matchLabels": {"app": "db"}},
-        "ingress": [{"from": Vec::from_iter(blocks), "ports": Vec::from_iter(ports)}],
+        "ingress": [{"from": blocks, "ports": ports}],
     });
+
     let mut world = on_node(&cluster_with(&[
         to_db(),
         (Kind::NetworkPolicy, large),
@@ -587,6 +618,7 @@ fn rules_that_do_not_fit_close_only_their_pods() {
             ..LocalPort::default()
         },
     );
+
     let tables = Compiler::default().compile(&world);
     assert_eq!(tables.too_large, [1].into());
     let closed = tables
@@ -614,7 +646,8 @@ fn the_size_of_the_rules_does_not_depend_on_the_number_of_pods() {
                 ),
             )
         });
-        let mut world = world(&cluster_with(&Vec::from_iter(pods.chain([to_db()]))));
+        let objects: Vec<_> = pods.chain([to_db()]).collect();
+        let mut world = world(&cluster_with(&objects));
         let ports = world.holders.values().map(|holder| LocalPort {
             workload: Some(Arc::clone(&holder.workload)),
             ..LocalPort::default()
@@ -622,11 +655,10 @@ fn the_size_of_the_rules_does_not_depend_on_the_number_of_pods() {
         world.ports = (0..).zip(ports).collect();
         compiler.compile(&world)
     });
+
     assert_eq!(few.verdicts, many.verdicts);
-    assert_eq!(
-        BTreeSet::from_iter(many.ports.values().map(|port| port.rule_sets)).len(),
-        1
-    );
+    let rule_sets: BTreeSet<_> = many.ports.values().map(|port| port.rule_sets).collect();
+    assert_eq!(rule_sets.len(), 1);
 }
 
 #[test]
@@ -640,6 +672,7 @@ fn with_ipvs_a_pod_reaches_only_the_allowed_endpoints_on_its_node() {
             json!({"metadata": {"namespace": "y", "name": "api"}, "spec": spec}),
         ),
     ];
+
     for (name, port) in [("api", 6443), ("agent", 9100)] {
         let metadata =
             json!({"namespace": "y", "name": name, "labels": {"kubernetes.io/service-name": name}});

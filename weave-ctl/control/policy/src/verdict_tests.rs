@@ -34,6 +34,7 @@ const fn address(number: u8) -> IpAddr {
 fn world(documents: impl IntoIterator<Item = Document>) -> World {
     let mut world = World::default();
     world.documents = documents.into_iter().map(Arc::new).collect();
+
     for (number, app) in (1..).zip(APPS) {
         let workload = Arc::new(Workload {
             namespace: "default".to_owned(),
@@ -55,6 +56,7 @@ fn world(documents: impl IntoIterator<Item = Document>) -> World {
             },
         );
     }
+
     world.finish()
 }
 
@@ -169,11 +171,13 @@ fn the_number_of_a_rule_tells_whether_it_is_the_isolation() {
 
 #[test]
 fn rule_sets_that_fit_only_one_by_one_are_closed_until_the_rest_fits() {
-    let blocks =
-        Vec::from_iter((0..220).map(|n| json!({"ipBlock": {"cidr": format!("11.0.{n}.0/25")}})));
-    let ports = Vec::from_iter((1..1000).map(|n| json!({"port": 2 * n})));
+    let blocks: Vec<_> = (0..220)
+        .map(|n| json!({"ipBlock": {"cidr": format!("11.0.{n}.0/25")}}))
+        .collect();
+    let ports: Vec<_> = (1..1000).map(|n| json!({"port": 2 * n})).collect();
     let documents =
         APPS.map(|app| policy(app, json!({"ingress": [{"from": blocks, "ports": ports}]})));
+
     assert_eq!(
         Compiler::default()
             .compile(&world(documents))
@@ -218,6 +222,7 @@ fn a_near_miss_says_if_it_opens_more() {
         );
         ruling.unwrap().near_miss.unwrap()
     };
+
     assert!(near_miss(address(3), 5432).ends_with("can open more than this connection"));
     assert!(!near_miss(WEB, 80).contains("open more"));
 }

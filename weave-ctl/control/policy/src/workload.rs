@@ -1,4 +1,6 @@
 //! Containers and pods as policy documents see them: namespace, labels and named ports.
+//!
+//! A `Workload` is built from a container's labels. Labels that may come from the image are kept apart, because they may restrict the container but must not grant it anything. The module also parses ports, and checks names, label keys and label values.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -93,24 +95,28 @@ impl Workload {
         if labels.len() > MAX_LABELS {
             return Err(PolicyError::TooManyLabels(name.to_owned(), MAX_LABELS));
         }
+
         let egress = labels
             .get(sandbox::LABEL)
             .map(|value| sandbox::normalise(value));
         let (of_image, labels): (Labels, Labels) = labels
             .into_iter()
             .partition(|(key, _)| inherited.contains(key));
+
         let text = |text: &str| printable(text.as_bytes()).to_string();
         let chosen = labels.get(NAMESPACE_LABEL);
         let project = labels.get(COMPOSE_LABEL);
-        chosen
-            .map_or(Ok(()), |name| check_name(name))
-            .map_err(|why| why.at(format!("label {NAMESPACE_LABEL}")))?;
+        if let Some(name) = chosen {
+            check_name(name).map_err(|why| why.at(format!("label {NAMESPACE_LABEL}")))?;
+        }
         let namespace = text(chosen.or(project).map_or(DEFAULT_NAMESPACE, String::as_str));
-        let others = [NAMESPACE_LABEL, COMPOSE_LABEL].into_iter();
-        let others = others.filter_map(|key| of_image.get(key));
-        let others = others
-            .filter(|other| chosen.is_none() && **other != namespace && check_name(other).is_ok());
-        let namespaces: BTreeSet<String> = others.cloned().collect();
+        let namespaces: BTreeSet<String> = [NAMESPACE_LABEL, COMPOSE_LABEL]
+            .into_iter()
+            .filter_map(|key| of_image.get(key))
+            .filter(|other| chosen.is_none() && **other != namespace && check_name(other).is_ok())
+            .cloned()
+            .collect();
+
         let workload = Self {
             name: text(name),
             namespace,
@@ -139,14 +145,15 @@ impl Workload {
 
     /// Returns whether all texts are safe to print, as those from other hosts may not be.
     pub(crate) fn is_printable(&self) -> bool {
-        let labels = self.labels.iter().chain(&self.inherited.labels);
-        let labels = labels.flat_map(<[&String; 2]>::from);
-        let mut texts = labels
+        self.labels
+            .iter()
+            .chain(&self.inherited.labels)
+            .flat_map(<[&String; 2]>::from)
             .chain([&self.name])
             .chain(&self.egress)
             .chain(self.namespaces())
-            .chain(self.ports.iter().map(|(name, _)| name));
-        texts.all(|text| !text.contains(char::is_control))
+            .chain(self.ports.iter().map(|(name, _)| name))
+            .all(|text| !text.contains(char::is_control))
     }
 }
 
@@ -231,6 +238,7 @@ impl FromStr for Port {
                 number: 0,
             });
         }
+
         let (number, protocol) = text.split_once('/').unwrap_or((text, "tcp"));
         let protocol = PROTOCOLS
             .iter()
@@ -254,13 +262,15 @@ impl fmt::Display for Port {
 }
 
 fn check_word(text: &str, what: &'static str, max: usize) -> Result<(), PolicyError> {
-    let is_plain = |c: char| c.is_ascii_alphanumeric();
     if text.len() <= max
-        && text.starts_with(is_plain)
-        && text.chars().all(|c| is_plain(c) || "-_.".contains(c))
+        && text.starts_with(|c: char| c.is_ascii_alphanumeric())
+        && text
+            .chars()
+            .all(|c| c.is_ascii_alphanumeric() || "-_.".contains(c))
     {
         return Ok(());
     }
+
     Err(PolicyError::Word(
         text.chars().take(80).collect(),
         what,

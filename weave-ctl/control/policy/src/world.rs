@@ -1,4 +1,6 @@
 //! Snapshot of everything that policy verdicts depend on: documents, containers and nodes.
+//!
+//! The daemon fills the fields of a `World` and calls `finish`. The compiler and the explanations then only query it: which container has an address, which documents select it, and what the rules can know about the other end of a connection.
 
 mod selection;
 
@@ -60,7 +62,7 @@ pub struct World {
     pub(crate) sandboxes: BTreeMap<String, Arc<Document>>,
     /// Names that have led to an address, by the container's own address and that one. Only commands have them.
     pub(crate) resolved: BTreeMap<(IpAddr, IpAddr), Vec<String>>,
-    /// Addresses for which a command takes a lookup for granted that the kernel may not know of.
+    /// Addresses for which a command assumes a DNS lookup that the kernel may not have seen.
     pub(crate) assumed: BTreeSet<IpAddr>,
     /// Labels of Kubernetes nodes, by address.
     pub(crate) nodes: BTreeMap<IpAddr, Labels>,
@@ -139,6 +141,13 @@ pub struct Holder {
     pub instance: u64,
 }
 
+impl Holder {
+    /// Returns the number by which the BPF programs tell this container from other holders of its address.
+    fn owner_number(&self) -> u32 {
+        (mix(self.instance) as u32 & !AddressIdentity::SECONDARY).max(AddressIdentity::HOST + 1)
+    }
+}
+
 /// Interface of a container on this host.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct LocalPort {
@@ -149,6 +158,16 @@ pub struct LocalPort {
     pub netns_id: Option<i32>,
     /// `None` for a port of the weave bridge.
     pub secondary: Option<Secondary>,
+}
+
+impl LocalPort {
+    /// Returns the interface index of the container's port on the weave bridge, given this port's own `ifindex`.
+    fn primary_ifindex(&self, ifindex: u32) -> u32 {
+        self.secondary
+            .as_ref()
+            .and_then(|secondary| secondary.primary)
+            .unwrap_or(ifindex)
+    }
 }
 
 /// Host end of an interface that weave has not made, such as Docker's `eth0` (control.md 6.9).
@@ -205,11 +224,16 @@ impl World {
         self.documents.reverse();
         self.documents.sort_by(|a, b| a.id.cmp(&b.id));
         self.documents.dedup_by(|a, b| a.id == b.id);
-        let extend = |document: &Arc<Document>| {
-            let extended = document.denying_implied(&|block| self.implied_by(block));
-            extended.map_or_else(|| Arc::clone(document), Arc::new)
-        };
-        self.documents = self.documents.iter().map(extend).collect();
+
+        self.documents = self
+            .documents
+            .iter()
+            .map(|document| {
+                let extended = document.denying_implied(&|block| self.implied_by(block));
+                extended.map_or_else(|| Arc::clone(document), Arc::new)
+            })
+            .collect();
+
         for document in self
             .documents
             .iter()
@@ -218,6 +242,7 @@ impl World {
             self.namespaces
                 .insert(document.id.name.clone(), document.labels.clone());
         }
+
         let workloads = (self.holders.values().map(|holder| &holder.workload))
             .chain(self.unjoined.values().map(|holder| &holder.workload))
             .chain(self.limited.values())
@@ -228,6 +253,7 @@ impl World {
                     .insert(value.clone(), Arc::new(sandbox::document(value)));
             }
         }
+
         for namespace in workloads.flat_map(|workload| workload.namespaces()) {
             if !self.namespaces.contains_key(namespace) {
                 self.namespaces.insert(namespace.clone(), Labels::new());
@@ -236,13 +262,18 @@ impl World {
         for (name, labels) in &mut self.namespaces {
             labels.insert(NAME_LABEL.to_owned(), name.clone());
         }
+
         self
     }
 
     /// Returns the other addresses for which a `Deny` of a block holds: the IPv6 addresses that it implies, and if it is the weave
     /// address of a local container, those of the container's secondary ports.
     fn implied_by(&self, block: Block) -> Vec<Block> {
-        let mut all = Vec::from_iter(self.ipv6.into_iter().flat_map(|range| block.implied(range)));
+        let mut all: Vec<_> = self
+            .ipv6
+            .into_iter()
+            .flat_map(|range| block.implied(range))
+            .collect();
         let address = Ipv6Addr::from(block.start).to_canonical();
         if block == address.into() && self.holders.contains_key(&address) {
             let others = self.addresses_beside(address).into_iter();
@@ -301,6 +332,7 @@ impl World {
                     .map(|value| (value.clone(), Arc::new(sandbox::document(value)))),
             );
         }
+
         // The kernel reuses the IDs of namespaces.
         self.ports.insert(
             ifindex,
@@ -313,12 +345,12 @@ impl World {
 
     /// Sets the unfiltered interfaces of the container with these addresses. Other hosts may send any text as their names.
     pub fn set_unfiltered(&mut self, addresses: &[IpAddr], names: &[String]) {
-        let printable = Vec::from_iter(
-            names
-                .iter()
-                .take(8)
-                .map(|name| name.escape_debug().take(32).collect()),
-        );
+        let printable: Vec<String> = names
+            .iter()
+            .take(8)
+            .map(|name| name.escape_debug().take(32).collect())
+            .collect();
+
         for address in addresses {
             if printable.is_empty() {
                 self.unfiltered.remove(address);
@@ -356,14 +388,13 @@ impl World {
     /// changed. Containers that come and go do not affect existing connections.
     #[must_use]
     pub fn may_forbid_more_than(&self, earlier: &Self) -> bool {
-        let is_relabelled = |(address, holder): (_, &Holder)| {
-            earlier
-                .holders
-                .get(address)
-                .is_some_and(|old| old.workload != holder.workload)
-        };
         !self.has_same_documents(earlier)
-            || self.holders.iter().any(is_relabelled)
+            || self.holders.iter().any(|(address, holder)| {
+                earlier
+                    .holders
+                    .get(address)
+                    .is_some_and(|old| old.workload != holder.workload)
+            })
             || self.nodes != earlier.nodes
     }
 
@@ -373,7 +404,7 @@ impl World {
             && pairs.all(|(a, b)| Arc::ptr_eq(a, b) || a == b)
     }
 
-    /// Returns the addresses whose container is another than in `earlier`; `None` if more than that has changed.
+    /// Returns the addresses whose container differs from that in `earlier`; `None` if more than that has changed.
     pub(crate) fn changed_holders(&self, earlier: &Self) -> Option<Vec<IpAddr>> {
         let is_same = self.has_same_documents(earlier)
             && (&self.ports, &self.host, &self.nodes)
@@ -381,9 +412,13 @@ impl World {
             && (&self.bridges, &self.quarantines) == (&earlier.bridges, &earlier.quarantines)
             && self.limited == earlier.limited
             && self.exempt == earlier.exempt;
+        if !is_same {
+            return None;
+        }
+
         let mut changed = Vec::new();
         let mut old = earlier.holders.iter().peekable();
-        for (address, holder) in is_same.then_some(&self.holders)? {
+        for (address, holder) in &self.holders {
             changed.extend(std::iter::from_fn(|| {
                 Some(*old.next_if(|(gone, _)| *gone < address)?.0)
             }));
@@ -440,13 +475,14 @@ impl World {
         else {
             return self.closes_unknown();
         };
-        let applies = |document: &Arc<Document>| {
-            let has_egress = PlacedRule::all(document, Direction::Egress)
-                .next()
-                .is_some();
-            has_egress && !document.is_audit && self.is_subject(document, workload)
-        };
-        self.sandbox_of(workload).is_some() || self.policies().any(applies)
+
+        self.sandbox_of(workload).is_some()
+            || self.policies().any(|document| {
+                let has_egress = PlacedRule::all(document, Direction::Egress)
+                    .next()
+                    .is_some();
+                has_egress && !document.is_audit && self.is_subject(document, workload)
+            })
     }
 
     /// Returns the document that is generated from a container's label.
@@ -458,11 +494,11 @@ impl World {
     /// labels, every such policy counts.
     #[must_use]
     pub fn enforced_on(&self, workload: Option<&Workload>) -> Option<&Arc<Document>> {
-        let applies = |document: &Document| {
-            workload.is_none_or(|workload| self.is_subject(document, workload))
-        };
         self.policies()
-            .find(|document| !document.is_audit && applies(document))
+            .find(|document| {
+                !document.is_audit
+                    && workload.is_none_or(|workload| self.is_subject(document, workload))
+            })
             .or_else(|| self.sandbox_of(workload?))
     }
 
@@ -471,9 +507,11 @@ impl World {
         &'a self,
         earlier: &'a Self,
     ) -> impl Iterator<Item = (IpAddr, &'a Workload)> {
-        let holders = earlier.holders.iter();
-        let vacated = holders.filter(|(address, holder)| self.holders.get(address) != Some(holder));
-        vacated.map(|(address, holder)| (*address, &*holder.workload))
+        earlier
+            .holders
+            .iter()
+            .filter(|(address, holder)| self.holders.get(address) != Some(holder))
+            .map(|(address, holder)| (*address, &*holder.workload))
     }
 
     /// Returns whether this host may pass a connection from `client` on to `target`: neither the egress rules of the one
@@ -484,6 +522,7 @@ impl World {
         if client.is_loopback() || self.remote(client).is_host {
             return true;
         }
+
         let sides = [
             (Direction::Egress, client, target),
             (Direction::Ingress, target, client),
@@ -504,7 +543,7 @@ impl World {
     /// Returns the address `other` as the container at `own` sees it: this host is its own host only if it runs here.
     pub(crate) fn remote_of(&self, own: IpAddr, other: IpAddr) -> Remote<'_> {
         let mut remote = self.remote(other);
-        remote.is_host = other.is_loopback() || remote.is_host && self.port_of(own).is_some();
+        remote.is_host = other.is_loopback() || (remote.is_host && self.port_of(own).is_some());
         remote.names = self.resolved.get(&(own, other)).map_or(&[], Vec::as_slice);
         remote
     }
@@ -512,39 +551,34 @@ impl World {
     /// Returns the port of the container on this host that has an address.
     #[must_use]
     pub fn port_of(&self, address: IpAddr) -> Option<u32> {
-        let found = self
-            .ports
+        self.ports
             .iter()
-            .rfind(|(_, port)| port.addresses.contains(&address));
-        found.map(|(ifindex, _)| *ifindex)
+            .rfind(|(_, port)| port.addresses.contains(&address))
+            .map(|(ifindex, _)| *ifindex)
     }
 
     /// Returns the container that has an address.
     #[must_use]
     pub fn workload(&self, address: IpAddr) -> Option<&Workload> {
-        let holder = self
-            .holders
+        self.holders
             .get(&address)
-            .or_else(|| self.secondary.get(&address));
-        holder.map(|holder| &*holder.workload)
+            .or_else(|| self.secondary.get(&address))
+            .map(|holder| &*holder.workload)
     }
 
     /// Returns all ports of the container behind the port with this interface index, including that one.
     pub fn ports_beside(&self, ifindex: u32) -> impl Iterator<Item = (u32, &LocalPort)> {
-        let primary = |ifindex, port: &LocalPort| {
-            port.secondary
-                .as_ref()
-                .and_then(|one| one.primary)
-                .unwrap_or(ifindex)
-        };
         let own = self.ports.get(&ifindex);
-        let all = self.ports.iter().map(|(ifindex, port)| (*ifindex, port));
-        all.filter(move |(index, other)| {
-            own.is_some_and(|own| {
-                let shares_namespace = own.netns_id.is_some() && own.netns_id == other.netns_id;
-                shares_namespace || primary(ifindex, own) == primary(*index, other)
+        self.ports
+            .iter()
+            .map(|(ifindex, port)| (*ifindex, port))
+            .filter(move |(index, other)| {
+                own.is_some_and(|own| {
+                    let shares_namespace = own.netns_id.is_some() && own.netns_id == other.netns_id;
+                    shares_namespace
+                        || own.primary_ifindex(ifindex) == other.primary_ifindex(*index)
+                })
             })
-        })
     }
 
     /// Returns all addresses of the container on this host that has one; only that one if there is no such container.
@@ -578,13 +612,9 @@ impl World {
     /// Returns [`AddressIdentity::owner`] of an address.
     #[must_use]
     pub fn owner(&self, address: IpAddr) -> u32 {
-        let number = |holder: &Holder| {
-            (mix(holder.instance) as u32 & !AddressIdentity::SECONDARY)
-                .max(AddressIdentity::HOST + 1)
-        };
         match (self.holders.get(&address), self.secondary.get(&address)) {
-            (Some(holder), _) => number(holder),
-            (None, Some(holder)) => number(holder) | AddressIdentity::SECONDARY,
+            (Some(holder), _) => holder.owner_number(),
+            (None, Some(holder)) => holder.owner_number() | AddressIdentity::SECONDARY,
             (None, None) if self.host.contains(&address) => AddressIdentity::HOST,
             (None, None) => 0,
         }
@@ -596,7 +626,7 @@ impl World {
         let backends = self
             .services
             .get(&(address, port))
-            .map(|one| &one.backends)
+            .map(|frontend| &frontend.backends)
             .filter(|all| !all.is_empty());
         backends.is_some_and(|all| {
             all.iter()

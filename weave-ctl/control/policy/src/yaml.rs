@@ -22,6 +22,7 @@ pub fn parse(file: &str, text: &str) -> Result<Vec<Document>, PolicyError> {
     if text.len() > MAX_FILE {
         return Err(PolicyError::TooLarge(file.to_owned(), MAX_FILE));
     }
+
     let options = serde_saphyr::options! {
         // Otherwise a namespace `y` or a label `on` would be a boolean.
         strict_booleans: true,
@@ -33,6 +34,7 @@ pub fn parse(file: &str, text: &str) -> Result<Vec<Document>, PolicyError> {
             let line = error.location().map_or(1, |location| location.line());
             PolicyError::Yaml(error.to_string()).at(format!("{file}:{line}"))
         })?;
+
     let mut all = Vec::new();
     let mut seen = BTreeSet::new();
     for root in roots {
@@ -41,6 +43,7 @@ pub fn parse(file: &str, text: &str) -> Result<Vec<Document>, PolicyError> {
             let line = root.value.line_of(&invalid.path).unwrap_or(first_line);
             PolicyError::from(invalid).at(format!("{file}:{line}"))
         })?;
+
         for document in &documents {
             if !seen.insert(document.id.clone()) {
                 return Err(
@@ -50,6 +53,7 @@ pub fn parse(file: &str, text: &str) -> Result<Vec<Document>, PolicyError> {
         }
         all.extend(documents);
     }
+
     Ok(all)
 }
 
@@ -106,6 +110,7 @@ impl Node {
                 .filter(|(_, _, rest)| rest.is_empty() || rest.starts_with(['.', '[']))
                 .min_by_key(|(_, _, rest)| rest.len())?,
         };
+
         node.line_of(rest).or(Some(location.line()))
     }
 }

@@ -50,6 +50,7 @@ impl Criteria {
                 Peer::Domain(_) | Peer::Unsupported => {}
             }
         }
+
         blocks.retain(|block| !self.blocks.contains(block));
         let fits = self.blocks.len() + blocks.len() <= limit;
         if fits {
@@ -66,41 +67,47 @@ impl Criteria {
         self.blocks.contains(&block)
     }
 
+    /// Returns the labels that some rule asks for.
+    fn relevant_labels(&self, labels: &Labels) -> Labels {
+        labels
+            .iter()
+            .filter(|(key, _)| self.keys.contains(*key))
+            .map(|(key, value)| (key.clone(), value.clone()))
+            .collect()
+    }
+
+    /// Returns the smallest block of the rules that contains these addresses.
+    fn enclosing_block(&self, addresses: Block) -> Block {
+        self.lengths
+            .range(..=addresses.len)
+            .rev()
+            .map(|len| addresses.widen(*len))
+            .find(|block| self.blocks.contains(block))
+            .unwrap_or(Block::IPV6)
+    }
+
     pub(super) fn properties(&self, remote: &Remote<'_>) -> IdentityProperties {
-        let relevant = |labels: &Labels| -> Labels {
-            let relevant = labels.iter().filter(|(key, _)| self.keys.contains(*key));
-            relevant
-                .map(|(key, value)| (key.clone(), value.clone()))
-                .collect()
-        };
-        let enclosing = |addresses: Block| {
-            let lengths = self.lengths.range(..=addresses.len);
-            let mut wider = lengths.rev().map(|len| addresses.widen(*len));
-            let smallest = wider.find(|block| self.blocks.contains(block));
-            smallest.unwrap_or(Block::IPV6)
-        };
         IdentityProperties {
-            block: enclosing(remote.addresses),
-            aliases: Vec::from_iter(
-                remote
-                    .aliases
-                    .iter()
-                    .map(|alias| enclosing((*alias).into())),
-            ),
+            block: self.enclosing_block(remote.addresses),
+            aliases: remote
+                .aliases
+                .iter()
+                .map(|alias| self.enclosing_block((*alias).into()))
+                .collect(),
             workload: remote.workload.map(|workload| Workload {
                 name: String::new(),
                 egress: None,
                 namespace: workload.namespace.clone(),
-                labels: relevant(&workload.labels),
+                labels: self.relevant_labels(&workload.labels),
                 ports: workload.ports.clone(),
                 inherited: Inherited {
-                    labels: relevant(&workload.inherited.labels),
+                    labels: self.relevant_labels(&workload.inherited.labels),
                     namespaces: workload.inherited.namespaces.clone(),
                     keeps_project: workload.inherited.keeps_project,
                     ports: workload.inherited.ports.clone(),
                 },
             }),
-            node: remote.node.map(relevant),
+            node: remote.node.map(|labels| self.relevant_labels(labels)),
             is_host: remote.is_host,
             exemption: remote.exemption,
         }
@@ -132,16 +139,19 @@ impl<'a> Identities<'a> {
             representatives.entry(identity).or_insert(remote);
             identity
         };
+
         let mut known = BTreeSet::new();
         for block in criteria.blocks.iter().chain(world.limited.keys()) {
             let remote = world.unlabelled(*block);
             let identity = add(remote, 0);
             known.extend(remote.workload.map(|_| identity));
         }
+
         let containers = world.holders.keys().chain(world.secondary.keys());
         for address in containers.chain(world.nodes.keys()).chain(&world.host) {
             known.insert(add(world.remote(*address), world.owner(*address)));
         }
+
         Self {
             world,
             addresses,
@@ -163,6 +173,7 @@ impl<'a> Identities<'a> {
                 .filter(|identity| uses_names || self.representatives[identity].is_host);
             named.extend(special.map(|identity| (*identity, BTreeSet::new())));
         }
+
         for (position, placed) in set.rules.iter().enumerate() {
             for peer in &placed.rule.peers {
                 for identity in self.matched_by(peer) {
@@ -170,6 +181,7 @@ impl<'a> Identities<'a> {
                 }
             }
         }
+
         named
     }
 
@@ -181,11 +193,15 @@ impl<'a> Identities<'a> {
             match peer {
                 Peer::Addresses { block, .. } => {
                     let inside = self.addresses.range(*block..=block.last());
-                    let bridges = self.world.bridges.keys();
-                    let bridges =
-                        bridges.filter_map(|bridge| self.addresses.get(&(*bridge).into()));
-                    let all = inside.map(|(_, address)| address).chain(bridges);
-                    all.map(|address| address.identity)
+                    let bridges = self
+                        .world
+                        .bridges
+                        .keys()
+                        .filter_map(|bridge| self.addresses.get(&(*bridge).into()));
+                    inside
+                        .map(|(_, address)| address)
+                        .chain(bridges)
+                        .map(|address| address.identity)
                         .filter(matches)
                         .collect()
                 }

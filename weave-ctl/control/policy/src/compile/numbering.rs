@@ -42,6 +42,7 @@ impl<K: Hash + Eq> Numbering<K> {
         if let Some(number) = self.get(&key) {
             return number;
         }
+
         let number = if let Some(number) = self.previous.remove(&key) {
             number
         } else {

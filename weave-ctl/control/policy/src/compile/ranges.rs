@@ -26,6 +26,7 @@ impl Decisions {
             let ranges = set.rules[position].ports(set.subject, remote);
             ranges.into_iter().map(move |range| (position, range))
         });
+
         let mut borders = BTreeMap::from([(ALL_PORTS.start, Vec::new())]);
         for (serial, (position, range)) in ranges.enumerate() {
             for border in [range.start, range.end] {
@@ -39,6 +40,7 @@ impl Decisions {
         {
             borders.entry(border).or_default();
         }
+
         let mut inside = BTreeSet::new();
         let mut decisions = BTreeMap::new();
         for (port, crossed) in borders.range(ALL_PORTS) {
@@ -47,12 +49,14 @@ impl Decisions {
                     inside.insert(*range);
                 }
             }
+
             let decision =
                 set.first_match(inside.iter().map(|(position, _)| *position), remote, *port);
             if decisions.values().next_back() != Some(&decision) {
                 decisions.insert(*port, decision);
             }
         }
+
         Self(decisions)
     }
 

@@ -19,17 +19,19 @@ pub(super) fn secondary_addresses(world: &World, address: IpAddr) -> Vec<IpAddr>
 
 /// Returns the bridge on which two addresses of secondary ports are neighbours.
 pub(super) fn shared_bridge(world: &World, ends: [IpAddr; 2]) -> Option<&str> {
-    let bridge_of = |address| {
-        world
-            .ports
-            .get(&world.port_of(address)?)?
-            .secondary
-            .as_ref()?
-            .bridge
-            .as_deref()
-    };
-    let [first, second] = ends.map(bridge_of);
+    let [first, second] = ends.map(|address| bridge_of(world, address));
     if first == second { first } else { None }
+}
+
+/// Returns the bridge of the secondary port that has this address.
+fn bridge_of(world: &World, address: IpAddr) -> Option<&str> {
+    let port = world.ports.get(&world.port_of(address)?)?;
+    port.secondary.as_ref()?.bridge.as_deref()
+}
+
+/// Returns the shared bridge of two addresses if containers can reach each other over it.
+fn open_bridge(world: &World, ends: [IpAddr; 2]) -> Option<&str> {
+    shared_bridge(world, ends).filter(|bridge| *bridge != GATEWAY_BRIDGE)
 }
 
 fn is_allowed(world: &World, ends: [IpAddr; 2], port: Port) -> bool {
@@ -58,15 +60,16 @@ pub(super) fn warnings(
             ));
         }
     }
-    let open_bridge = |ends| shared_bridge(world, ends).filter(|bridge| *bridge != GATEWAY_BRIDGE);
+
     if world.secondary.contains_key(&destination)
         && !world.host.contains(&source)
-        && open_bridge([source, destination]).is_none()
+        && open_bridge(world, [source, destination]).is_none()
     {
         warnings.push(format!(
             "{destination} is not a weave address, and Docker's firewall normally blocks this client from it"
         ));
     }
+
     if is_denied && !world.secondary.contains_key(&destination) {
         for target in secondary_addresses(world, destination) {
             if let Some(bridge) = secondary_addresses(world, source)
@@ -74,7 +77,7 @@ pub(super) fn warnings(
                 .filter(|own| {
                     own.is_ipv4() == target.is_ipv4() && is_allowed(world, [*own, target], port)
                 })
-                .find_map(|own| open_bridge([own, target]))
+                .find_map(|own| open_bridge(world, [own, target]))
             {
                 warnings.push(format!(
                     "both containers are also on the bridge {bridge}, where a connection to {target} is allowed"
@@ -82,5 +85,6 @@ pub(super) fn warnings(
             }
         }
     }
+
     warnings
 }

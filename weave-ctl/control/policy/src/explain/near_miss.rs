@@ -21,11 +21,12 @@ pub(super) fn closest(
     port: Port,
 ) -> Option<String> {
     let world = set.world;
+
     // Documents that do not select the container count as well: its own labels may be the mistake.
     let rules = world
         .policies()
-        .flat_map(|document| PlacedRule::all(document, set.direction));
-    let rules = rules.filter(|placed| placed.rule.action == Action::Accept);
+        .flat_map(|document| PlacedRule::all(document, set.direction))
+        .filter(|placed| placed.rule.action == Action::Accept);
     let misses = rules.filter_map(|placed| {
         let mut differences = pod_differences(
             world,
@@ -33,16 +34,18 @@ pub(super) fn closest(
             set.subject,
         );
         let is_foreign = !differences.is_empty();
+
         // No change to the other end makes an unsupported peer match.
         let peers = placed
             .rule
             .peers
             .iter()
-            .filter(|peer| !matches!(peer, Peer::Unsupported));
-        let peers = peers.map(|wanted| peer_differences(world, wanted, remote, set.direction));
+            .filter(|peer| !matches!(peer, Peer::Unsupported))
+            .map(|wanted| peer_differences(world, wanted, remote, set.direction));
         if !placed.rule.peers.is_empty() {
             differences.extend(peers.min_by_key(Vec::len)?);
         }
+
         let other_port = port_difference(&placed, set.subject, remote, port);
         let harmless = usize::from(other_port.is_some());
         differences.extend(other_port);
@@ -52,6 +55,7 @@ pub(super) fn closest(
         if placed.order() > denying.order() {
             differences.push(format!("`{}` did not come first", denying.document.id.name));
         }
+
         // Another port is another connection. All other differences are changes of labels, addresses or documents.
         let opens_more = differences.len() > harmless;
         // A rule that matches in every respect was skipped by a `Pass` rule, and is not suggested.
@@ -59,10 +63,12 @@ pub(super) fn closest(
             .contains(&differences.len())
             .then_some((differences, is_foreign, opens_more, placed))
     });
+
     let (differences, _, opens_more, placed) =
         misses.min_by_key(|(differences, is_foreign, opens_more, _)| {
             (differences.len(), *opens_more, *is_foreign)
         })?;
+
     let name = &placed.document.id.name;
     let differences = differences.join(" and ");
     let caveat = if opens_more { OPENS_MORE } else { "" };
@@ -95,6 +101,7 @@ fn pod_differences(world: &World, wanted: &Pods, workload: &Workload) -> Vec<Str
                 Some(_) => format!("{workload} had the label {unmet}"),
                 None => format!("the labels of {workload} matched {unmet}"),
             });
+
     namespaces.chain(labels).collect()
 }
 
@@ -108,6 +115,7 @@ fn peer_differences(
         Direction::Ingress => "source",
         Direction::Egress => "destination",
     };
+
     match (wanted, remote.workload) {
         _ if world.matches(wanted, remote) == Match::Yes => Vec::new(),
         (Peer::Pods(wanted), Some(workload)) => pod_differences(world, wanted, workload),
@@ -135,12 +143,16 @@ fn port_difference(
     if ranges.iter().any(|range| range.contains(&port.index())) {
         return None;
     }
-    let ranges = ranges.iter().map(|range| {
-        let first = Port::from_index(range.start);
-        let last = Port::from_index(range.end - 1);
-        (first.protocol, first.number..=last.number)
-    });
-    let mut ranges: Vec<_> = ranges.collect();
+
+    let mut ranges: Vec<_> = ranges
+        .iter()
+        .map(|range| {
+            let first = Port::from_index(range.start);
+            let last = Port::from_index(range.end - 1);
+            (first.protocol, first.number..=last.number)
+        })
+        .collect();
+
     if let Some((protocol, _)) = ranges
         .iter()
         .find(|(_, range)| range.contains(&port.number))
@@ -152,6 +164,7 @@ fn port_difference(
         let names = join(&placed.rule.ports, " or ");
         return Some(format!("the destination had a port named {names}"));
     }
+
     ranges.sort_by_key(|(protocol, range)| {
         (
             *protocol != port.protocol,

@@ -42,15 +42,15 @@ pub(super) fn follow(
         (None, Some(service)) => Some(usable_backends(world, service, source)),
         (None, None) => None,
     };
+
     // A backend may itself be a port of another node.
     let targets = backends
         .clone()
         .unwrap_or_else(|| vec![(destination, port)]);
-    let mut sides = Vec::from_iter(
-        targets
-            .iter()
-            .flat_map(|&(target, port)| at_other_node(world, source, target, port)),
-    );
+    let mut sides: Vec<_> = targets
+        .iter()
+        .flat_map(|&(target, port)| at_other_node(world, source, target, port))
+        .collect();
     if targets.is_empty() {
         sides.push(blocked(
             world,
@@ -59,6 +59,7 @@ pub(super) fn follow(
             NO_LOCAL_BACKEND,
         ));
     }
+
     Translation { backends, sides }
 }
 
@@ -85,13 +86,16 @@ fn at_other_node(world: &World, source: IpAddr, destination: IpAddr, port: Port)
     let Some(node) = other_node(world, source, destination) else {
         return Vec::new();
     };
+
     let node_port = world.directory.node_ports_at(destination, port).next();
     match (
         Denials::new(world).obstacle_at(source, destination, port),
         node_port,
     ) {
         (Some(Obstacle::Denied(direction, server, port)), _) => {
-            Vec::from_iter(judge(world, direction, [source, server], port))
+            judge(world, direction, [source, server], port)
+                .into_iter()
+                .collect()
         }
         (Some(Obstacle::UnknownBackends), _) => {
             vec![blocked(
@@ -126,15 +130,18 @@ fn node_of(world: &World, address: IpAddr) -> Option<&Node> {
 }
 
 fn backends(node_port: &NodePort, source: IpAddr) -> Vec<(IpAddr, Port)> {
-    let usable = node_port
+    node_port
         .backends
         .iter()
-        .filter(|one| one.is_ipv4() == source.is_ipv4());
-    let with = |number| Port {
-        number,
-        ..node_port.port
-    };
-    usable.map(|one| (one.ip(), with(one.port()))).collect()
+        .filter(|backend| backend.is_ipv4() == source.is_ipv4())
+        .map(|backend| {
+            let port = Port {
+                number: backend.port(),
+                ..node_port.port
+            };
+            (backend.ip(), port)
+        })
+        .collect()
 }
 
 /// Returns the verdicts of the backends on the address with which a client of `node` arrives.
@@ -152,17 +159,18 @@ fn arrivals(
     };
     let mask = masks.iter().find(|mask| mask.is_ipv4() == source.is_ipv4());
     let seen = *mask.unwrap_or(&source);
+
     let mut backends = backends(node_port, source);
     if node_port.is_local {
-        let is_elsewhere = |server| {
+        let all_elsewhere = backends.iter().all(|(server, _)| {
             world
                 .directory
                 .placement
-                .get(&server)
+                .get(server)
                 .is_some_and(|name| *name != node.name)
-        };
+        });
         // kube-proxy exempts clients that arrive with a pod's address.
-        if mask.is_some() && backends.iter().all(|(server, _)| is_elsewhere(*server)) {
+        if mask.is_some() && all_elsewhere {
             return vec![blocked(
                 world,
                 [source, destination],
@@ -172,8 +180,11 @@ fn arrivals(
         }
         backends.retain(|(server, _)| world.directory.placement.get(server) == Some(&node.name));
     }
-    let verdict = |(server, port)| judge(world, Direction::Ingress, [seen, server], port);
-    backends.into_iter().filter_map(verdict).collect()
+
+    backends
+        .into_iter()
+        .filter_map(|(server, port)| judge(world, Direction::Ingress, [seen, server], port))
+        .collect()
 }
 
 /// Returns the verdict of the client's egress rules or of the server's ingress rules; `None` if that end is no pod.
@@ -193,6 +204,7 @@ fn judge(
         is_host: false,
         ..world.remote(other)
     };
+
     let ruling = explain_remote(&set, &remote, port);
     Some(side(world, direction, [own, other], port, ruling))
 }
@@ -208,6 +220,7 @@ fn side(
         Some((node, _)) => format!("node {} ({other})", node.name),
         None => name_of(world, other),
     };
+
     Side {
         name: name_of(world, own),
         is_egress: direction == Direction::Egress,

@@ -28,13 +28,17 @@ pub(super) fn explain(
     if from == to {
         return None;
     }
-    let is_inside = |address| networks.at(address).is_some() || world.workload(address).is_some();
-    if is_inside(source) && is_inside(destination) {
+
+    let are_both_inside = [source, destination]
+        .into_iter()
+        .all(|address| networks.at(address).is_some() || world.workload(address).is_some());
+    if are_both_inside {
         let [from, to] = [from, to].map(|entry| entry.map_or_else(|| DEFAULT.to_owned(), title));
         return Some(format!(
             "they share no network: {source} is on {from}, and {destination} is on {to}"
         ));
     }
+
     let internal = from.filter(|entry| entry.network.internal)?;
     Some(format!(
         "the network {} is internal, so it has no exit",

@@ -80,8 +80,9 @@ impl Directory {
     /// Finds a Service by namespace and name.
     #[must_use]
     pub fn service(&self, namespace: &str, name: &str) -> Option<&Service> {
-        let is_it = |one: &&Service| one.namespace == namespace && one.name == name;
-        self.services.iter().find(is_it)
+        self.services
+            .iter()
+            .find(|service| service.namespace == namespace && service.name == name)
     }
 
     /// Finds the Service that a pod in the namespace `near` means: by ClusterIP, by a name that the cluster's DNS has
@@ -92,13 +93,15 @@ impl Directory {
             return self
                 .services
                 .iter()
-                .find(|one| one.addresses.contains(&address));
+                .find(|service| service.addresses.contains(&address));
         }
+
         let text = text.to_ascii_lowercase();
         if let Some((namespace, name)) = text.split_once('/') {
             return self.service(namespace, name);
         }
-        match Vec::from_iter(text.split('.'))[..] {
+        let labels: Vec<_> = text.split('.').collect();
+        match labels[..] {
             [name] => self.service(near, name),
             [name, namespace] | [name, namespace, "svc", ..] => self.service(namespace, name),
             _ => None,
@@ -107,11 +110,13 @@ impl Directory {
 
     /// Returns the NodePorts and host ports that take connections to an address and port.
     pub fn node_ports_at(&self, address: IpAddr, port: Port) -> impl Iterator<Item = &NodePort> {
-        let same_port = self.node_ports.iter().filter(move |one| one.port == port);
-        same_port.filter(move |one| match &one.addresses {
-            Some(addresses) => addresses.contains(&address),
-            None => self.node(address).is_some(),
-        })
+        self.node_ports
+            .iter()
+            .filter(move |node_port| node_port.port == port)
+            .filter(move |node_port| match &node_port.addresses {
+                Some(addresses) => addresses.contains(&address),
+                None => self.node(address).is_some(),
+            })
     }
 
     /// Returns the node that has an address, and the address by which an `ipBlock` names it best.
@@ -140,10 +145,10 @@ impl Service {
     /// As [`Self::port`], but the number may also be that of a node port.
     #[must_use]
     pub fn any_port(&self, port: Port) -> Option<&ServicePort> {
-        let is_node_port = |own: &&ServicePort| {
-            own.port.protocol == port.protocol && own.node_port == Some(port.number)
-        };
-        self.port(port)
-            .or_else(|| self.ports.iter().find(is_node_port))
+        self.port(port).or_else(|| {
+            self.ports.iter().find(|own| {
+                own.port.protocol == port.protocol && own.node_port == Some(port.number)
+            })
+        })
     }
 }

@@ -54,11 +54,12 @@ impl<'a> Denials<'a> {
         if !self.restricts(client) {
             return None;
         }
+
         let mut known = self.world.directory.node_ports_at(node, port).peekable();
         if known.peek().is_none() && is_in_range(port) {
             return Some(Obstacle::UnknownBackends);
         }
-        known.find_map(|one| self.obstacle(client, one))
+        known.find_map(|node_port| self.obstacle(client, node_port))
     }
 
     /// Returns whether an enforced `Deny` rule may apply to connections from a pod.
@@ -67,34 +68,38 @@ impl<'a> Denials<'a> {
         let Some(workload) = world.workload(client) else {
             return false;
         };
+
         let remote = world.remote(client);
-        let applies = |placed: PlacedRule<'_>| match placed.direction {
-            Direction::Egress => world.is_subject(placed.document, workload),
-            Direction::Ingress => {
-                let peers = &placed.rule.peers;
-                peers.is_empty()
-                    || peers
-                        .iter()
-                        .any(|peer| world.matches(peer, &remote) != Match::No)
-            }
-        };
-        let enforced = world.policies().filter(|document| !document.is_audit);
-        let sections = enforced.flat_map(|document| {
-            Direction::BOTH.map(|direction| PlacedRule::all(document, direction))
-        });
-        sections
+        world
+            .policies()
+            .filter(|document| !document.is_audit)
+            .flat_map(|document| {
+                Direction::BOTH.map(|direction| PlacedRule::all(document, direction))
+            })
             .flatten()
             .filter(|placed| is_deny(placed.rule))
-            .any(applies)
+            .any(|placed| match placed.direction {
+                Direction::Egress => world.is_subject(placed.document, workload),
+                Direction::Ingress => {
+                    let peers = &placed.rule.peers;
+                    peers.is_empty()
+                        || peers
+                            .iter()
+                            .any(|peer| world.matches(peer, &remote) != Match::No)
+                }
+            })
     }
 
     fn obstacle(&mut self, client: IpAddr, node_port: &NodePort) -> Option<Obstacle> {
         // A tenant could switch its backends faster than the two nodes agree on them.
-        if node_port.is_manual || node_port.backends.is_empty() && node_port.unready.is_empty() {
+        if node_port.is_manual || (node_port.backends.is_empty() && node_port.unready.is_empty()) {
             return Some(Obstacle::UnknownBackends);
         }
+
         let all = node_port.backends.iter().chain(&node_port.unready);
-        for backend in all.filter(|one| one.is_ipv4() == client.is_ipv4() && one.ip() != client) {
+        for backend in
+            all.filter(|backend| backend.is_ipv4() == client.is_ipv4() && backend.ip() != client)
+        {
             let server = backend.ip();
             let port = Port {
                 number: backend.port(),
@@ -103,6 +108,7 @@ impl<'a> Denials<'a> {
             if self.is_passed_on(server, port) {
                 return Some(Obstacle::UnknownBackends);
             }
+
             for (direction, ends) in [
                 (Direction::Egress, [client, server]),
                 (Direction::Ingress, [server, client]),
@@ -112,6 +118,7 @@ impl<'a> Denials<'a> {
                 }
             }
         }
+
         None
     }
 
@@ -126,8 +133,10 @@ impl<'a> Denials<'a> {
         let Some(workload) = world.workload(own) else {
             return false;
         };
-        let collect = || RuleSet::for_forwarding(world, workload, direction);
-        let set = self.sets.entry((own, direction)).or_insert_with(collect);
+        let set = self
+            .sets
+            .entry((own, direction))
+            .or_insert_with(|| RuleSet::for_forwarding(world, workload, direction));
         matches!(set.decide(other, port), Decision::Denied(position) if is_deny(set.rules[position].rule))
     }
 
@@ -136,13 +145,13 @@ impl<'a> Denials<'a> {
         let ip = family(client.into());
         // `goto` sorts before `return`, so a denial wins.
         let mut sets = BTreeMap::<(&str, String), BTreeSet<String>>::new();
-        for one in &self.world.directory.node_ports {
+        for node_port in &self.world.directory.node_ports {
             let verdict = self
-                .obstacle(client, one)
+                .obstacle(client, node_port)
                 .map_or("return", |_| "goto denied");
             let mut add = |key, element| sets.entry((verdict, key)).or_default().insert(element);
-            let port = format!("{} . {}", one.port.protocol, one.port.number);
-            let Some(addresses) = &one.addresses else {
+            let port = format!("{} . {}", node_port.port.protocol, node_port.port.number);
+            let Some(addresses) = &node_port.addresses else {
                 add(String::new(), port);
                 continue;
             };
@@ -153,6 +162,7 @@ impl<'a> Denials<'a> {
                 add(format!("{ip} daddr . "), format!("{address} . {port}"));
             }
         }
+
         let mut text = String::new();
         for ((verdict, key), elements) in sets {
             let _ = writeln!(
@@ -161,6 +171,7 @@ impl<'a> Denials<'a> {
                 join(elements, ", ")
             );
         }
+
         let (first, last) = NODE_PORT_RANGE.into_inner();
         format!("{text}meta l4proto {{ tcp, udp, sctp }} th dport {first}-{last} goto denied\n")
     }
@@ -179,13 +190,12 @@ fn is_in_range(port: Port) -> bool {
 #[must_use]
 pub fn chains(world: &World, bridge: &str) -> Option<String> {
     world.policies().next()?;
-    let pods = Vec::from_iter(
-        world
-            .ports
-            .values()
-            .flat_map(|port| &port.addresses)
-            .copied(),
-    );
+    let pods: Vec<_> = world
+        .ports
+        .values()
+        .flat_map(|port| &port.addresses)
+        .copied()
+        .collect();
     Some(own_node(&pods, bridge) + &other_nodes(world, &pods) + &ipvs::chains(world, bridge))
 }
 
@@ -198,6 +208,7 @@ fn own_node(pods: &[IpAddr], bridge: &str) -> String {
         "chain keep_source {{\ntype nat hook postrouting priority 90; policy accept;\n\
          oifname != \"{bridge}\" return\nct status & dnat == 0 meta mark 0 return\n"
     );
+
     for pod in pods {
         let ip = family((*pod).into());
         // Their mark would otherwise have the tunnel's packet masqueraded.
@@ -219,11 +230,15 @@ fn other_nodes(world: &World, pods: &[IpAddr]) -> String {
             groups.entry(key).or_default().push(pod);
         }
     }
+
     let mut text = String::new();
     let mut jumps = String::new();
     for (number, ((ip, rules), clients)) in groups.into_iter().enumerate() {
-        let is_other = |node: &&IpAddr| family((**node).into()) == ip && !world.host.contains(node);
-        let nodes = join(world.nodes.keys().filter(is_other), ", ");
+        let others = world
+            .nodes
+            .keys()
+            .filter(|node| family((**node).into()) == ip && !world.host.contains(*node));
+        let nodes = join(others, ", ");
         if !nodes.is_empty() {
             let clients = join(clients, ", ");
             let _ = writeln!(text, "chain pods{number} {{\n{rules}}}");
@@ -233,9 +248,11 @@ fn other_nodes(world: &World, pods: &[IpAddr]) -> String {
             );
         }
     }
+
     if jumps.is_empty() {
         return text;
     }
+
     format!(
         "chain denied {{\nct state established meta l4proto tcp reject with tcp reset\ncounter drop\n}}\n\
          {text}chain requests {{\n{jumps}}}\n{forward}{output}",

@@ -113,9 +113,9 @@ impl Object {
 
 /// Returns whether a document names destinations by DNS. weave does not see the queries of pods.
 pub(super) fn has_domain_names(document: &Document) -> bool {
-    let rules = items(&document.source["spec"]["egress"]);
-    let mut peers = rules.flat_map(|rule| items(&rule["to"]));
-    peers.any(|peer| !peer["domainNames"].is_null())
+    items(&document.source["spec"]["egress"])
+        .flat_map(|rule| items(&rule["to"]))
+        .any(|peer| !peer["domainNames"].is_null())
 }
 
 fn node(value: &Value) -> Object {
@@ -139,25 +139,24 @@ fn pod(value: &Value) -> Option<Pod> {
     {
         return None;
     }
+
     let containers = items(&spec["containers"]).chain(items(&spec["initContainers"]));
-    let ports = Vec::from_iter(containers.flat_map(|container| items(&container["ports"])));
-    let named = |item: &Value| {
-        Some((
-            item["name"].as_str()?.to_owned(),
-            port(item, "containerPort")?,
-        ))
-    };
+    let ports: Vec<_> = containers
+        .flat_map(|container| items(&container["ports"]))
+        .collect();
     let workload = Workload {
         name: text(&metadata["name"]),
         namespace: text(&metadata["namespace"]),
         labels: labels(value),
-        ports: ports.iter().copied().filter_map(named).collect(),
+        ports: ports.iter().copied().filter_map(named_port).collect(),
         ..Workload::default()
     };
+
     // The API server has only a mirror of a static pod, with another UID.
     let mirrored = &metadata["annotations"]["kubernetes.io/config.mirror"];
     let uid = mirrored.as_str().or(metadata["uid"].as_str());
     let listed = items(&status["podIPs"]).map(|item| &item["ip"]);
+
     Some(Pod {
         workload: Arc::new(workload),
         uid: uid.unwrap_or_default().to_owned(),
@@ -167,6 +166,13 @@ fn pod(value: &Value) -> Option<Pod> {
         node: text(&spec["nodeName"]),
         host_ports: ports.into_iter().filter_map(host_port).collect(),
     })
+}
+
+fn named_port(item: &Value) -> Option<(String, Port)> {
+    Some((
+        item["name"].as_str()?.to_owned(),
+        port(item, "containerPort")?,
+    ))
 }
 
 fn host_port(item: &Value) -> Option<HostPort> {
@@ -189,11 +195,13 @@ fn service(value: &Value) -> Service {
             number(&item["nodePort"]),
         ))
     });
-    let has_label = |key| !value["metadata"]["labels"][key].is_null();
-    let is_proxied = !has_label("service.kubernetes.io/service-proxy-name")
-        && !has_label("service.kubernetes.io/headless")
+
+    let labels = &value["metadata"]["labels"];
+    let is_proxied = labels["service.kubernetes.io/service-proxy-name"].is_null()
+        && labels["service.kubernetes.io/headless"].is_null()
         && spec["clusterIP"] != "None"
         && spec["type"] != "ExternalName";
+
     Service {
         addresses: addresses(items(&spec["clusterIPs"]).chain([&spec["clusterIP"]])),
         external: addresses(items(&spec["externalIPs"]).chain(balancers.map(|item| &item["ip"]))),
@@ -212,7 +220,6 @@ fn service(value: &Value) -> Service {
 }
 
 fn slice(value: &Value) -> Slice {
-    let endpoint = |item: &Value| item["addresses"][0].as_str()?.parse().ok();
     let (ready, unready): (Vec<_>, Vec<_>) =
         items(&value["endpoints"]).partition(|item| item["conditions"]["ready"] != false);
     Slice {
@@ -220,9 +227,13 @@ fn slice(value: &Value) -> Slice {
         ports: items(&value["ports"])
             .filter_map(|item| Some((text(&item["name"]), number(&item["port"])?)))
             .collect(),
-        ready: ready.into_iter().filter_map(endpoint).collect(),
-        unready: unready.into_iter().filter_map(endpoint).collect(),
+        ready: ready.into_iter().filter_map(endpoint_address).collect(),
+        unready: unready.into_iter().filter_map(endpoint_address).collect(),
     }
+}
+
+fn endpoint_address(item: &Value) -> Option<IpAddr> {
+    item["addresses"][0].as_str()?.parse().ok()
 }
 
 pub(super) fn text(value: &Value) -> String {

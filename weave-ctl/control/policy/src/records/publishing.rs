@@ -32,7 +32,49 @@ fn truncate_to_fit(endpoints: &mut Vec<Endpoint>) {
     });
 }
 
+/// Returns the record of a document from a file. Without a `source`, it withdraws the document.
+fn file_content(id: &DocumentId, file: &str, source: Option<serde_json::Value>) -> Content {
+    Content::Document {
+        id: id.clone(),
+        file: Some(file.to_owned()),
+        source,
+    }
+}
+
 impl Records {
+    /// Encodes and signs a record, with a version that wins over all records that compete with it.
+    fn new_entry(
+        &self,
+        now: u64,
+        origin: PeerName,
+        content: Content,
+    ) -> Result<Entry, PolicyError> {
+        let (name, competing_keys) = match &content {
+            Content::Document { id, .. } => (id.to_string(), self.by_document.get(id)),
+            Content::Endpoints { .. } => ("the labels of this host's containers".to_owned(), None),
+        };
+        let version = competing_keys
+            .into_iter()
+            .flatten()
+            .copied()
+            .chain([content.key(origin)])
+            .filter_map(|key| self.entries.get(&key))
+            .fold(now, |version, existing| {
+                correction(version, existing.version.number, true, u64::MAX).unwrap_or(version)
+            });
+
+        let record = PolicyRecord {
+            origin,
+            version,
+            content,
+        };
+        let line = match &self.credentials {
+            Some(credentials) => credentials.key.sign(Purpose::Policy, &record),
+            None => serde_json::to_string(&record).unwrap_or_default(),
+        };
+        Entry::decode(&line, u64::MAX).map_err(|why| why.at(format!("cannot publish {name}")))
+    }
+
     /// Publishes records, all or none. They win over all that this host knows, whatever the clocks say.
     pub(super) fn publish(
         &mut self,
@@ -40,40 +82,22 @@ impl Records {
         origin: PeerName,
         contents: Vec<Content>,
     ) -> Result<(), PolicyError> {
-        let entry = |content: Content| {
-            let (name, competing_keys) = match &content {
-                Content::Document { id, .. } => (id.to_string(), self.by_document.get(id)),
-                Content::Endpoints { .. } => {
-                    ("the labels of this host's containers".to_owned(), None)
-                }
-            };
-            let competing_keys = competing_keys.into_iter().flatten().copied();
-            let competing = competing_keys
-                .chain([content.key(origin)])
-                .filter_map(|key| self.entries.get(&key));
-            let version = competing.fold(now, |version, existing| {
-                correction(version, existing.version.number, true, u64::MAX).unwrap_or(version)
-            });
-            let record = PolicyRecord {
-                origin,
-                version,
-                content,
-            };
-            let line = match &self.credentials {
-                Some(credentials) => credentials.key.sign(Purpose::Policy, &record),
-                None => serde_json::to_string(&record).unwrap_or_default(),
-            };
-            Entry::decode(&line, u64::MAX).map_err(|why| why.at(format!("cannot publish {name}")))
-        };
-        let entries: Vec<Entry> = contents.into_iter().map(entry).collect::<Result<_, _>>()?;
+        let entries: Vec<Entry> = contents
+            .into_iter()
+            .map(|content| self.new_entry(now, origin, content))
+            .collect::<Result<_, _>>()?;
         if !entries.iter().all(|entry| self.is_authorised(entry)) {
             return Err(PolicyError::NotAdmin);
         }
+
         // A withdrawal always succeeds, because it is the way out of a full store.
-        let has_content = |entry: &Entry| entry.document.is_some() || entry.describes_host();
-        if entries.iter().any(has_content) {
+        if entries
+            .iter()
+            .any(|entry| entry.document.is_some() || entry.describes_host())
+        {
             self.check_room(origin, &entries, Provenance::FirstHand)?;
         }
+
         for entry in entries {
             self.unsent.insert(entry.key());
             self.set(entry.key(), Some(entry));
@@ -86,12 +110,14 @@ impl Records {
     /// # Errors
     /// Fails, without any change, if they are too large. So do the other functions that publish.
     pub fn apply(&mut self, now: u64, documents: Vec<Document>) -> Result<(), PolicyError> {
-        let content = |Document { id, source, .. }| Content::Document {
-            id,
-            file: None,
-            source: Some(source),
-        };
-        self.publish(now, self.own, documents.into_iter().map(content).collect())
+        let contents = documents
+            .into_iter()
+            .map(|Document { id, source, .. }| Content::Document {
+                id,
+                file: None,
+                source: Some(source),
+            });
+        self.publish(now, self.own, contents.collect())
     }
 
     /// Withdraws documents, wherever they were published.
@@ -99,12 +125,12 @@ impl Records {
     /// # Errors
     /// Fails, without any change, if this host may not publish documents or a withdrawal is not a valid record.
     pub fn delete(&mut self, now: u64, ids: Vec<DocumentId>) -> Result<(), PolicyError> {
-        let content = |id| Content::Document {
+        let contents = ids.into_iter().map(|id| Content::Document {
             id,
             file: None,
             source: None,
-        };
-        self.publish(now, self.own, ids.into_iter().map(content).collect())
+        });
+        self.publish(now, self.own, contents.collect())
     }
 
     /// Publishes the changes of this host's policy directory. `files` has the documents of each file, or `None` for a
@@ -117,31 +143,33 @@ impl Records {
         now: u64,
         files: &BTreeMap<String, Option<Vec<Document>>>,
     ) -> Result<(), PolicyError> {
-        let own = self.own_entries();
-        let before = own.filter_map(|entry| {
-            Some((
-                entry.document_id()?,
-                (entry.file()?, entry.document.as_deref()?),
-            ))
-        });
-        let mut before: BTreeMap<_, _> = before.collect();
-        let content = |id: &DocumentId, file: &str, source| Content::Document {
-            id: id.clone(),
-            file: Some(file.to_owned()),
-            source,
-        };
+        let mut before: BTreeMap<_, _> = self
+            .own_entries()
+            .filter_map(|entry| {
+                Some((
+                    entry.document_id()?,
+                    (entry.file()?, entry.document.as_deref()?),
+                ))
+            })
+            .collect();
+
         let mut contents = Vec::new();
         for (file, documents) in files {
             for document in documents.iter().flatten() {
                 if before.remove(&document.id) != Some((file, document)) {
-                    contents.push(content(&document.id, file, Some(document.source.clone())));
+                    contents.push(file_content(
+                        &document.id,
+                        file,
+                        Some(document.source.clone()),
+                    ));
                 }
             }
         }
+
         let removed = before.into_iter().filter(|(_, (file, _))| {
             !matches!(files.get(*file), Some(None)) && self.may_administer()
         });
-        contents.extend(removed.map(|(id, (file, _))| content(id, file, None)));
+        contents.extend(removed.map(|(id, (file, _))| file_content(id, file, None)));
         self.publish(now, self.own, contents)
     }
 
@@ -171,6 +199,7 @@ impl Records {
                 run,
                 forwards,
             };
+
             let known = self.entries.get(&content.key(self.own));
             let is_due = known.map_or(has_any, |Entry { record, signer, .. }| {
                 let is_unsigned = signer.is_none() && self.credentials.is_some();

@@ -15,10 +15,10 @@ impl World {
     /// addresses like unknown ones.
     pub fn policies_about(&self, port: &LocalPort) -> impl Iterator<Item = &Arc<Document>> {
         self.policies().filter(move |document| {
-            let mut rules = Direction::BOTH
+            Direction::BOTH
                 .into_iter()
-                .flat_map(|direction| PlacedRule::all(document, direction));
-            rules.any(|placed| self.singles_out(&placed, port))
+                .flat_map(|direction| PlacedRule::all(document, direction))
+                .any(|placed| self.singles_out(&placed, port))
         })
     }
 
@@ -26,13 +26,14 @@ impl World {
         let Some(workload) = &port.workload else {
             return true;
         };
+
         let is_egress = placed.direction == Direction::Egress;
         let contains = |block: &Block| {
             port.addresses
                 .iter()
                 .any(|own| block.contains((*own).into()))
         };
-        let names_it = |peer: &Peer| match peer {
+        let is_named = placed.rule.peers.iter().any(|peer| match peer {
             Peer::Pods(pods) => self.may_select(pods, workload),
             // A flood is denied if it would reach a known container at a forbidden address.
             Peer::Addresses { block, except } => {
@@ -40,23 +41,31 @@ impl World {
                 is_egress && (is_forbidden || except.iter().any(contains))
             }
             Peer::Nodes(_) | Peer::Unsupported | Peer::Domain(_) => false,
-        };
+        });
+
         let names_ports = !workload.ports.is_empty() || !workload.inherited.ports.is_empty();
-        placed.rule.peers.iter().any(names_it)
-            || is_egress && names_ports && placed.has_named_ports()
+        is_named || (is_egress && names_ports && placed.has_named_ports())
     }
 
     /// Returns whether a container may be among `pods`. If it has ended, its namespace may be gone, with unknown labels.
     fn may_select(&self, pods: &Pods, workload: &Workload) -> bool {
-        let may_match = |namespace: &String| match self.namespaces.get(namespace) {
+        pods.labels.selects(workload) != Match::No
+            && workload
+                .namespaces()
+                .any(|namespace| self.may_select_namespace(pods, namespace))
+    }
+
+    /// Returns whether a namespace may be among those of `pods`. If its labels are unknown, only conditions on its name count.
+    fn may_select_namespace(&self, pods: &Pods, namespace: &str) -> bool {
+        match self.namespaces.get(namespace) {
             Some(labels) => pods.namespaces.matches(labels),
-            None => {
-                let conditions = pods.namespaces.0.iter();
-                let mut names = conditions.filter_map(|one| one.required_value(NAME_LABEL));
-                names.all(|name| name == namespace)
-            }
-        };
-        pods.labels.selects(workload) != Match::No && workload.namespaces().any(may_match)
+            None => pods
+                .namespaces
+                .0
+                .iter()
+                .filter_map(|requirement| requirement.required_value(NAME_LABEL))
+                .all(|name| name == namespace),
+        }
     }
 
     /// Returns whether a document's rules may apply to a container.
@@ -89,7 +98,7 @@ impl World {
     pub(crate) fn selects(&self, pods: &Pods, workload: &Workload) -> Match {
         let own = self.selects_in(pods, workload, &workload.namespace);
         let mut others = workload.inherited.namespaces.iter();
-        let is_certain = own == Match::Yes && workload.inherited.keeps_project
+        let is_certain = (own == Match::Yes && workload.inherited.keeps_project)
             || others.all(|other| self.selects_in(pods, workload, other) == own);
         if is_certain { own } else { Match::Maybe }
     }
@@ -99,15 +108,17 @@ impl World {
             Peer::Pods(pods) => {
                 return remote
                     .workload
-                    .map_or(Match::No, |one| self.selects(pods, one));
+                    .map_or(Match::No, |workload| self.selects(pods, workload));
             }
             Peer::Nodes(selector) => remote.node.is_some_and(|labels| selector.matches(labels)),
             Peer::Addresses { block, except } => {
-                let is_excepted = |one: Block| except.iter().any(|except| except.contains(one));
-                let is_inside = |one: Block| block.contains(one) && !is_excepted(one);
+                let is_excepted =
+                    |addresses: Block| except.iter().any(|except| except.contains(addresses));
+                let is_inside =
+                    |addresses: Block| block.contains(addresses) && !is_excepted(addresses);
                 let mut aliases = remote.aliases.iter().map(|alias| Block::from(*alias));
                 is_inside(remote.addresses)
-                    || !is_excepted(remote.addresses) && aliases.any(is_inside)
+                    || (!is_excepted(remote.addresses) && aliases.any(is_inside))
             }
             Peer::Unsupported => false,
             Peer::Domain(pattern) => remote.names.iter().any(|name| pattern.matches(name)),
