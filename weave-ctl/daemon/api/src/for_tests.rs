@@ -91,6 +91,7 @@ pub fn start(config: Config) -> Control {
         dns_address: Some(Arc::new(|| "172.17.0.1:53".parse().unwrap())),
         has_ended: Arc::new(|id| std::future::ready(id == ENDED).boxed()),
     };
+
     tokio::spawn(run(config, inbox));
     control
 }
@@ -108,6 +109,7 @@ async fn run(config: Config, mut inbox: Inbox) {
         values: BTreeMap::new(),
     };
     let mut node = Node::new(time(), config, saved).unwrap();
+
     loop {
         node.flush(time());
         let outputs = node.take_outputs();
@@ -116,6 +118,7 @@ async fn run(config: Config, mut inbox: Inbox) {
         } else {
             Duration::ZERO
         };
+
         for output in outputs {
             match output {
                 Output::Answer(id, result) => inbox.answer(id, result),
@@ -124,6 +127,7 @@ async fn run(config: Config, mut inbox: Inbox) {
                 _ => {}
             }
         }
+
         match tokio::time::timeout(wait, inbox.next()).await {
             Ok(Some(input)) => node.handle(time(), input),
             Ok(None) => return,

@@ -61,6 +61,7 @@ impl Answer {
             .unwrap()
             .parse()
             .unwrap();
+
         let mut headers: BTreeMap<String, String> = lines
             .map(|l| l.split_once(": ").unwrap())
             .map(|(name, value)| (name.to_lowercase(), value.to_owned()))
@@ -71,6 +72,7 @@ impl Answer {
         let length = headers
             .remove("content-length")
             .map_or(0, |l| l.parse().unwrap());
+
         Self {
             status,
             headers,
@@ -131,16 +133,15 @@ async fn report_of(control: &Control) -> Report {
 
 /// Waits until this number of requests for addresses is pending.
 async fn wait_for_pending(control: &Control, count: usize) {
-    let pending = async || {
-        report_of(control)
+    let reached = async {
+        while report_of(control)
             .await
             .ipam
             .unwrap()
             .pending_allocates
             .len()
-    };
-    let reached = async {
-        while pending().await != count {
+            != count
+        {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     };
@@ -152,6 +153,7 @@ async fn responses_match_weave_net() {
     let server = server(router_with(recorded())).await;
     let text = golden::text("05-http-codes.txt").replace("\r\n", "\n");
     let mut asked = 0;
+
     for record in text.split("\n### ") {
         let (request, answer) = record.trim_start_matches("### ").split_once('\n').unwrap();
         let (method, rest) = request.split_once(' ').unwrap();
@@ -159,13 +161,15 @@ async fn responses_match_weave_net() {
         if options.contains("invalid") {
             continue; // the text of a resolver's error is the resolver's own
         }
-        // These need a host or other peers; the end-to-end tests ask them.
+
+        // These need a host or other peers; the end-to-end tests cover them.
         let needs_cluster = ["/expose/", "/peer/", "/10.44.0.0/"]
             .iter()
             .any(|part| path.contains(part));
-        if needs_cluster || path == "/name" && !options.is_empty() {
+        if needs_cluster || (path == "/name" && !options.is_empty()) {
             continue;
         }
+
         let form: Vec<&str> = options
             .split("--data-urlencode ")
             .skip(1)
@@ -177,6 +181,7 @@ async fn responses_match_weave_net() {
             None => FORM.to_owned(),
         };
         let ours = ask(&server, method, path, &headers, &form.join("&")).await;
+
         // Weave Net lists owners in random order.
         let [first, second] = [("c1", 1), ("x1", 2)]
             .map(|(id, host)| format!(r#"{{"containerid":"{id}","addrs":["10.32.0.{host}/12"]}}"#));
@@ -184,6 +189,7 @@ async fn responses_match_weave_net() {
         assert_eq!(ours, Answer::parse(&answer), "{request}");
         asked += 1;
     }
+
     assert_eq!(asked, 42);
 }
 
@@ -198,6 +204,7 @@ async fn new_password_arrives_byte_for_byte() {
         ..config()
     });
     let server = server(router(&control)).await;
+
     let change =
         |password: &[u8]| serde_json::json!({"password": Secret::new(password)}).to_string();
     for (path, body, status, is_changing) in [
@@ -303,6 +310,7 @@ async fn names_are_registered_and_removed() {
             "{path}"
         );
     }
+
     let entry = r#"{"ContainerID":"c3","Origin":1,"Addr":"10.32.0.3","Hostname":"c.weave.local.","Version":1,"#;
     assert!(get(&server, "/name").await.contains(entry));
     assert_eq!(get(&server, "/dns-address-port").await, "172.17.0.1:53");
@@ -313,6 +321,7 @@ async fn parameters_come_from_query_and_form() {
     let control = start(config());
     let server = server(router(&control)).await;
     let targets = async || report_of(&control).await.router.targets;
+
     ask(
         &server,
         "POST",
@@ -322,6 +331,7 @@ async fn parameters_come_from_query_and_form() {
     )
     .await;
     assert_eq!(targets().await, ["replaced"]);
+
     let answer = ask(
         &server,
         "POST",
@@ -332,8 +342,10 @@ async fn parameters_come_from_query_and_form() {
     .await;
     assert_eq!((answer.status, answer.body.as_str()), (200, ""));
     assert_eq!(targets().await, ["a", "b:1", "c"]);
+
     ask(&server, "POST", "/ip/a%2Fb?check-alive=true", "", "").await;
     assert!(get(&server, "/ip").await.contains(r#""containerid":"a/b""#));
+
     let ended = ask(
         &server,
         "PUT",
@@ -355,8 +367,10 @@ async fn errors_have_their_status() {
         "{}",
         answer.body
     );
+
     let answer = ask(&server, "POST", "/connect", FORM, &"peer=x&".repeat(20_000)).await;
     assert_eq!(answer.status, 413);
+
     let answer = ask(&server, "PUT", "/status", "", "").await;
     assert_eq!((answer.status, answer.body.as_str()), (405, ""));
     for path in ["/status", "/report", "/metrics", "/ring", "/domain"] {
@@ -378,6 +392,7 @@ async fn report_is_json_or_formatted() {
     .await;
     assert_eq!(json.body, golden::text("04-three-dns.h1.report.json"));
     assert_eq!(json.headers["content-type"], "application/json");
+
     let other = ask(
         &server,
         "GET",
@@ -387,6 +402,7 @@ async fn report_is_json_or_formatted() {
     )
     .await;
     assert_eq!(other.status, 400);
+
     let text = ask(
         &server,
         "GET",
@@ -396,6 +412,7 @@ async fn report_is_json_or_formatted() {
     )
     .await;
     assert_eq!((text.status, text.body.as_str()), (200, "3\n"));
+
     let two = ask(&server, "GET", "/report?format=a&format=b", "", "").await;
     assert_eq!(
         (two.status, two.body.as_str()),
@@ -425,6 +442,7 @@ async fn routes_of_disabled_components_do_not_exist() {
         );
         assert_eq!(answer.headers["x-content-type-options"], "nosniff");
     }
+
     let page = ask(&server, "GET", "/status/ipam", "", "").await;
     assert_eq!(
         (page.status, page.body.as_str()),
@@ -448,6 +466,7 @@ async fn not_ready_is_503_with_the_body() {
     let status = &health.status;
     status.is_ready.store(false, Ordering::SeqCst);
     let server = server(status_router(health.clone())).await;
+
     for page in ["", "/targets", "/connections", "/peers", "/ipam"] {
         let early = ask(&server, "GET", &format!("/status{page}"), "", "").await;
         status.is_ready.store(true, Ordering::SeqCst);
@@ -456,6 +475,7 @@ async fn not_ready_is_503_with_the_body() {
         assert_eq!((early.status, late.status), (503, 200));
         assert_eq!(early.body, late.body);
     }
+
     assert_eq!(
         ask(&server, "GET", "/report?format=x", "", "").await.status,
         200
@@ -486,12 +506,14 @@ async fn status_and_metrics_listeners_have_fewer_routes() {
 async fn a_disconnect_cancels_the_request() {
     let control = without_ring();
     let server = server(router(&control)).await;
+
     let mut stream = TcpStream::connect(server.addr).await.unwrap();
     stream
         .write_all(b"POST /ip/forever HTTP/1.1\r\nHost: weave\r\n\r\n")
         .await
         .unwrap();
     wait_for_pending(&control, 1).await;
+
     drop(stream);
     wait_for_pending(&control, 0).await;
 }
@@ -500,12 +522,14 @@ async fn a_disconnect_cancels_the_request() {
 async fn a_pending_request_may_end_after_the_stop_signal() {
     let control = without_ring();
     let server = server(router(&control)).await;
+
     let stream = TcpStream::connect(server.addr).await.unwrap();
     let asked = tokio::spawn(ask_on(
         stream,
         "POST /ip/forever HTTP/1.1\r\nHost: weave\r\n\r\n",
     ));
     wait_for_pending(&control, 1).await;
+
     server.stop.send(()).unwrap();
     control
         .node
@@ -513,6 +537,7 @@ async fn a_pending_request_may_end_after_the_stop_signal() {
             will_restart: false,
         })
         .await;
+
     assert_eq!(asked.await.unwrap().body, "cancelled");
     tokio::time::timeout(TIMEOUT, server.task)
         .await
@@ -526,6 +551,7 @@ async fn unix_socket_replaces_a_stale_one() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("control.sock");
     let name = path.to_str().unwrap();
+
     // Left over by a killed daemon.
     drop(std::os::unix::net::UnixListener::bind(&path).unwrap());
     let listener = Listener::bind(name).await.unwrap().unwrap();
@@ -533,9 +559,11 @@ async fn unix_socket_replaces_a_stale_one() {
     let task = tokio::spawn(serve(listener, router_with(recorded()), async {
         let _ = stopped.await;
     }));
+
     let stream = UnixStream::connect(&path).await.unwrap();
     let request = "GET /ipinfo/defaultsubnet HTTP/1.1\r\nHost: weave\r\nConnection: close\r\n\r\n";
     assert_eq!(ask_on(stream, request).await.body, "10.32.0.0/12");
+
     stop.send(()).unwrap();
     tokio::time::timeout(TIMEOUT, task).await.unwrap().unwrap();
     assert!(!path.exists());
@@ -570,12 +598,14 @@ async fn status_pages_are_json_or_aligned() {
         assert_eq!(answer.headers["content-type"], "application/json");
         let value: serde_json::Value = serde_json::from_str(&answer.body).unwrap();
         assert_eq!(Some(value), page.json(&report), "{path}");
+
         let aligned = ask(&server, "GET", &format!("{path}?aligned=true"), "", "").await;
         assert_eq!(
             Some(aligned.body),
             page.render(&report, Layout::Aligned),
             "{path}"
         );
+
         let other = ask(
             &server,
             "GET",
@@ -590,6 +620,7 @@ async fn status_pages_are_json_or_aligned() {
             "{path}"
         );
     }
+
     let server = self::server(router(&start(bare_config()))).await;
     let off = ask(&server, "GET", "/status/ipam", json, "").await;
     assert_eq!(
@@ -614,6 +645,7 @@ async fn requests_of_web_pages_are_refused() {
         let answer = ask(&server, method, path, headers, "").await;
         assert_eq!((answer.status, answer.body.as_str()), refused, "{headers}");
     }
+
     // DNS rebinding: the page's own domain name resolves to the loopback address.
     let stream = TcpStream::connect(server.addr).await.unwrap();
     let request = "GET /status HTTP/1.1\r\nHost: evil.example:6784\r\nConnection: close\r\n\r\n";

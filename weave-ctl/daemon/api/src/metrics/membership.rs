@@ -7,8 +7,11 @@ use weave_api_types::hosts::{Cluster, Host, Role};
 use super::GAUGE;
 use super::page::Page;
 
+fn is_reachable(host: &Host) -> bool {
+    host.last_seen_seconds == Some(0)
+}
+
 pub(super) fn membership(page: &mut Page, cluster: &Cluster) {
-    let is_reachable = |host: &Host| host.last_seen_seconds == Some(0);
     let mut counts: BTreeMap<_, u64> = BTreeMap::new();
     for host in &cluster.hosts {
         let reachable = if is_reachable(host) { "yes" } else { "no" };
@@ -16,6 +19,7 @@ pub(super) fn membership(page: &mut Page, cluster: &Cluster) {
             .entry((reachable, host.role.to_string()))
             .or_default() += 1;
     }
+
     let counts = counts.iter().map(|((reachable, role), count)| {
         (
             vec![("reachable", *reachable), ("role", role.as_str())],
@@ -28,12 +32,10 @@ pub(super) fn membership(page: &mut Page, cluster: &Cluster) {
     );
 
     // Ephemeral hosts are expected to disappear, and each would leave a series behind.
-    let permanent = cluster
+    let absent: BTreeMap<_, _> = cluster
         .hosts
         .iter()
-        .filter(|host| matches!(host.role, Role::Admin | Role::Member));
-    let absent = permanent.filter(|host| !is_reachable(host));
-    let absent: BTreeMap<_, _> = absent
+        .filter(|host| matches!(host.role, Role::Admin | Role::Member) && !is_reachable(host))
         .map(|host| {
             (
                 vec![
@@ -53,8 +55,10 @@ pub(super) fn membership(page: &mut Page, cluster: &Cluster) {
         help,
         u8::from(cluster.shut_out.is_some()),
     );
+
     let help = "1 if only host keys are accepted, 0 while the password is too.";
     page.gauge("weave_cluster_locked", help, u8::from(cluster.locked));
+
     if let Some(lease) = &cluster.lease {
         let help = "Time until this ephemeral host disconnects its containers, unless its lease is renewed.";
         page.gauge("weave_lease_remaining_seconds", help, lease.seconds_left);

@@ -1,4 +1,6 @@
 //! Metrics in the text format of Prometheus (control.md 3.5), both Weave Net's and additional ones.
+//!
+//! `render` turns a report of the daemon into one page. Each of the other functions adds the metric families for one section of the report.
 
 mod membership;
 mod page;
@@ -31,19 +33,22 @@ pub(crate) fn render(report: &Report) -> String {
             u8::from(process.unsaved.is_some()),
         );
     }
+
     router(&mut page, report);
     neighbours(&mut page, report);
     fallbacks(&mut page, report);
     paths(&mut page, report);
+
     if let Some(dns) = &report.dns {
         let us = &report.router.name;
-        let ours = || {
+        let count = dns.own_live.unwrap_or_else(|| {
             dns.entries
                 .iter()
-                .filter(|e| e.tombstone == 0 && e.origin == *us)
-        };
-        let count = dns.own_live.unwrap_or_else(|| ours().count());
+                .filter(|entry| entry.tombstone == 0 && entry.origin == *us)
+                .count()
+        });
         page.gauge("weave_dns_entries", "Number of DNS entries.", count);
+
         let queries = dns
             .queries
             .iter()
@@ -55,9 +60,11 @@ pub(crate) fn render(report: &Report) -> String {
             queries,
         );
     }
+
     if let Some(fastdp) = &report.fast_datapath {
         fast_datapath(&mut page, fastdp);
     }
+
     if let Some(sleeve) = &report.sleeve {
         let help = "Number of packets seen by sleeve.";
         let counters = sleeve
@@ -70,19 +77,23 @@ pub(crate) fn render(report: &Report) -> String {
             counters,
         );
     }
+
     if let Some(repairs) = &report.repairs {
         let help = "Settings of weave on this host that another program changed or deleted, and that were restored.";
         let counts = repairs.counts.iter().map(|(kind, n)| (kind.as_str(), *n));
         page.labelled(("weave_repairs_total", help, COUNTER), "kind", counts);
     }
+
     if let Some(policy_report) = &report.policy {
         policy::policy(&mut page, policy_report);
     }
+
     if !report.networks.is_empty() {
         let help = "Number of named networks in the cluster.";
         let counts = count_by_state(&report.networks).map(|(count, state)| (state, count as u64));
         page.labelled(("weave_networks", help, GAUGE), "state", counts);
     }
+
     if let Some((_, percent)) = report.network_pool() {
         let help = "Share of the pool of named networks that is in use.";
         page.gauge(
@@ -91,23 +102,28 @@ pub(crate) fn render(report: &Report) -> String {
             f64::from(percent) / 100.0,
         );
     }
+
     if let Some(cluster) = &report.cluster {
         membership::membership(&mut page, cluster);
     }
+
     if !report.services.is_empty() {
         let help =
             "Errors of a service of 'weave service', and addresses of its targets that are down.";
-        let services = report.services.iter();
-        let counts =
-            services.map(|service| (service.listen.as_str(), service.problems().count() as u64));
+        let counts = report
+            .services
+            .iter()
+            .map(|service| (service.listen.as_str(), service.problems().count() as u64));
         page.labelled(("weave_service_problems", help, GAUGE), "port", counts);
     }
+
     if let Some(gossip_report) = &report.gossip {
         gossip(&mut page, gossip_report);
     }
     if let Some(ipam_report) = &report.ipam {
         ipam(&mut page, ipam_report);
     }
+
     page.text
 }
 
@@ -119,6 +135,7 @@ fn router(page: &mut Page, report: &Report) {
         help,
         router.termination_count,
     );
+
     // Count unencrypted and encrypted connections by state and overlay.
     let mut counts: BTreeMap<(State, &str), [u64; 2]> = BTreeMap::new();
     for connection in &router.connections {
@@ -126,13 +143,15 @@ fn router(page: &mut Page, report: &Report) {
         let encrypted = connection
             .attrs
             .as_ref()
-            .and_then(|attrs| attrs.get("encrypted"));
-        let encrypted = encrypted.is_some_and(|value| *value == true);
+            .and_then(|attrs| attrs.get("encrypted"))
+            .is_some_and(|value| *value == true);
         counts.entry((connection.state, overlay)).or_default()[usize::from(encrypted)] += 1;
     }
+
     if counts.is_empty() {
         return;
     }
+
     page.family(
         "weave_connections",
         "Number of peer-to-peer connections.",
@@ -165,6 +184,7 @@ fn neighbours(page: &mut Page, report: &Report) {
             |t| [t.packets_in, t.packets_out],
         ),
     ];
+
     for (name, help, pick) in families {
         let samples = report.router.remotes().flat_map(|(_, remote)| {
             remote.traffic.iter().flat_map(move |(overlay, traffic)| {
@@ -182,6 +202,7 @@ fn neighbours(page: &mut Page, report: &Report) {
         });
         page.samples((name, help, COUNTER), samples);
     }
+
     let round_trips = report.router.remotes().filter_map(|(_, remote)| {
         let micros = remote.round_trip_micros?;
         let labels = vec![
@@ -197,13 +218,13 @@ fn neighbours(page: &mut Page, report: &Report) {
 
 /// Connections that do not use the fast path, each with its reason.
 fn fallbacks(page: &mut Page, report: &Report) {
-    let samples = report.router.connections.iter().filter_map(|c| {
-        let overlay = c
+    let samples = report.router.connections.iter().filter_map(|connection| {
+        let overlay = connection
             .overlay()
             .filter(|name| *name != OverlayInUse::Fastdp.as_str())?;
-        let reason = c.attr("reason")?;
-        let mut labels = vec![("address", c.address.as_str())];
-        if let Some(remote) = &c.remote {
+        let reason = connection.attr("reason")?;
+        let mut labels = vec![("address", connection.address.as_str())];
+        if let Some(remote) = &connection.remote {
             labels.push(("nickname", &remote.nick_name));
             labels.push(("peer", &remote.name));
         }
@@ -220,6 +241,7 @@ fn paths(page: &mut Page, report: &Report) {
     let mut round_trips = Vec::new();
     let mut losses = Vec::new();
     let mut working = Vec::new();
+
     for table in report
         .router
         .paths
@@ -230,11 +252,13 @@ fn paths(page: &mut Page, report: &Report) {
             ("nickname", table.name.as_str()),
             ("peer", table.peer.as_str()),
         ];
+
         let usable = table
             .paths
             .iter()
             .filter(|path| path.health == PathHealth::Working);
         working.push((labels.clone(), usable.count()));
+
         for path in &table.paths {
             let labels = vec![
                 ("health", path.health.as_str()),
@@ -242,6 +266,7 @@ fn paths(page: &mut Page, report: &Report) {
             ];
             *counts.entry(labels).or_default() += 1;
         }
+
         let Some(path) = table.paths.iter().find(|path| path.selected) else {
             continue;
         };
@@ -251,6 +276,7 @@ fn paths(page: &mut Page, report: &Report) {
         }
         losses.push((labels, f64::from(path.loss_percent) / 100.0));
     }
+
     page.samples(
         ("weave_known_paths", "Number of paths to all peers.", GAUGE),
         counts,
@@ -263,6 +289,7 @@ fn paths(page: &mut Page, report: &Report) {
         ),
         working,
     );
+
     let help = "Shortest recent round-trip time of probes on the selected path to a peer.";
     page.samples(("weave_path_round_trip_seconds", help, GAUGE), round_trips);
     let help = "Share of the recent probes that were lost on the selected path to a peer.";
@@ -280,6 +307,7 @@ fn fast_datapath(page: &mut Page, fastdp: &FastDatapath) {
         "verdict",
         counters,
     );
+
     if let Some(ovs) = &fastdp.open_vswitch {
         page.gauge("weave_flows", "Number of FastDP flows.", ovs.flows);
         let help = "Number of packets that Open vSwitch has looked up.";
@@ -292,13 +320,18 @@ fn fast_datapath(page: &mut Page, fastdp: &FastDatapath) {
         let help = "Flows that another program deleted or added, and that were repaired.";
         page.counter("weave_ovs_flow_repairs_total", help, ovs.repairs);
     }
-    let maps = || fastdp.maps.iter();
+
     let help = "Number of entries of the BPF maps.";
-    let entries = maps().map(|map| (map.name.as_str(), map.entries));
+    let entries = fastdp
+        .maps
+        .iter()
+        .map(|map| (map.name.as_str(), map.entries));
     page.labelled(("weave_bpf_map_entries", help, GAUGE), "map", entries);
+
     let help = "Maximum number of entries of the BPF maps.";
-    let most = maps().map(|map| (map.name.as_str(), map.most));
+    let most = fastdp.maps.iter().map(|map| (map.name.as_str(), map.most));
     page.labelled(("weave_bpf_map_max_entries", help, GAUGE), "map", most);
+
     let help = "Entries of BPF maps that another program changed, and that were restored.";
     let repairs = fastdp
         .repairs
@@ -317,6 +350,7 @@ fn gossip(page: &mut Page, gossip: &Gossip) {
         ("bytes", "Bytes of gossip", |v| v.bytes),
         ("messages", "Gossip messages", |v| v.messages),
     ];
+
     for (unit, what, pick) in units {
         let sent = gossip.channels.iter().flat_map(|(name, channel)| {
             let labels = move |kind| vec![("channel", name.as_str()), ("kind", kind)];
@@ -326,20 +360,27 @@ fn gossip(page: &mut Page, gossip: &Gossip) {
         let name = format!("weave_gossip_sent_{unit}_total");
         let help = format!("{what} sent.");
         page.samples((&name, &help, COUNTER), sent);
-        let received = gossip.channels.iter();
-        let received = received.map(|(name, channel)| (name.as_str(), pick(&channel.received)));
+
+        let received = gossip
+            .channels
+            .iter()
+            .map(|(name, channel)| (name.as_str(), pick(&channel.received)));
         let name = format!("weave_gossip_received_{unit}_total");
         let help = format!("{what} received.");
         page.labelled((&name, &help, COUNTER), "channel", received);
     }
-    let skipped = gossip.channels.iter();
-    let skipped = skipped.map(|(name, channel)| (name.as_str(), channel.skipped));
+
+    let skipped = gossip
+        .channels
+        .iter()
+        .map(|(name, channel)| (name.as_str(), channel.skipped));
     let help = "Invalid gossip messages.";
     page.labelled(
         ("weave_gossip_skipped_total", help, COUNTER),
         "channel",
         skipped,
     );
+
     let refused = gossip
         .refused
         .iter()
@@ -353,13 +394,18 @@ fn gossip(page: &mut Page, gossip: &Gossip) {
 }
 
 fn ipam(page: &mut Page, ipam: &Ipam) {
-    let unreachable = || ipam.entries.iter().filter(|e| !e.is_known_peer);
-    let peers: BTreeSet<&str> = unreachable().map(|e| e.peer.as_str()).collect();
-    let addresses: u64 = unreachable().map(|e| e.size).sum();
+    let unreachable = ipam.entries.iter().filter(|entry| !entry.is_known_peer);
+    let peers: BTreeSet<&str> = unreachable
+        .clone()
+        .map(|entry| entry.peer.as_str())
+        .collect();
+    let addresses: u64 = unreachable.map(|entry| entry.size).sum();
     #[allow(clippy::cast_precision_loss)] // a percentage
     let percent = addresses as f64 * 100.0 / ipam.range_num_ips.max(1) as f64;
+
     let help = "Number of addresses in use here and on another host.";
     page.gauge("weave_ipam_duplicate_addresses", help, ipam.lost.len());
+
     let help = "Number of pending allocates.";
     page.gauge(
         "weave_ipam_pending_allocates",
@@ -368,13 +414,16 @@ fn ipam(page: &mut Page, ipam: &Ipam) {
     );
     let help = "Number of pending claims.";
     page.gauge("weave_ipam_pending_claims", help, ipam.pending_claims.len());
+
     let help = "Number of unreachable peers.";
     page.gauge("weave_ipam_unreachable_count", help, peers.len());
     let help = "Percentage of IP addresses owned  by unreachable peers.";
     page.gauge("weave_ipam_unreachable_percentage", help, percent);
+
     page.family("weave_ips", "Number of IP addresses.", "gauge");
     page.sample("weave_ips", &[("state", "local-used")], ipam.active_ips);
     owners(page, ipam);
+
     let help = "Size of IP address space used by allocator.";
     page.gauge("weave_max_ips", help, ipam.range_num_ips);
 }

@@ -28,6 +28,7 @@ impl Page {
             let open = if i == 0 { '{' } else { ',' };
             let _ = write!(self.text, "{open}{label}=\"{text}\"");
         }
+
         let close = if labels.is_empty() { "" } else { "}" };
         let _ = writeln!(self.text, "{close} {value}");
     }

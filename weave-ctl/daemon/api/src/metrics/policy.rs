@@ -17,6 +17,7 @@ pub(super) fn policy(page: &mut Page, policy: &Policy) {
         let port = port.to_string();
         page.sample(name, &[("dport", &port), ("protocol", protocol)], count);
     }
+
     let help = "Failures to read or enforce a policy.";
     page.counter("weavenpc_policy_enforcement_errors", help, policy.errors);
     let help = "Number of network policies.";
@@ -27,12 +28,14 @@ pub(super) fn policy(page: &mut Page, policy: &Policy) {
         help,
         u8::from(policy.failure.is_some()),
     );
+
     let help = "Entries in the kernel's map of rules.";
     page.gauge("weave_policy_rule_entries", help, usage.rule_entries);
     let help = "Entries in the fullest table of flows of any container.";
     page.gauge("weave_policy_flows", help, usage.flows);
     let help = "Size of each table of flows of a container.";
     page.gauge("weave_policy_flows_capacity", help, usage.flow_capacity);
+
     let denied = usage.denied.iter().map(|rule| {
         let mode = if rule.audit { "audit" } else { "enforce" };
         let document = rule.document.as_str();

@@ -10,30 +10,34 @@ pub(crate) fn process(page: &mut Page) {
     let fields: Vec<&str> = fields.split_whitespace().collect();
     // proc(5) numbers the fields from 1; the third is the first one in this list.
     let field = |n: usize| fields.get(n - 3).and_then(|f| f.parse::<u64>().ok());
-    let number = |n: nix::unistd::SysconfVar| nix::unistd::sysconf(n).ok().flatten().unwrap_or(0);
-    let ticks = number(nix::unistd::SysconfVar::CLK_TCK).max(1);
+    let ticks = sysconf(nix::unistd::SysconfVar::CLK_TCK).max(1);
     #[allow(clippy::cast_precision_loss)] // seconds with two decimals
     let seconds = |n: u64| n as f64 / ticks as f64;
+
     if let (Some(user), Some(system)) = (field(14), field(15)) {
         let help = "Total user and system CPU time spent in seconds.";
         page.counter("process_cpu_seconds_total", help, seconds(user + system));
     }
+
     if let Ok((soft, _)) =
         nix::sys::resource::getrlimit(nix::sys::resource::Resource::RLIMIT_NOFILE)
     {
         let help = "Maximum number of open file descriptors.";
         page.gauge("process_max_fds", help, soft);
     }
+
     if let Ok(open) = std::fs::read_dir("/proc/self/fd") {
         let help = "Number of open file descriptors.";
         page.gauge("process_open_fds", help, open.count());
     }
+
     if let Some(pages) = field(24) {
-        let page_size = u64::try_from(number(nix::unistd::SysconfVar::PAGE_SIZE)).unwrap_or(0);
+        let page_size = u64::try_from(sysconf(nix::unistd::SysconfVar::PAGE_SIZE)).unwrap_or(0);
         let help = "Resident memory size in bytes.";
         let bytes = pages.saturating_mul(page_size);
         page.gauge("process_resident_memory_bytes", help, bytes);
     }
+
     if let (Some(since_boot), Some(boot)) = (field(22), boot_time()) {
         let help = "Start time of the process since unix epoch in seconds.";
         page.gauge(
@@ -42,10 +46,12 @@ pub(crate) fn process(page: &mut Page) {
             seconds(since_boot) + boot,
         );
     }
+
     if let Some(bytes) = field(23) {
         let help = "Virtual memory size in bytes.";
         page.gauge("process_virtual_memory_bytes", help, bytes);
     }
+
     if let Ok((soft, _)) = nix::sys::resource::getrlimit(nix::sys::resource::Resource::RLIMIT_AS) {
         let limit = match soft {
             libc::RLIM_INFINITY => "-1".to_owned(),
@@ -54,6 +60,11 @@ pub(crate) fn process(page: &mut Page) {
         let help = "Maximum amount of virtual memory available in bytes.";
         page.gauge("process_virtual_memory_max_bytes", help, limit);
     }
+}
+
+/// Returns a system limit or setting, or 0 if it is unknown.
+fn sysconf(variable: nix::unistd::SysconfVar) -> libc::c_long {
+    nix::unistd::sysconf(variable).ok().flatten().unwrap_or(0)
 }
 
 /// Returns the boot time of the host as Unix time, in seconds.

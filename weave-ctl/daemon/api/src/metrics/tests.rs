@@ -39,6 +39,7 @@ fn weave_net_metrics_are_unchanged() {
         let theirs = golden::text(&format!("{scenario}_metrics.txt"));
         let mut ours = comparable(&ours);
         let theirs = comparable(&theirs);
+
         let new = ["weave_ipam_owned_ips", "weave_ipam_duplicate_addresses"];
         ours.retain(|line| !new.iter().any(|name| line.contains(name)));
         assert_eq!(ours, theirs, "{scenario}");
@@ -104,7 +105,10 @@ fn only_permanent_members_are_named_as_unreachable() {
     let families = parse(&render(&full()));
     let (_, absent) = &families["weave_host_unreachable"];
     assert_eq!(
-        Vec::from_iter(absent.iter().map(|labels| &labels["nickname"])),
+        absent
+            .iter()
+            .map(|labels| &labels["nickname"])
+            .collect::<Vec<_>>(),
         ["member"]
     );
 }
@@ -119,6 +123,7 @@ fn full() -> Report {
     report.process = Some(Process::default());
     report.cluster = Some(cluster());
     report.ipam.as_mut().unwrap().default_subnet = "10.32.0.0/13".to_owned();
+
     report
         .networks
         .push(weave_api_types::network::NamedNetwork {
@@ -137,11 +142,13 @@ fn full() -> Report {
             errors: Vec::new(),
             notes: Vec::new(),
         });
+
     let usage = &mut report.policy.get_or_insert_default().usage;
     usage
         .denied
         .push(weave_api_types::policy::DeniedPackets::default());
     usage.blocked.push(("tcp".to_owned(), 80, 1));
+
     let traffic = Traffic {
         packets_in: 1,
         bytes_in: 2,
@@ -161,11 +168,13 @@ fn full() -> Report {
         ("reason", "no heartbeat for 3 s, \"why\""),
     ];
     connection.attrs = Some(attrs.map(|(k, v)| (k.to_owned(), v.into())).into());
+
     let paths = serde_json::json!([{"name": "h2", "peer": "2", "paths": [
         {"transport": "esp", "health": "blocked", "selected": false, "loss_percent": 100},
         {"transport": "relay", "health": "working", "selected": true, "loss_percent": 25, "round_trip_micros": 9},
     ]}]);
     report.router.paths = serde_json::from_value(paths).unwrap();
+
     let counters = |names: &[&str]| names.iter().map(|n| ((*n).to_owned(), 7)).collect();
     report.fast_datapath = Some(FastDatapath {
         open_vswitch: Some(weave_api_types::fastdp::OpenVswitch::default()),
@@ -188,6 +197,7 @@ fn full() -> Report {
         ..Sleeve::default()
     });
     report.dns.as_mut().unwrap().queries = counters(&["local", "forwarded"]);
+
     let volume = Volume {
         messages: 2,
         bytes: 99,
@@ -201,15 +211,17 @@ fn full() -> Report {
         channels: [("topology".to_owned(), channel)].into(),
         refused: counters(&["loops_cut"]),
     });
+
     report
 }
 
 /// True for a valid metric or label name.
 fn is_name(text: &str) -> bool {
-    let fits = |(i, c): (usize, char)| {
-        c == '_' || c.is_ascii_alphabetic() || (i > 0 && c.is_ascii_digit())
-    };
-    !text.is_empty() && text.chars().enumerate().all(fits)
+    !text.is_empty()
+        && text
+            .chars()
+            .enumerate()
+            .all(|(i, c)| c == '_' || c.is_ascii_alphabetic() || (i > 0 && c.is_ascii_digit()))
 }
 
 /// Parses labels like `{a="b",c="d"}` at the start. Returns them unescaped, and the rest of the text.
@@ -218,10 +230,12 @@ fn labels(mut rest: &str) -> (BTreeMap<String, String>, &str) {
     let Some(inside) = rest.strip_prefix('{') else {
         return (labels, rest);
     };
+
     rest = inside;
     loop {
         let (name, value) = rest.split_once("=\"").expect(rest);
         assert!(is_name(name) && !name.starts_with("__"), "label {name}");
+
         let mut text = String::new();
         let mut chars = value.char_indices();
         let end = loop {
@@ -235,10 +249,12 @@ fn labels(mut rest: &str) -> (BTreeMap<String, String>, &str) {
                 (_, c) => text.push(c),
             }
         };
+
         assert!(
             labels.insert(name.to_owned(), text).is_none(),
             "label {name} twice"
         );
+
         rest = &value[end + 1..];
         match (rest.strip_prefix(','), rest.strip_prefix('}')) {
             (Some(more), _) => rest = more,
@@ -255,6 +271,7 @@ fn parse(text: &str) -> BTreeMap<String, (String, Vec<BTreeMap<String, String>>)
     let mut current = String::new();
     let mut help_name = String::new();
     assert!(text.ends_with('\n'));
+
     for line in text.lines() {
         if let Some(rest) = line.strip_prefix("# HELP ") {
             let (name, help) = rest.split_once(' ').unwrap();
@@ -262,6 +279,7 @@ fn parse(text: &str) -> BTreeMap<String, (String, Vec<BTreeMap<String, String>>)
             help_name = name.to_owned();
             continue;
         }
+
         if let Some(rest) = line.strip_prefix("# TYPE ") {
             let (name, kind) = rest.split_once(' ').unwrap();
             assert_eq!(
@@ -269,6 +287,7 @@ fn parse(text: &str) -> BTreeMap<String, (String, Vec<BTreeMap<String, String>>)
                 "the HELP line is missing or names another metric"
             );
             assert!(["counter", "gauge"].contains(&kind), "{line}");
+
             // Weave Net gave this counter its name.
             let is_inherited = name == "weavenpc_policy_enforcement_errors";
             assert_eq!(
@@ -276,20 +295,24 @@ fn parse(text: &str) -> BTreeMap<String, (String, Vec<BTreeMap<String, String>>)
                 name.ends_with("_total") || is_inherited,
                 "{line}"
             );
+
             current = name.to_owned();
             let before = families.insert(current.clone(), (kind.to_owned(), Vec::new()));
             assert!(before.is_none(), "{name} twice");
             continue;
         }
+
         let end = line.find(['{', ' ']).unwrap();
         assert_eq!(&line[..end], current, "sample outside of its family");
         let (labels, value) = labels(&line[end..]);
         let value = value.strip_prefix(' ').unwrap();
         assert!(value.parse::<f64>().is_ok_and(f64::is_finite), "{line}");
+
         let samples = &mut families.get_mut(&current).unwrap().1;
         assert!(!samples.contains(&labels), "twice: {line}");
         samples.push(labels);
     }
+
     assert!(families.values().all(|(_, samples)| !samples.is_empty()));
     families
 }
@@ -300,8 +323,10 @@ fn the_text_is_valid() {
     let (_, bytes) = &families["weave_peer_bytes_total"];
     assert_eq!(bytes.len(), 4, "{bytes:?}");
     assert_eq!(bytes[0]["nickname"], "host \"two\"\n\\");
+
     let (_, fallback) = &families["weave_connection_fallback"];
     assert_eq!(fallback[0]["reason"], "no heartbeat for 3 s, \"why\"");
+
     parse(&render(&Report::default()));
     for scenario in golden::SCENARIOS {
         parse(&render(&golden::report(scenario)));
@@ -354,6 +379,7 @@ fn dashboard_alerts_and_docs_name_existing_metrics() {
             assert!(families.contains_key(name), "{file}: {name}");
         }
     }
+
     // The documentation lists all metrics.
     let docs = std::fs::read_to_string(format!("{root}/docs/reference/monitoring.md")).unwrap();
     for name in families.keys() {
@@ -373,6 +399,7 @@ fn dashboard_panels_are_valid() {
     let json: serde_json::Value =
         serde_json::from_str(&std::fs::read_to_string(path).unwrap()).unwrap();
     assert!(json["schemaVersion"].as_u64().unwrap() >= 36, "Grafana 9");
+
     let panels = json["panels"].as_array().unwrap();
     let mut ids = BTreeSet::new();
     for panel in panels {
@@ -381,6 +408,7 @@ fn dashboard_panels_are_valid() {
         if panel["type"] == "row" {
             continue;
         }
+
         assert_eq!(
             panel["datasource"]["uid"], "${datasource}",
             "{}",
@@ -389,5 +417,6 @@ fn dashboard_panels_are_valid() {
         let targets = panel["targets"].as_array().unwrap();
         assert!(!targets.is_empty());
     }
+
     assert!(panels.len() >= 10);
 }

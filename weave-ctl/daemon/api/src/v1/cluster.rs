@@ -71,6 +71,7 @@ async fn revoke(node: NodeHandle, request: RevokeHost) -> Result<Revoked, Error>
         .transpose()?;
     let mut revoked = node.revoke(request.host, key).await?;
     let key = revoked.key.parse().map_err(RequestError::internal)?;
+
     // Hosts that were unreachable before are not waited for.
     let absent = std::mem::take(&mut revoked.unconfirmed);
     let deadline = Instant::now() + CONFIRMATION_TIMEOUT;
@@ -82,6 +83,7 @@ async fn revoke(node: NodeHandle, request: RevokeHost) -> Result<Revoked, Error>
         {
             return Ok(revoked);
         }
+
         sleep(interval).await;
         interval = ASK_INTERVAL.1.min(2 * interval);
     }
@@ -138,13 +140,16 @@ async fn confirm_restore(node: NodeHandle, request: ConfirmRestore) -> Result<Do
 
 async fn adopt(node: NodeHandle, request: AdoptRing) -> Result<AdoptedRing, Error> {
     let adopted = node.adopt(request.peer.as_deref()).await?;
-    let owned = |(owner, cidr): (String, Cidr)| OwnedAddress {
+    Ok(AdoptedRing {
+        kept: adopted.kept.into_iter().map(owned_address).collect(),
+        lost: adopted.lost.into_iter().map(owned_address).collect(),
+        waiting: adopted.waiting.into_iter().map(owned_address).collect(),
+    })
+}
+
+fn owned_address((owner, cidr): (String, Cidr)) -> OwnedAddress {
+    OwnedAddress {
         owner,
         address: cidr.into(),
-    };
-    Ok(AdoptedRing {
-        kept: adopted.kept.into_iter().map(owned).collect(),
-        lost: adopted.lost.into_iter().map(owned).collect(),
-        waiting: adopted.waiting.into_iter().map(owned).collect(),
-    })
+    }
 }

@@ -37,6 +37,7 @@ async fn ready(health: Health, _: CheckReady) -> Result<Done, Error> {
     let cannot_allocate = report
         .ipam
         .is_some_and(|ipam| ipam.withheld || (ipam.entries.is_empty() && !ipam.can_create_ring));
+
     let reasons = [
         is_starting.then(|| "weave is starting".to_owned()),
         hold,

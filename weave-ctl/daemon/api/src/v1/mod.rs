@@ -123,10 +123,12 @@ async fn admit(route: Route, request: Request) -> Result<Admitted, Error> {
             Access::Reader => "the caller is unknown",
         }));
     }
+
     let method = route.method.as_str();
     if request.method() != method {
         return Err(ErrorCode::MethodNotAllowed.error(format!("this route takes only {method}")));
     }
+
     let process = request.extensions().get().copied();
     let limit = route.body_limit;
     let body = Limited::new(request.into_body(), limit).collect();
@@ -150,6 +152,7 @@ fn parse<O: Operation>(body: &[u8]) -> Result<O, Error> {
         Method::Post if body.trim_ascii_start().starts_with(b"{") => body,
         Method::Post => return Err(invalid("the body must be a JSON object")),
     };
+
     match serde_json::from_slice(json) {
         Ok(operation) => Ok(operation),
         // The parser's message could quote the secret.

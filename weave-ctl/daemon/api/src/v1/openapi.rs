@@ -65,15 +65,20 @@ impl Description {
         for statuses in ["4XX", "5XX"] {
             operation["responses"][statuses] = json!({"$ref": "#/components/responses/Error"});
         }
+
         let method = route.method.as_str().to_lowercase();
         self.paths.insert(route.path, json!({method: operation}));
     }
 
     fn into_document(mut self) -> Value {
-        let status = |code: &ErrorCode| format!("{} {}", json!(code), code.status());
-        let statuses = Vec::from_iter(ErrorCode::ALL.iter().map(status)).join(", ");
+        let statuses: Vec<_> = ErrorCode::ALL
+            .iter()
+            .map(|code| format!("{} {}", json!(code), code.status()))
+            .collect();
+        let statuses = statuses.join(", ");
         let text = format!("Failure. The code determines the status: {statuses}.");
         let error = json_body(&text, &self.schema::<Error>());
+
         json!({
             "openapi": "3.1.0",
             "info": {"title": "weave", "version": "1"},

@@ -23,16 +23,22 @@ async fn view(host: &Host) -> Result<Box<PolicyView>, Error> {
 }
 
 pub(super) async fn apply(host: Arc<Host>, request: ApplyPolicies) -> Result<PolicyChange, Error> {
-    let mut documents = Vec::from_iter(parse(&request.files)?.into_values());
+    let mut documents: Vec<_> = parse(&request.files)?.into_values().collect();
     if request.audit {
         documents = documents
             .into_iter()
             .map(Document::into_audit_mode)
             .collect();
     }
+
     let before = view(&host).await?.world;
-    let describe = |document| explain::describe_applied(&before, document);
-    let applied = block_in_place(|| documents.iter().map(describe).collect());
+    let applied = block_in_place(|| {
+        documents
+            .iter()
+            .map(|document| explain::describe_applied(&before, document))
+            .collect()
+    });
+
     let warnings = host.node.apply_policies(documents).await?;
     let saved = save(&host, warnings).await?;
     Ok(PolicyChange { applied, ..saved })
@@ -44,22 +50,29 @@ pub(super) async fn delete(
 ) -> Result<PolicyChange, Error> {
     let mut names = request.names;
     names.extend(parse(&request.files)?.keys().map(DocumentId::full_path));
+
     let view = view(&host).await?;
-    let find = |name: &String| {
-        explain::find_document(view.sources.keys(), name).map_err(
-            |why| match explain::find_document(view.of_cluster.iter(), name) {
-                Ok(id) => rejected(format!(
-                    "{id} belongs to Kubernetes: delete it with kubectl"
-                )),
-                Err(_) => rejected(why),
-            },
-        )
-    };
-    let ids = names.iter().map(find).collect::<Result<BTreeSet<_>, _>>()?;
+    let ids = names
+        .iter()
+        .map(|name| find_deletable(&view, name))
+        .collect::<Result<BTreeSet<_>, _>>()?;
+
     let deleted = ids.iter().map(Into::into).collect();
-    let warnings = host.node.delete_policies(Vec::from_iter(ids)).await?;
+    let warnings = host.node.delete_policies(ids.into_iter().collect()).await?;
     let saved = save(&host, warnings).await?;
     Ok(PolicyChange { deleted, ..saved })
+}
+
+/// Finds the document with this name. Those of Kubernetes can't be deleted here, and get an error that says so.
+fn find_deletable(view: &PolicyView, name: &str) -> Result<DocumentId, Error> {
+    explain::find_document(view.sources.keys(), name).map_err(|why| {
+        match explain::find_document(view.of_cluster.iter(), name) {
+            Ok(id) => rejected(format!(
+                "{id} belongs to Kubernetes: delete it with kubectl"
+            )),
+            Err(_) => rejected(why),
+        }
+    })
 }
 
 /// Waits until a change is saved. It is already in force, so a failure is only a warning.
@@ -85,10 +98,12 @@ pub(super) async fn list(host: Arc<Host>, _: ListPolicies) -> Result<PolicyList,
         .await?
         .policy
         .unwrap_or_default();
+
     let mut denied: BTreeMap<&str, u64> = BTreeMap::new();
     for rule in &report.usage.denied {
         *denied.entry(&rule.document).or_default() += rule.packets;
     }
+
     let facts = |document: &Document| {
         let source = match document.id.kind {
             DocumentKind::Label => Some("containers".to_owned()),
@@ -99,6 +114,7 @@ pub(super) async fn list(host: Arc<Host>, _: ListPolicies) -> Result<PolicyList,
         Some((source, packets.copied().unwrap_or(0)))
     };
     let documents = block_in_place(|| explain::list(&view.world, &view.hosts, facts));
+
     let failure = report
         .failure
         .map(|why| format!("this host cannot enforce network policy: {why}"));
@@ -132,6 +148,7 @@ fn parse(files: &[PolicyFile]) -> Result<BTreeMap<DocumentId, Document>, Error> 
         if documents.is_empty() {
             return Err(rejected(format!("{name} contains no document")));
         }
+
         for document in documents {
             if let Some(duplicate) = all.insert(document.id.clone(), document) {
                 return Err(rejected(format!(
