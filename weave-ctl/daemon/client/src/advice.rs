@@ -11,14 +11,17 @@ pub const FIRST_STEP: &str = "Create a cluster with 'weave init', or join one wi
 
 /// Returns whether anything is left of a cluster on this host: data, options, a password or a key.
 pub fn is_set_up(paths: &Paths) -> bool {
-    let has_saved_file = |directory| match std::fs::read_dir(directory) {
+    presence::has_data(paths) || has_saved_file(&paths.data_dir) || has_saved_file(&paths.run_dir)
+}
+
+fn has_saved_file(directory: &std::path::Path) -> bool {
+    match std::fs::read_dir(directory) {
         Ok(entries) => entries
             .flatten()
             .any(|entry| presence::is_saved_file(&entry.path())),
         // Only root can look into the data directory that a daemon has made.
         Err(error) => error.kind() == ErrorKind::PermissionDenied,
-    };
-    presence::has_data(paths) || has_saved_file(&paths.data_dir) || has_saved_file(&paths.run_dir)
+    }
 }
 
 /// Returns a sentence for a host on which no daemon runs.

@@ -114,12 +114,16 @@ impl Client {
     /// the first is used; `run_dir` is where the lock shows whether a daemon runs.
     #[must_use]
     pub fn new(address: &str, run_dir: &Path) -> Self {
-        let mut given = address.split(',').map(str::trim);
-        let address = given.find(|address| !address.is_empty()).unwrap_or(address);
+        let address = address
+            .split(',')
+            .map(str::trim)
+            .find(|address| !address.is_empty())
+            .unwrap_or(address);
         let address = match address.strip_prefix(':') {
             Some(port) => format!("127.0.0.1:{port}"),
             None => address.to_owned(),
         };
+
         Self {
             address,
             run_dir: run_dir.to_owned(),
@@ -154,10 +158,12 @@ impl Client {
     ) -> Result<Result<O::Response, v1::Error>, Failure> {
         let body = serde_json::to_vec(operation).map_err(Failure::error)?;
         let reply = self.request_route(O::ROUTE, body).await?;
+
         let parsed = match reply.status {
             200 => serde_json::from_str(&reply.body).map(Ok),
             _ => serde_json::from_str(&reply.body).map(Err),
         };
+
         parsed.map_err(|error| {
             // A later daemon may have further error codes.
             let body: serde_json::Value = reply.body.parse().unwrap_or_default();
@@ -174,6 +180,7 @@ impl Client {
             ..self.clone()
         };
         let body = (route.method == Method::Post).then(|| (body.into(), JSON));
+
         let response = client.request_with_retry(route.method.as_str(), route.path, body, None);
         match response.await {
             Ok(Reply { status: 404, .. }) => Err(Failure::new(DISABLED, UNKNOWN_ROUTE)),
@@ -220,6 +227,7 @@ impl Client {
             if !self.waits_for_start || !is_starting(&answer) || started.elapsed() > START_TIMEOUT {
                 return answer;
             }
+
             match self.other_address() {
                 Some(other) if self.follows_daemon && !other.is_empty() => {
                     let other = Self {
@@ -231,17 +239,20 @@ impl Client {
                 Some(_) => return answer,
                 None => {}
             }
+
             if started.elapsed() > MESSAGE_AFTER
                 && let Some(message) = message.take()
             {
                 super::note(message);
             }
+
             tokio::time::sleep(START_POLL).await;
-            let restart_pending = || {
-                started.elapsed() < RESTART_TIMEOUT && presence::is_restart_pending(&self.run_dir)
-            };
-            if Lock::holder(&self.run_dir).is_none() && !restart_pending() {
-                return answer;
+            if Lock::holder(&self.run_dir).is_none() {
+                let is_restarting = started.elapsed() < RESTART_TIMEOUT
+                    && presence::is_restart_pending(&self.run_dir);
+                if !is_restarting {
+                    return answer;
+                }
             }
         }
     }
@@ -251,12 +262,14 @@ impl Client {
     fn other_address(&self) -> Option<String> {
         Lock::holder(&self.run_dir)?;
         let listens = Launched::read(&self.run_dir)?.http_addr?;
+
         // Only ports are compared: the daemon may be bound to all addresses, and may be restarting.
-        let port = |address: &str| address.trim().rsplit(':').next().map(str::to_owned);
-        let mut ports = listens.split(',').map(port);
         let is_socket =
             !listens.is_empty() && Path::new(&self.address) == self.run_dir.join(CONTROL_SOCKET);
-        let is_same = is_socket || ports.any(|listens| listens == port(&self.address));
+        let is_same = is_socket
+            || listens
+                .split(',')
+                .any(|address| port_of(address) == port_of(&self.address));
         (!is_same).then_some(listens)
     }
 
@@ -272,10 +285,12 @@ impl Client {
             reason,
         };
         let stream = self.connect().await?;
+
         let (body, kind) = body.unzip();
         let mut request = Request::new(Full::new(body.unwrap_or_default()));
         *request.method_mut() = method.parse().map_err(|_| fail("bad method".to_owned()))?;
         *request.uri_mut() = path.parse().map_err(|e| fail(format!("bad path: {e}")))?;
+
         let headers = request.headers_mut();
         headers.insert(HOST, HeaderValue::from_static("weave"));
         if let Some(kind) = kind {
@@ -284,6 +299,7 @@ impl Client {
         if let Some(accept) = accept {
             headers.insert(hyper::header::ACCEPT, HeaderValue::from_static(accept));
         }
+
         let exchange = async {
             let (mut sender, _connection) = http::handshake(&http1::Builder::new(), stream).await?;
             let response = http::exchange(&mut sender, request).await?;
@@ -306,6 +322,7 @@ impl Client {
         if self.address.starts_with('/') {
             return verify(&self.address, connect_unix(&self.address).await);
         }
+
         let is_own = self.is_for_own_daemon();
         if is_own {
             let socket = self.run_dir.join(CONTROL_SOCKET).display().to_string();
@@ -314,6 +331,7 @@ impl Client {
                 return verify(&socket, connected);
             }
         }
+
         let connected = if self.has_secrets {
             Err(io::Error::other(
                 "this command sends a secret, and needs the daemon's Unix socket: unset WEAVE_HTTP_ADDR, or set it to that socket",
@@ -380,6 +398,7 @@ impl Client {
                 if !is_late && started.elapsed() < wording(SCRIPT_MESSAGE_AFTER, MESSAGE_AFTER) {
                     continue;
                 }
+
                 let reason = match tokio::time::timeout(CONNECT_TIMEOUT, self.report()).await {
                     Ok(Ok(report)) => report.address_wait().reason,
                     _ => "the daemon does not answer; see 'weave logs'".to_owned(),
@@ -390,12 +409,14 @@ impl Client {
                         started.elapsed().as_secs()
                     );
                 }
+
                 if reason != said {
                     super::note(&format!("Waiting for an address: {reason}"));
                     said = reason;
                 }
             }
         };
+
         tokio::select! {
             result = request => result,
             failure = explain => Err(failure),
@@ -461,6 +482,11 @@ impl Client {
     }
 }
 
+/// Returns the part of an address after its last colon.
+fn port_of(address: &str) -> Option<&str> {
+    address.trim().rsplit(':').next()
+}
+
 /// A connection, and the owner of its other end.
 type Connected = io::Result<(Box<dyn Stream>, Caller)>;
 
@@ -483,10 +509,12 @@ async fn connect_tcp(address: &str) -> Connected {
     let timed_out = |text| io::Error::new(io::ErrorKind::TimedOut, text);
     let connected = tokio::time::timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await;
     let stream = connected.map_err(|_| timed_out("no connection within 3 seconds"))??;
+
     let remote = stream.peer_addr()?;
     // Only an address of this host can be bound.
     let is_local = std::net::UdpSocket::bind((remote.ip().to_canonical(), 0)).is_ok()
         || remote.ip() == stream.local_addr()?.ip();
+
     let deadline = Instant::now() + START_TIMEOUT;
     let mut pause = ACCEPT_POLL;
     loop {
@@ -494,9 +522,11 @@ async fn connect_tcp(address: &str) -> Connected {
         if !is_local || !matches!(server, Caller::Remote(_)) {
             return Ok((Box::new(stream), server));
         }
+
         if Instant::now() > deadline {
             return Err(timed_out("the connection is not accepted"));
         }
+
         // The daemon never speaks first, so this means that the connection was closed.
         if tokio::time::timeout(pause, stream.peek(&mut [0]))
             .await
@@ -504,6 +534,7 @@ async fn connect_tcp(address: &str) -> Connected {
         {
             return Err(ConnectionRefused.into());
         }
+
         pause = (pause * 2).min(START_POLL);
     }
 }
@@ -528,6 +559,9 @@ pub fn segment(text: &str) -> String {
 }
 
 fn form_body(form: &[(&str, &str)]) -> String {
-    let pair = |(name, value): &(&str, &str)| format!("{}={}", segment(name), segment(value));
-    Vec::from_iter(form.iter().map(pair)).join("&")
+    let pairs: Vec<_> = form
+        .iter()
+        .map(|(name, value)| format!("{}={}", segment(name), segment(value)))
+        .collect();
+    pairs.join("&")
 }

@@ -95,9 +95,11 @@ impl DockerEnv {
         let set = |name: &str| lookup(name).filter(|v| !v.is_empty());
         let words = set("DOCKER_CLIENT_ARGS").unwrap_or_default();
         let host_from_args = option(&words, "-H", "--host");
-        let from_variables = || set("DOCKER_CLIENT_HOST").or_else(|| set("DOCKER_HOST"));
-        let client = host_from_args.clone().or_else(from_variables);
+        let client = host_from_args
+            .clone()
+            .or_else(|| set("DOCKER_CLIENT_HOST").or_else(|| set("DOCKER_HOST")));
         let home = || PathBuf::from(set("HOME").unwrap_or_else(|| "/".to_owned())).join(".docker");
+
         Self {
             host_from_args,
             context_from_args: option(&words, "-c", "--context"),
@@ -120,19 +122,24 @@ impl DockerEnv {
     /// Host at which clients reach a proxy that listens at all addresses.
     #[must_use]
     pub fn proxy_host(&self) -> String {
-        let docker_host = || {
-            if self.client_is_local() {
-                return None;
-            }
-            let client = self.client.as_deref()?;
-            let address = client
-                .split_once("://")
-                .map_or(client, |(_, address)| address);
-            let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
-            Some(host.to_owned()).filter(|host| !host.is_empty())
-        };
-        let host = self.given_proxy_host.clone().or_else(docker_host);
-        host.unwrap_or_else(|| "127.0.0.1".to_owned())
+        self.given_proxy_host
+            .clone()
+            .or_else(|| self.remote_docker_host())
+            .unwrap_or_else(|| "127.0.0.1".to_owned())
+    }
+
+    /// Returns the host at which the client reaches Docker, unless it uses a Unix socket.
+    fn remote_docker_host(&self) -> Option<String> {
+        if self.client_is_local() {
+            return None;
+        }
+
+        let client = self.client.as_deref()?;
+        let address = client
+            .split_once("://")
+            .map_or(client, |(_, address)| address);
+        let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
+        Some(host.to_owned()).filter(|host| !host.is_empty())
     }
 }
 
@@ -148,6 +155,7 @@ fn option(words: &str, short: &str, long: &str) -> Option<String> {
         if word == short || word == long {
             return words.next().map(str::to_owned);
         }
+
         let after_long = word
             .strip_prefix(long)
             .and_then(|rest| rest.strip_prefix('='));
@@ -178,6 +186,7 @@ impl Env {
         let or = |name: &str, default: &str| set(name).unwrap_or_else(|| default.to_owned());
         let path = |name: &str, default: &str| absolute(Path::new(&or(name, default)));
         let http_addr = or("WEAVE_HTTP_ADDR", HTTP_ADDR);
+
         Self {
             http_addr_is_custom: http_addr != HTTP_ADDR,
             http_addr,
@@ -215,9 +224,11 @@ impl Env {
         let Some(launched) = Launched::read(&self.paths.run_dir) else {
             return;
         };
+
         if self.bridge == BRIDGE {
             self.bridge = launched.bridge;
         }
+
         let http_addr = launched.http_addr.filter(|address| !address.is_empty());
         if !self.http_addr_is_custom
             && let Some(http_addr) = http_addr

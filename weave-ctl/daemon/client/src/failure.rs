@@ -91,6 +91,7 @@ impl From<weave_linux::NetError> for Failure {
 /// Line that suggests the most similar name, or nothing if none is similar.
 pub fn suggestion(error: Option<&clap::Error>) -> String {
     use clap::error::{ContextKind, ContextValue};
+
     let kinds = [
         ContextKind::SuggestedSubcommand,
         ContextKind::SuggestedArg,
@@ -101,6 +102,7 @@ pub fn suggestion(error: Option<&clap::Error>) -> String {
         ContextValue::Strings(texts) => texts.last().cloned(),
         _ => None,
     });
+
     similar.map_or(String::new(), |similar| {
         format!("Did you mean '{similar}'?\n")
     })

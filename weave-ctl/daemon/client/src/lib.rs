@@ -30,6 +30,7 @@ pub fn block_on<T>(future: impl Future<Output = Result<T, Failure>>) -> Result<T
         .build()
         .map_err(|e| failure!("cannot start the runtime: {e}"))?;
     let result = runtime.block_on(future);
+
     // A blocked name lookup must not outlast the time limit of a command.
     runtime.shutdown_timeout(Duration::from_secs(5));
     result

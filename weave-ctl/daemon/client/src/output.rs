@@ -42,7 +42,7 @@ pub fn shared_wording<T>(of_weave_net: T, ours: T) -> T {
 }
 
 /// Returns text in which nothing can move the cursor, reorder a line or hide a part of it. Containers, projects and peers choose
-/// some of what is printed. The notation is that of JSON, whose meaning it therefore keeps. Only `colours` pass.
+/// some of what is printed. Escapes use the notation of JSON, so JSON output keeps its meaning. Only the escape sequences in `colours` are left alone.
 fn escaped(text: &str, colours: &[&str]) -> String {
     let mut safe = String::with_capacity(text.len());
     for (at, c) in text.char_indices() {
@@ -51,6 +51,7 @@ fn escaped(text: &str, colours: &[&str]) -> String {
             safe.push(c);
             continue;
         }
+
         for unit in c.encode_utf16(&mut [0; 2]) {
             safe += &format!("\\u{unit:04x}");
         }

@@ -34,12 +34,14 @@ pub async fn warn_unresolved(client: &Client, peers: &[String]) -> bool {
         };
         let report = serde_json::from_str::<Report>(&reply.body);
         let router = report.map(|report| report.router).unwrap_or_default();
+
         let known = peers.iter().all(|peer| router.targets.contains(peer));
         let lookups_finished = router.unresolved.values().all(Option::is_some);
         if Instant::now() < until && !(known && lookups_finished) {
             tokio::time::sleep(POLL_INTERVAL).await;
             continue;
         }
+
         let mut all_resolved = true;
         for (peer, why) in router.unresolved {
             if peers.is_empty() || peers.contains(&peer) {
@@ -68,12 +70,14 @@ pub async fn wait_until_peer_is_down(client: &Client, peer: &str) {
         let Some(addresses) = addresses(&report.router, peer) else {
             return;
         };
+
         for address in addresses {
             let connecting = tokio::time::timeout(PROBE_TIMEOUT, TcpStream::connect(address)).await;
             if matches!(connecting, Ok(Ok(_))) {
                 return;
             }
         }
+
         if !printed {
             printed = true;
             note(&format!(
@@ -88,20 +92,31 @@ pub async fn wait_until_peer_is_down(client: &Client, peer: &str) {
 /// unknown.
 fn addresses(router: &Router, peer: &str) -> Option<BTreeSet<SocketAddr>> {
     let is_match = |name: &str, nickname: &str| name == peer || nickname == peer;
-    let mut known = router.peers.iter();
-    known.find(|known| is_match(&known.name, &known.nick_name) && known.name != router.name)?;
-    let links = router.peers.iter().flat_map(|known| &known.connections);
-    let links = links.filter(|link| is_match(&link.name, &link.nick_name));
-    let address_of = |link: &PeerConnection| {
-        let mut address: SocketAddr = link.address.parse().ok()?;
-        if !link.outbound {
-            // The peer dialled, so the connection has a temporary port. The peer is assumed to listen at the same port
-            // as this host.
-            address.set_port(router.port);
-        }
-        Some(address)
-    };
-    Some(links.filter_map(address_of).take(MAX_ADDRESSES).collect())
+    router
+        .peers
+        .iter()
+        .find(|known| is_match(&known.name, &known.nick_name) && known.name != router.name)?;
+
+    let addresses = router
+        .peers
+        .iter()
+        .flat_map(|known| &known.connections)
+        .filter(|link| is_match(&link.name, &link.nick_name))
+        .filter_map(|link| listen_address(link, router.port))
+        .take(MAX_ADDRESSES)
+        .collect();
+    Some(addresses)
+}
+
+/// Returns the address at which the remote end of a connection listens.
+fn listen_address(link: &PeerConnection, own_port: u16) -> Option<SocketAddr> {
+    let mut address: SocketAddr = link.address.parse().ok()?;
+    if !link.outbound {
+        // The peer dialled, so the connection has a temporary port. The peer is assumed to listen at the same port
+        // as this host.
+        address.set_port(own_port);
+    }
+    Some(address)
 }
 
 /// Resolves the targets that are given by name, so that failed connection attempts can be matched with their targets.
@@ -112,12 +127,16 @@ pub async fn resolve(report: Option<&Report>) -> BTreeMap<String, Vec<IpAddr>> {
     let Some(router) = routers.filter(|router| router.attempts().next().is_some()) else {
         return resolved;
     };
-    let is_ip = |text: &str| text.parse::<IpAddr>().is_ok();
+
     for target in router.targets.iter().flat_map(|target| target.split(',')) {
         let host = target.rsplit_once(':').map_or(target, |(host, _)| host);
-        if target.parse::<SocketAddr>().is_ok() || is_ip(target) || is_ip(host) {
+        if target.parse::<SocketAddr>().is_ok()
+            || target.parse::<IpAddr>().is_ok()
+            || host.parse::<IpAddr>().is_ok()
+        {
             continue;
         }
+
         let asked = tokio::net::lookup_host((host, router.port));
         if let Ok(Ok(found)) = tokio::time::timeout(NAME_TIMEOUT, asked).await {
             resolved.insert(host.to_owned(), found.map(|address| address.ip()).collect());

@@ -31,27 +31,31 @@ pub fn has_data(paths: &Paths) -> bool {
 /// Files of weave in a directory: data, log, lock and sockets all have names that begin with `weave`. The saved options and
 /// password are left out, because a Kubernetes node that discards its data must keep them.
 pub fn our_files(dir: &Path) -> Vec<std::path::PathBuf> {
-    let entries = std::fs::read_dir(dir).into_iter().flatten().flatten();
-    let ours = entries.filter(|entry| entry.file_name().as_encoded_bytes().starts_with(b"weave"));
-    let paths = ours.map(|entry| entry.path());
-    Vec::from_iter(paths.filter(|path| !path.is_dir() && !is_saved_file(path)))
+    std::fs::read_dir(dir)
+        .into_iter()
+        .flatten()
+        .flatten()
+        .filter(|entry| entry.file_name().as_encoded_bytes().starts_with(b"weave"))
+        .map(|entry| entry.path())
+        .filter(|path| !path.is_dir() && !is_saved_file(path))
+        .collect()
 }
 
 /// Returns whether a file holds the options, the password or the key.
 pub fn is_saved_file(path: &Path) -> bool {
-    let mut names = file_names::PASSWORD_FILES
+    file_names::PASSWORD_FILES
         .iter()
-        .chain([&OPTIONS_FILE, &file_names::CREDENTIALS]);
-    names.any(|name| path.ends_with(name))
+        .chain([&OPTIONS_FILE, &file_names::CREDENTIALS])
+        .any(|name| path.ends_with(name))
 }
 
 /// Returns whether a file in the data or run directory belongs to the standby process.
 #[must_use]
 pub fn is_standby_file(path: &Path) -> bool {
-    let mut names = [STANDBY.pid_file, file_names::STANDBY_SOCKET]
+    [STANDBY.pid_file, file_names::STANDBY_SOCKET]
         .into_iter()
-        .chain(weave_docker::service::standby::FILES);
-    names.any(|name| path.ends_with(name))
+        .chain(weave_docker::service::standby::FILES)
+        .any(|name| path.ends_with(name))
 }
 
 /// Returns whether a daemon holds the lock, although it may not answer yet.

@@ -13,14 +13,17 @@ pub fn quote(value: &str) -> String {
     if value.chars().all(is_plain) {
         return value.to_owned();
     }
+
     // `eval $(weave env)` expands patterns before it sees quotes. With a backslash before each special character, no word
     // is a pattern for the names of arbitrary files, as it would be between quotes.
-    let escape = |c| match c {
-        '\n' => "'\n'".to_owned(),
-        c if is_plain(c) && c != '[' => c.to_string(),
-        c => format!("\\{c}"),
-    };
-    value.chars().map(escape).collect()
+    value
+        .chars()
+        .map(|c| match c {
+            '\n' => "'\n'".to_owned(),
+            c if is_plain(c) && c != '[' => c.to_string(),
+            c => format!("\\{c}"),
+        })
+        .collect()
 }
 
 /// Quotes an argument of a command, which unlike the value of an assignment must not be empty, or a pattern.

@@ -48,9 +48,9 @@ pub fn property(name: &str) -> String {
 
 /// Value of a property of a unit; empty if systemd doesn't answer.
 pub fn property_of(unit: &str, name: &str) -> String {
-    let shown = systemctl(&["show", "--value", "--property", name, unit]);
-    let value = shown.map(|output| String::from_utf8_lossy(&output.stdout).trim().to_owned());
-    value.unwrap_or_default()
+    systemctl(&["show", "--value", "--property", name, unit])
+        .map(|output| String::from_utf8_lossy(&output.stdout).trim().to_owned())
+        .unwrap_or_default()
 }
 
 /// Returns whether the service is about to restart.
