@@ -29,21 +29,21 @@ pub(crate) fn users_part(content: Vec<u8>) -> Vec<u8> {
     }
 }
 
-/// Returns the last value of a variable. The user's own lines come before weave's, which is derived from them.
+/// Returns the last value of a variable. The user's own lines take precedence over weave's, which is derived from them.
 pub(crate) fn value(text: &str, name: &str) -> Option<String> {
-    let is_assignment = |line: &&str| {
-        let key = line
-            .split_once('=')
-            .map(|(key, _)| key.trim().trim_start_matches("export "));
-        key == Some(name)
-    };
     let line = text
         .lines()
-        .filter(is_assignment)
+        .filter(|line| is_assignment_to(line, name))
         .max_by_key(|line| !is_ours(line))?;
     let (_, value) = line.split_once('=')?;
     let value = value.split(" #").next()?;
+
     Some(value.trim().trim_matches(['"', '\'']).to_owned())
+}
+
+fn is_assignment_to(line: &str, name: &str) -> bool {
+    line.split_once('=')
+        .is_some_and(|(key, _)| key.trim().trim_start_matches("export ") == name)
 }
 
 /// Source of the path of a file with variables.
@@ -55,7 +55,7 @@ pub(crate) enum Origin {
     Project,
 }
 
-/// Refuses a project's symbolic link, unless it leads to an existing file beside it. Below it is `.git`, for example.
+/// Refuses a project's symbolic link, unless it leads to an existing file beside it. Even a subdirectory is unsafe, because it could be `.git`.
 pub(crate) fn check_link(path: &Path, origin: Origin) -> io::Result<()> {
     if origin == Origin::User || !path.is_symlink() {
         return Ok(());
@@ -90,6 +90,7 @@ pub(crate) fn set_files(path: &Path, origin: Origin, list: Option<&str>) -> io::
         }
         new += &format!("COMPOSE_FILE=\"{list}\"{MARKER}\n");
     }
+
     if new == old.unwrap_or_default() {
         return Ok(false);
     }
@@ -107,5 +108,6 @@ pub(crate) fn set_files(path: &Path, origin: Origin, list: Option<&str>) -> io::
         .open(path)?;
     file.write_all_at(new.as_bytes(), 0)?;
     file.set_len(new.len() as u64)?;
+
     Ok(true)
 }

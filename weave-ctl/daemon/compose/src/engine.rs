@@ -82,7 +82,7 @@ async fn get<T: DeserializeOwned>(path: &str) -> Result<T, Failure> {
         .map_err(|error| unanswered(&error))
 }
 
-/// Returns false if Docker is stopped or uninstalled. An engine that hangs, or refuses this user, does listen.
+/// Returns false if Docker is stopped or uninstalled. An engine that hangs or refuses this user counts as listening.
 pub(crate) fn is_listening() -> bool {
     let host =
         std::env::var("DOCKER_HOST").unwrap_or_else(|_| "unix:///var/run/docker.sock".to_owned());
@@ -103,7 +103,7 @@ pub(crate) async fn check_is_served() -> Outcome {
     let mut command = Command::new("docker");
     command.args(["info", "--format", "{{.ID}} {{.SecurityOptions}}"]);
 
-    // Compose can be installed without that command.
+    // Compose can be installed without the `docker` command, so a failure to run it is ignored.
     let described = program::output(command).await.unwrap_or_default();
     let (id, security) = described.split_once(' ').unwrap_or_default();
 
@@ -211,7 +211,7 @@ pub(crate) async fn containers(project: &str) -> Result<Vec<ServiceContainer>, F
     let listed: Vec<Value> = get(&format!("/containers/json?all=true&{}", filter(project))).await?;
     let mut containers = Vec::new();
 
-    // A container from an image that Compose has built has the label of the project, but not this one.
+    // Any container from an image that Compose has built inherits the project label. Only Compose's own containers have the one-off label.
     for summary in listed
         .iter()
         .filter(|summary| summary["Labels"][ONE_OFF_LABEL] == "False")

@@ -36,11 +36,16 @@ impl Selection {
         if files.is_empty() {
             files.push(self.env_file());
         }
-        let in_file = |file: &PathBuf| dotenv::value(&read_project_file(file).ok()?, name);
-        let value = std::env::var(name)
+
+        std::env::var(name)
             .ok()
-            .or_else(|| files.iter().rev().find_map(in_file));
-        value.filter(|value| !value.is_empty())
+            .or_else(|| {
+                files
+                    .iter()
+                    .rev()
+                    .find_map(|file| dotenv::value(&read_project_file(file).ok()?, name))
+            })
+            .filter(|value| !value.is_empty())
     }
 
     /// Returns the directory in which the user runs Compose without options.
@@ -48,6 +53,7 @@ impl Selection {
         if let Some(directory) = &self.directory {
             return directory.clone();
         }
+
         let has_list = read_project_file(Path::new(".env"))
             .is_ok_and(|text| dotenv::value(&text, LIST).is_some());
         if has_list
@@ -57,6 +63,7 @@ impl Selection {
         {
             return PathBuf::new();
         }
+
         let main = find_main(self).unwrap_or_default();
         main.parent().map(Path::to_owned).unwrap_or_default()
     }
@@ -93,7 +100,12 @@ impl Selection {
 
     /// Returns the value of `COMPOSE_FILE` for these files.
     pub(crate) fn join(&self, files: &[PathBuf]) -> String {
-        Vec::from_iter(files.iter().map(|file| file.display().to_string())).join(&self.separator())
+        let names: Vec<_> = files
+            .iter()
+            .map(|file| file.display().to_string())
+            .collect();
+
+        names.join(&self.separator())
     }
 
     /// Returns the files in `COMPOSE_FILE`.
@@ -104,6 +116,7 @@ impl Selection {
             self.base()
         };
         let list = self.variable(LIST).unwrap_or_default();
+
         list.split_terminator(&self.separator())
             .map(|file| base.join(file))
             .collect()
@@ -114,13 +127,11 @@ impl Selection {
         if !self.files.is_empty() {
             return self.files.clone();
         }
+
         let mut files = self.in_variable();
-        // An earlier run has listed the user's override file, which is optional.
-        let is_override = |file: &Path| {
-            MAIN.iter()
-                .any(|main| file.ends_with(override_of(Path::new(main))))
-        };
-        files.retain(|file| !is_override(file) || !is_missing(file));
+        // An earlier run may have listed the user's override file. That file is optional, so drop it if it is gone.
+        files.retain(|file| !has_override_name(file) || !is_missing(file));
+
         files
     }
 }
@@ -199,7 +210,7 @@ impl Files {
         Ok(Self { sources, loading })
     }
 
-    /// Refuses an override file of weave that the user has edited. It would bring this host's placement into the reading.
+    /// Refuses an override file of weave that the user has edited. As a source, it would mix this host's placement into the project's definition.
     fn check_unedited(&self) -> Outcome {
         for file in &self.sources {
             if read_project_file(file).is_ok_and(|text| text.contains(MARKER)) {
@@ -226,7 +237,7 @@ impl Files {
         }
     }
 
-    /// Returns `None` if Compose would ignore the line, or it cannot spell the files.
+    /// Returns `None` if Compose would ignore the line, or if a file name has a character that the line cannot hold.
     fn env_file_line(&self, selection: &Selection) -> Option<EnvFileLine> {
         if std::env::var_os(LIST).is_some() || !self.is_default_project(selection) {
             return None;
@@ -328,12 +339,12 @@ fn replace(path: &Path, text: &str) -> std::io::Result<()> {
 
 /// Returns weave's override files beside the first of these Compose files.
 pub(crate) fn generated_overrides(sources: &[PathBuf]) -> Vec<PathBuf> {
-    let overrides = sources
+    sources
         .iter()
         .take(1)
-        .flat_map(|main| overrides_beside(main));
-
-    overrides.filter(|file| is_generated(file)).collect()
+        .flat_map(|main| overrides_beside(main))
+        .filter(|file| is_generated(file))
+        .collect()
 }
 
 /// Searches the project's directory, and those above it.
@@ -343,6 +354,7 @@ fn find_main(selection: &Selection) -> Result<PathBuf, Failure> {
     let start = start
         .canonicalize()
         .map_err(|error| failure!("Cannot open {}: {error}", start.display()))?;
+
     let mut candidates = start
         .ancestors()
         .flat_map(|directory| MAIN.map(|name| directory.join(name)));
@@ -352,6 +364,7 @@ fn find_main(selection: &Selection) -> Result<PathBuf, Failure> {
             start.display()
         );
     };
+
     Ok(main.strip_prefix(&current).unwrap_or(&main).to_owned())
 }
 
@@ -373,21 +386,24 @@ fn override_of(main: &Path) -> PathBuf {
     ))
 }
 
-/// A dangling link is a file of the user, too.
+/// Returns whether a file has the name of one of Compose's override files.
+fn has_override_name(file: &Path) -> bool {
+    MAIN.iter()
+        .any(|main| file.ends_with(override_of(Path::new(main))))
+}
+
+/// Returns whether nothing exists at a path. A dangling link counts as present, because it is the user's file too.
 pub(crate) fn is_missing(file: &Path) -> bool {
     file.symlink_metadata().is_err()
 }
 
 /// Returns whether a file is weave's override file, as an earlier run has written it.
 pub(crate) fn is_generated(file: &Path) -> bool {
-    let is_named_so = MAIN
-        .iter()
-        .any(|main| file.ends_with(override_of(Path::new(main))));
-    if !is_named_so {
+    if !has_override_name(file) {
         return false;
     }
 
-    // Git may have converted the ends of lines.
+    // Git may have converted the line endings.
     let text = read_project_file(file)
         .unwrap_or_default()
         .replace("\r\n", "\n");

@@ -41,7 +41,7 @@ impl HostMap {
         for file in own_file.iter().chain(compose_files.iter().rev()) {
             let text = match read_project_file(file) {
                 Ok(text) => text,
-                // Compose reports a missing file of its own.
+                // weave's own file is optional, and Compose itself reports a missing Compose file.
                 Err(_) if is_missing(file) => continue,
                 Err(error) => bail!("Cannot read {}: {error}", file.display()),
             };
@@ -115,7 +115,7 @@ impl HostMap {
     }
 }
 
-/// Refuses a name that a shell could take for more than one word, or a program for an option. Names appear in advice.
+/// Refuses a name that a shell could take for more than one word, or a program for an option. Host names appear in the commands that weave suggests.
 fn check_destination(host: &str) -> Outcome {
     let is_plain = host
         .chars()

@@ -1,4 +1,7 @@
 //! Decides what happens to each network of a project. No I/O.
+//!
+//! `NetworkPlan` compares the project's networks with those of the cluster and of the Docker engine. It lists the networks to
+//! create, each a `PlannedNetwork`, the outdated ones to remove, and the warnings for the user.
 
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
@@ -204,6 +207,7 @@ impl NetworkPlan {
                 "its name is that of the default network. Add 'external: true', or choose another name."
             );
         }
+
         let name = network
             .name
             .parse::<NetworkName>()
@@ -393,22 +397,15 @@ impl PlannedNetwork {
 
 /// Refuses the settings that a network on weave can't have.
 fn check_options(network: &Network) -> Outcome {
-    let option = |name: &str| {
-        let value = network
-            .driver_opts
-            .get(&format!("com.docker.network.bridge.{name}"))?;
-        weave_types::boolean(value)
-    };
-
     if network.enable_ipv4 == Some(false) {
         bail!("every network of weave has IPv4. Remove enable_ipv4.");
     }
-    if option("inhibit_ipv4") == Some(true) {
+    if bridge_flag(network, "inhibit_ipv4") == Some(true) {
         bail!(
             "weave needs the gateway's address on Docker's bridge. Remove the option inhibit_ipv4."
         );
     }
-    if option("enable_icc") == Some(false) {
+    if bridge_flag(network, "enable_icc") == Some(false) {
         bail!(
             "weave does not enforce its option com.docker.network.bridge.enable_icc. Replace that with a network policy \
              (docs/reference/policy.md)."
@@ -416,6 +413,15 @@ fn check_options(network: &Network) -> Outcome {
     }
 
     Ok(())
+}
+
+/// Returns a boolean option of Docker's bridge driver, given its name without the driver's prefix.
+fn bridge_flag(network: &Network, name: &str) -> Option<bool> {
+    let value = network
+        .driver_opts
+        .get(&format!("com.docker.network.bridge.{name}"))?;
+
+    weave_types::boolean(value)
 }
 
 /// Replaces the gateway mode `isolated`. That mode leaves the bridge of an internal network without the address by which weave
@@ -443,19 +449,23 @@ fn check_subnets(name: &str, entries: &[Value], host: &Host) -> Result<Option<Ci
     let Some(subnet) = subnets.next().map(Cidr::network) else {
         return Ok(None);
     };
+
     if subnets.next().is_some() {
         bail!("it has several IPv4 subnets. Keep one.");
     }
+
     let mut others = host.subnets.iter().filter(|(other, _)| other != name);
     if let Some((other, taken)) = others.find(|(_, taken)| taken.range().overlaps(subnet.range())) {
         bail!(
             "its subnet {subnet} overlaps {taken} of the network {other}. Choose another subnet, or remove it."
         );
     }
+
     if !host.space.admits(subnet) {
         bail!(
             "its subnet {subnet} is reserved, or needs host keys (docs/reference/networks.md). Choose another subnet, or remove it."
         );
     }
+
     Ok(Some(subnet))
 }

@@ -1,4 +1,7 @@
 //! Decides which services of a project may run on this host. No I/O.
+//!
+//! `Placement` divides the services into this host's and the others. Its checks refuse a choice that would separate services
+//! which must share a host, or that would separate a service from its data.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -142,7 +145,7 @@ impl Placement {
         })
     }
 
-    /// Spells the paths in [`Self::volumes`] from the project's directory, because a deployment first tries it in another one.
+    /// Makes the paths in [`Self::volumes`] relative to the project's directory, because a deployment first checks the project in a temporary one.
     pub fn shorten_paths(&mut self, directory: &Path) {
         let prefix = format!("{}/", directory.display());
 
@@ -273,6 +276,7 @@ impl Placement {
                 join(&leaving, ", ")
             ));
         }
+
         if problems.is_empty() {
             return Ok(());
         }

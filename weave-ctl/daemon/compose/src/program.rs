@@ -27,6 +27,7 @@ impl Compose {
         for (program, subcommand) in PROGRAMS {
             let mut command = Command::new(program);
             command.args(subcommand).args(["version", "--short"]);
+
             match output(command).await {
                 Ok(version) if version.starts_with("1.") => {
                     bail!(
@@ -44,6 +45,7 @@ impl Compose {
                 Err(_) => {}
             }
         }
+
         Err(failure!(
             "Neither 'docker compose' nor 'docker-compose' works. Install Docker Compose."
         ))
@@ -138,10 +140,12 @@ pub(crate) async fn output(mut command: Command) -> Result<String, Failure> {
     command
         .stdin(std::process::Stdio::null())
         .kill_on_drop(true);
+
     let Ok(output) = tokio::time::timeout(TIMEOUT, command.output()).await else {
         bail!("Compose did not answer within {} s.", TIMEOUT.as_secs());
     };
     let output = output.map_err(|error| failure!("Cannot run Compose: {error}"))?;
+
     if !output.status.success() {
         // With `${NAME:?TEXT}` the project writes a part of Compose's message, so each line is marked as a quotation.
         let message = String::from_utf8_lossy(&output.stderr);
@@ -150,5 +154,6 @@ pub(crate) async fn output(mut command: Command) -> Result<String, Failure> {
             message.trim_end().replace('\n', "\n> ")
         );
     }
+
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }

@@ -1,4 +1,7 @@
-//! Project as `config` of Compose prints it. No I/O.
+//! A project as `docker compose config` prints it. No I/O.
+//!
+//! `Project` has only the parts of the services, networks and volumes that weave needs. Its methods answer questions that span
+//! services, such as which ones share a network.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -125,6 +128,7 @@ impl Service {
         let Some(build) = &self.build else {
             return self.image == builder.image;
         };
+
         let mut contexts = build["additional_contexts"]
             .as_object()
             .into_iter()
@@ -235,17 +239,20 @@ impl Project {
                 service.networks.insert(DEFAULT.to_owned(), None);
             }
         }
+
         networks.entry(DEFAULT.to_owned()).or_default();
         networks.retain(|key, _| {
             services
                 .values()
                 .any(|service| service.networks.contains_key(key))
         });
+
         for (key, network) in networks {
             if network.name.is_empty() {
                 network.name = format!("{name}_{key}");
             }
         }
+
         Ok(project)
     }
 
@@ -334,12 +341,12 @@ impl Project {
 
     /// Returns the static IPv4 addresses of all services on a network, wherever they run.
     pub fn static_addresses(&self, network: &str) -> BTreeSet<&String> {
-        let given = self
-            .services
+        self.services
             .values()
-            .filter_map(|service| service.networks.get(network)?.as_ref());
-        let addresses = given.map(|given| &given.ipv4_address);
-        addresses.filter(|address| !address.is_empty()).collect()
+            .filter_map(|service| service.networks.get(network)?.as_ref())
+            .map(|settings| &settings.ipv4_address)
+            .filter(|address| !address.is_empty())
+            .collect()
     }
 
     /// Returns the mounts of a service whose data stay on one host, each after its volume's name or its path.
@@ -347,14 +354,18 @@ impl Project {
         if service.ignores_volumes() {
             return Vec::new();
         }
-        let is_shared = |source: &str| matches!(self.volumes.get(source), Some(Some(volume)) if volume.is_shared_storage());
-        let named = service
+
+        service
             .volumes
             .iter()
-            .filter_map(|mount| Some((mount.source()?, mount)));
-        named
-            .filter(|(source, _)| !is_part_of_host(source) && !is_shared(source))
+            .filter_map(|mount| Some((mount.source()?, mount)))
+            .filter(|(source, _)| !is_part_of_host(source) && !self.is_shared_volume(source))
             .collect()
+    }
+
+    /// Returns whether `name` is a volume of the project in which all hosts see the same data.
+    fn is_shared_volume(&self, name: &str) -> bool {
+        matches!(self.volumes.get(name), Some(Some(volume)) if volume.is_shared_storage())
     }
 }
 
@@ -378,5 +389,7 @@ pub(crate) fn quoted(name: &str) -> String {
 
 /// Joins names for a message.
 pub(crate) fn join<'a>(names: impl IntoIterator<Item = &'a String>, separator: &str) -> String {
-    Vec::from_iter(names.into_iter().map(String::as_str)).join(separator)
+    let names: Vec<_> = names.into_iter().map(String::as_str).collect();
+
+    names.join(separator)
 }

@@ -158,28 +158,38 @@ impl ServicesSection<'_> {
         if self.needed_builders().contains(name) {
             return Vec::new();
         }
-        // Every service must name an image, and `up --pull always` fails unless a registry has that.
-        let all = &self.project.services;
-        let is_built = |image: &str| {
-            all.values()
-                .any(|other| other.build.is_some() && other.image == image)
-        };
-        let pulled = all.iter().filter(|(_, other)| !is_built(&other.image));
-        let nearest = pulled.min_by_key(|(other, _)| self.excluded.contains(*other));
+
+        // Every service must name an image, and `up --pull always` fails unless a registry has it. So borrow an image that is pulled anyway, preferably one that this host needs.
+        let nearest = self
+            .project
+            .services
+            .iter()
+            .filter(|(_, other)| !self.is_built_image(&other.image))
+            .min_by_key(|(other, _)| self.excluded.contains(*other));
         let image = nearest.map_or("busybox", |(_, other)| &other.image);
+
         lines.push(format!("image: {} # placeholder", json!(image)));
         lines.extend(["build", "develop"].map(|key| format!("{key}: !reset null")));
         lines
+    }
+
+    /// Returns whether any service of the project builds this image.
+    fn is_built_image(&self, image: &str) -> bool {
+        self.project
+            .services
+            .values()
+            .any(|service| service.build.is_some() && service.image == image)
     }
 
     /// Returns the services of this host, and those that build images for them.
     fn needed_builders(&self) -> BTreeSet<&str> {
         let all = &self.project.services;
         let mut needed = BTreeSet::new();
-        let mut pending = Vec::from_iter(
-            all.iter()
-                .filter(|(name, _)| !self.excluded.contains(*name)),
-        );
+        let mut pending: Vec<_> = all
+            .iter()
+            .filter(|(name, _)| !self.excluded.contains(*name))
+            .collect();
+
         while let Some((name, service)) = pending.pop() {
             if needed.insert(name.as_str()) {
                 pending.extend(
@@ -188,18 +198,21 @@ impl ServicesSection<'_> {
                 );
             }
         }
+
         needed
     }
 
     /// Returns the line that removes a service's static IPv6 addresses on weave's networks.
     fn without_ipv6(&self, service: &Service) -> Option<String> {
         let mut networks = serde_json::Map::new();
+
         for network in self.networks {
             if matches!(service.networks.get(&network.key), Some(Some(given)) if !given.ipv6_address.is_empty())
             {
                 networks.insert(network.key.clone(), json!({"ipv6_address": ""}));
             }
         }
+
         (!networks.is_empty()).then(|| format!("networks: {}", json!(networks)))
     }
 }
@@ -207,13 +220,14 @@ impl ServicesSection<'_> {
 /// Returns the line that repeats `links` as `external_links`. Compose tells Docker of the former only for containers on this
 /// host, and of the latter always.
 fn links(service: &Service) -> Option<String> {
-    let mut links = BTreeSet::from_iter(service.links.iter().cloned());
+    let mut links: BTreeSet<_> = service.links.iter().cloned().collect();
     let targets = service
         .links
         .iter()
         .filter_map(|link| link.split(':').next());
     links.extend(targets.map(service_link));
     links.retain(|link| !service.external_links.contains(link));
+
     // On its default bridge, Docker refuses a link to anything but a container.
     (!links.is_empty() && service.network_mode.is_empty())
         .then(|| format!("external_links: {}", json!(links)))

@@ -18,7 +18,7 @@ use crate::{Failure, Outcome, cannot_change};
 
 /// Name of this host's Compose file for a project. On a host that lacks it, the name is all that Compose's error tells the user.
 pub(crate) const HOST_FILE: &str = "written-by-weave-compose-setup.yaml";
-/// Name of a Compose file without content; [`crate::render::override_file`] explains it. Compose misses this one first.
+/// Name of a Compose file without content; [`crate::render::override_file`] explains it. On a host without a setup, this is the first file that Compose reports as missing.
 pub(crate) const EMPTY_FILE: &str = "written-by-weave-compose-setup.empty.yaml";
 /// Members of Docker's group may manage all projects, as they may with Compose alone.
 const GROUP: &str = "docker";
@@ -150,7 +150,7 @@ fn create_shared(directory: &Path) -> io::Result<()> {
         result => result?,
     }
 
-    // Without that group, the directory stays with its creator's.
+    // If Docker's group doesn't exist, the directory keeps its creator's group.
     if let Ok(Some(group)) = Group::from_name(GROUP) {
         let _ = chown(directory, None, Some(group.gid.as_raw()));
     }

@@ -54,7 +54,7 @@ pub struct Setup {
     pub groups: Vec<Services>,
     /// What will not work as it does on one host.
     pub warnings: Vec<String>,
-    /// Words that run Compose for this project.
+    /// Command line that runs Compose for this project.
     pub compose: Vec<String>,
     /// Commands that create the external networks.
     pub preparations: Vec<String>,
@@ -223,8 +223,8 @@ impl Inspection {
             .placement
             .here
             .iter()
-            .filter_map(|name| self.project.services.get(name));
-        let profiles = profiles.flat_map(|service| &service.profiles);
+            .filter_map(|name| self.project.services.get(name))
+            .flat_map(|service| &service.profiles);
 
         self.compose
             .read_active(&self.files.followed_by(draft.path()), profiles)
@@ -643,7 +643,7 @@ pub async fn undo(selection: &Selection, env: &Env) -> Result<Vec<String>, Failu
             removed.extend(remove_networks_of(&project).await?);
         }
 
-        // So may weave.
+        // weave may be stopped too, so a failure to release a network is ignored.
         for name in SavedProject::read(&project)?.unwrap_or_default().networks {
             let _ = release_network(&name, env).await;
         }

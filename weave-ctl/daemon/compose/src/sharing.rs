@@ -27,6 +27,7 @@ pub(crate) fn ties(
     is_copied: impl Fn(&Path) -> bool,
 ) -> Vec<Tie> {
     let mut ties = Vec::new();
+
     for (name, service) in project
         .services
         .iter()
@@ -36,6 +37,7 @@ pub(crate) fn ties(
             let services = [name.clone(), other_name.clone()];
             let run_together =
                 active.contains(other_name) || !service.profiles.is_disjoint(&other.profiles);
+
             if let Some(key) = reference(service, other_name, other) {
                 ties.push(Tie {
                     services,
@@ -53,23 +55,18 @@ pub(crate) fn ties(
             }
         }
     }
+
     ties
 }
 
 /// Returns the key by which a service uses a part of the container of the service `name`.
 fn reference(service: &Service, name: &str, target: &Service) -> Option<&'static str> {
-    let is_target = |value: &str| {
-        let mut parts = value.split(':');
-        match parts.next() {
-            Some("service") => parts.next() == Some(name),
-            Some("container") => parts.next() == Some(&target.container_name),
-            _ => false,
-        }
-    };
     let mut lenders = service.volumes_from.iter();
-    if lenders.any(|value| is_target(value) || value.split(':').next() == Some(name)) {
+    if lenders.any(|value| refers_to(value, name, target) || value.split(':').next() == Some(name))
+    {
         return Some("volumes_from");
     }
+
     let namespaces = [
         ("network_mode", service.network_mode.as_str()),
         ("ipc", service.ipc.as_str()),
@@ -77,8 +74,19 @@ fn reference(service: &Service, name: &str, target: &Service) -> Option<&'static
     ];
     namespaces
         .into_iter()
-        .find(|(_, value)| is_target(value))
+        .find(|(_, value)| refers_to(value, name, target))
         .map(|(key, _)| key)
+}
+
+/// Returns whether a value of the form `service:NAME` or `container:NAME` means the service `target`, whose key is `name`.
+fn refers_to(value: &str, name: &str, target: &Service) -> bool {
+    let mut parts = value.split(':');
+
+    match parts.next() {
+        Some("service") => parts.next() == Some(name),
+        Some("container") => parts.next() == Some(&target.container_name),
+        _ => false,
+    }
 }
 
 /// Returns a volume or directory that one of two services can write, and the other read.
@@ -88,25 +96,27 @@ fn shared_volume<'a>(
     is_copied: impl Fn(&Path) -> bool,
 ) -> Option<&'a str> {
     let [first, second] = pair.map(|service| project.local_mounts(service));
+
     for (source, mount) in &first {
         for (other_source, other_mount) in &second {
             let (a, b) = (Path::new(source), Path::new(other_source));
             let is_written = mount.is_writable() || other_mount.is_writable();
-            if is_written
-                && (a.starts_with(b) || b.starts_with(a))
-                && !is_copied(a)
-                && !is_copied(b)
-            {
+
+            let is_nested = a.starts_with(b) || b.starts_with(a);
+
+            if is_written && is_nested && !is_copied(a) && !is_copied(b) {
                 return Some(source.max(other_source));
             }
         }
     }
+
     None
 }
 
 /// Returns the sets of services that ties connect.
 pub(crate) fn groups(ties: &[Tie]) -> Vec<Services> {
     let mut groups = Vec::<Services>::new();
+
     for tie in ties {
         let mut merged = Services::from(tie.services.clone());
         let touched = groups.extract_if(.., |group| {
@@ -115,6 +125,7 @@ pub(crate) fn groups(ties: &[Tie]) -> Vec<Services> {
         merged.extend(touched.flatten());
         groups.push(merged);
     }
+
     groups.sort();
     groups
 }
@@ -131,6 +142,7 @@ pub(crate) fn warnings(project: &Project, active: &Services) -> Vec<String> {
             warnings.push(format!("{names}: {text}"));
         }
     };
+
     warn(
         |service| ["host", "bridge", "default"].contains(&service.network_mode.as_str()),
         "network_mode keeps a service off weave, so it reaches the others only at their hosts' published ports.",
@@ -144,6 +156,7 @@ pub(crate) fn warnings(project: &Project, active: &Services) -> Vec<String> {
         |service| has_dockers_socket(service) && !is_traefik(service),
         "Docker's socket shows only the containers of one host. Run such a service beside those that it manages.",
     );
+
     warnings
 }
 
@@ -166,5 +179,6 @@ fn uses_traefiks_provider(service: &Service) -> bool {
         .labels
         .get("traefik.enable")
         .is_some_and(|value| value == "false");
-    has_labels && !is_disabled || is_traefik(service) && has_dockers_socket(service)
+
+    (has_labels && !is_disabled) || (is_traefik(service) && has_dockers_socket(service))
 }

@@ -14,24 +14,26 @@ use crate::placement::{History, Placement, Running};
 use crate::project::Project;
 use crate::*;
 
-fn host() -> Host {
-    let bridge = |name: &str, is_on_weave| {
-        let network = DockerNetwork {
-            driver: "bridge".to_owned(),
-            is_on_weave,
-            subnet: "172.25.0.0/24".parse().ok(),
-            project: if name.starts_with("shop_") {
-                "shop"
-            } else {
-                ""
-            }
-            .to_owned(),
-            has_containers: name == "shop_old",
-            ..DockerNetwork::default()
-        };
-        (name.to_owned(), network)
+/// Returns the name and description of a bridge in Docker. Those named `shop_*` belong to the project.
+fn bridge(name: &str, is_on_weave: bool) -> (String, DockerNetwork) {
+    let project = if name.starts_with("shop_") {
+        "shop"
+    } else {
+        ""
+    };
+    let network = DockerNetwork {
+        driver: "bridge".to_owned(),
+        is_on_weave,
+        subnet: "172.25.0.0/24".parse().ok(),
+        project: project.to_owned(),
+        has_containers: name == "shop_old",
+        ..DockerNetwork::default()
     };
 
+    (name.to_owned(), network)
+}
+
+fn host() -> Host {
     Host {
         driver: "weave".to_owned(),
         subnets: vec![("other".to_owned(), "10.47.252.0/22".parse().unwrap())],
@@ -134,6 +136,7 @@ fn links_are_repeated_as_external_links() {
   legacy: {links: [db], network_mode: bridge}
 ";
     let expected = "services:\n  \"web\":\n    external_links: [\"cache\",\"cache:cache._service\",\"db:database\",\"db:db._service\"]\n";
+
     let section = services_section(&parse(text), "");
     assert!(section.starts_with(expected), "{section}");
 }
@@ -264,6 +267,7 @@ fn tied_services_are_listed_once_and_never_split() {
     for services in ["", "web cache", "app vpn", "db debug dump"] {
         assert_eq!(check(services), Ok(()));
     }
+
     for (services, advice) in [
         ("vpn web", "setup app vpn web"),
         ("dump", "setup db debug dump"),
@@ -297,14 +301,15 @@ fn a_user_without_a_choice_is_told_which_services_remain() {
     );
 }
 
+/// Returns a history that has the service `db` in one of its sets.
+fn with_db(select: fn(&mut History) -> &mut Services) -> History {
+    let mut history = History::default();
+    select(&mut history).insert("db".to_owned());
+    history
+}
+
 #[test]
 fn a_service_with_a_volume_moves_or_doubles_only_with_the_option() {
-    let with_db = |change: fn(&mut History) -> &mut Services| {
-        let mut history = History::default();
-        change(&mut history).insert("db".to_owned());
-        history
-    };
-
     for (here, history) in [
         ("db debug dump", running_elsewhere("db")),
         (
@@ -371,6 +376,7 @@ fn an_image_is_built_only_where_a_service_needs_it() {
       worker: {image: app}
       db: {image: postgres}";
     let project = parse(text);
+
     for (excluded, skipped) in [
         ("base web db", 0),
         ("web worker", 1),
@@ -390,10 +396,12 @@ fn an_image_is_built_only_where_a_service_needs_it() {
 fn the_line_in_a_linked_env_file_leaves_no_trace() {
     let directory = tempfile::tempdir().unwrap();
     let link = directory.path().join(".env");
+
     assert!(
         dotenv::set_files(&link, Origin::Project, Some("a:b")).unwrap()
             && dotenv::set_files(&link, Origin::Project, None).unwrap()
     );
+
     std::os::unix::fs::symlink("settings", &link).unwrap();
     let own = "COMPOSE_FILE=a\r\nSECRET=x\n";
     fs::write(&link, own).unwrap();
@@ -401,9 +409,11 @@ fn the_line_in_a_linked_env_file_leaves_no_trace() {
         dotenv::set_files(&link, Origin::Project, Some("a:b")).unwrap()
             && !dotenv::set_files(&link, Origin::Project, Some("a:b")).unwrap()
     );
+
     let read = || fs::read_to_string(directory.path().join("settings")).unwrap();
     assert!(read().starts_with(&format!("{own}COMPOSE_FILE=\"a:b\" #")));
     assert_eq!(dotenv::value(&read(), "COMPOSE_FILE").unwrap(), "a");
+
     dotenv::set_files(&link, Origin::Project, None).unwrap();
     assert_eq!(read(), own);
 }

@@ -1,4 +1,7 @@
 //! `weave compose agent`: the part of a deployment that runs on a host, as the user who has logged in with SSH.
+//!
+//! `serve` reads the deploying machine's requests from standard input, and the agent carries them out. Each deployment is
+//! first checked in a temporary copy of the project. `DeployedState` records what earlier deployments have installed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
@@ -43,7 +46,7 @@ struct DeployedState {
     /// Directory of the project; `None` before its first copy.
     directory: Option<PathBuf>,
     manifest: Manifest,
-    /// Words that run Compose for the project.
+    /// Command line that runs Compose for the project.
     compose: Vec<String>,
     /// Inputs with which each service was last started.
     services: BTreeMap<String, ServiceInputs>,
@@ -52,9 +55,9 @@ struct DeployedState {
 /// Hashes of what a service is made of.
 #[derive(Clone, Serialize, Deserialize)]
 struct ServiceInputs {
-    /// Its definition, and the files of its build.
+    /// Hash of the service's definition and of the files in its build context.
     settings: String,
-    /// Compose doesn't notice a change of these.
+    /// Hashes of the mounted files. Compose doesn't notice when these change, so weave has to.
     mounted_files: BTreeMap<PathBuf, String>,
 }
 
@@ -122,7 +125,7 @@ pub async fn serve(project: &str, env: &Env) -> Outcome {
     });
 
     while let Some(line) = next_request(&mut lines).await? {
-        // A step may wait for long. The next line that is no heartbeat is the end of the input.
+        // A step may take a long time, so keep reading. The client sends only heartbeats while it waits, so anything else means that it has left.
         let result = tokio::select! {
             result = agent.handle(&line) => result,
             _ = next_request(&mut lines) => return Ok(()),
@@ -176,6 +179,7 @@ pub async fn run_compose(project: &str, arguments: &[String]) -> Outcome {
         };
         words = Compose::find(&selection).await?.words(&[]);
     }
+
     if forward::ends_containers(verb) {
         words.extend(ALL_PROFILES.map(str::to_owned));
     }
@@ -361,6 +365,7 @@ impl Agent<'_> {
         if service.build.is_some() {
             command.push("--build".to_owned());
         }
+
         if state
             .services
             .get(name)
@@ -368,6 +373,7 @@ impl Agent<'_> {
         {
             command.push("--force-recreate".to_owned());
         }
+
         command.push(name.to_owned());
 
         let is_fresh = self.service(name).start(&command).await?;
@@ -455,7 +461,7 @@ impl Preview<'_> {
         let placed = match inspection.read_placed().await {
             Ok(placed) => placed,
             Err(failure) => {
-                // Compose names an `env_file` only when it misses one.
+                // Compose reveals the path of an `env_file` only in the error about a missing one, so search that error.
                 let mut missed = upload.untracked.clone().unwrap_or_default();
                 missed.retain(|path| {
                     failure
@@ -477,7 +483,7 @@ impl Preview<'_> {
             .flat_map(|name| self.needed_files(&placed, name, upload));
         self.check_present(needed.collect(), &deployment)?;
 
-        // The others are for `run`.
+        // Only services in an active profile are started. The others exist for `compose run`.
         let profiles = selection.variable("COMPOSE_PROFILES").unwrap_or_default();
         let mut inputs = BTreeMap::new();
         for (name, service) in &placed.services {
@@ -541,6 +547,7 @@ impl Preview<'_> {
         paths.retain(|path| {
             sync::is_untracked(&deployment.upload, path) && !self.stage.join(path).exists()
         });
+
         if paths.is_empty() {
             return Ok(());
         }
@@ -584,6 +591,7 @@ impl Preview<'_> {
             if !mount.is_writable || path.as_os_str().is_empty() {
                 continue;
             }
+
             files.preserve(&path);
 
             let is_wanted = used_here.contains(mount.path)
@@ -643,6 +651,7 @@ impl Preview<'_> {
                 } else {
                     Departure::First
                 };
+
                 plan.leaving.insert(name.clone(), departure);
 
                 if container.state.is_running() && placement.stateful.contains(name) {
@@ -654,11 +663,11 @@ impl Preview<'_> {
         }
 
         for (name, new) in inputs {
+            let has_container = containers
+                .iter()
+                .any(|container| container.service == *name);
             let change =
-                if containers
-                    .iter()
-                    .all(|container| container.service != *name)
-                {
+                if !has_container {
                     ServiceChange::Create
                 } else if state.services.get(name).is_some_and(|old| {
                     old.settings == new.settings && !new.has_other_files_than(old)
@@ -667,6 +676,7 @@ impl Preview<'_> {
                 } else {
                     ServiceChange::Update
                 };
+
             plan.services.insert(name.clone(), change);
         }
 

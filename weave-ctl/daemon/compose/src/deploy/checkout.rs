@@ -1,4 +1,4 @@
-//! The project as the deploying machine has it. That machine has no Compose, so this reads only the name and `x-weave.hosts`.
+//! The deploying machine's copy of the project. That machine has no Compose, so this reads only the name and `x-weave.hosts`.
 
 use std::collections::BTreeSet;
 use std::ffi::OsStr;
@@ -220,7 +220,7 @@ impl Checkout {
     }
 }
 
-/// Collects all files below `directory`, which is relative to `root`. What the user cannot list is a container's data.
+/// Collects all files below `directory`, which is relative to `root`. Unreadable directories are taken for a container's data, and skipped.
 fn list_files(root: &Path, directory: &Path, found: &mut BTreeSet<PathBuf>) {
     for entry in fs::read_dir(root.join(directory))
         .into_iter()

@@ -57,7 +57,7 @@ pub(super) fn agent_command(
     command
 }
 
-/// A destination with a user or a domain may be another machine with the same short name, so it always takes `ssh`.
+/// Returns whether `host` is this machine's full or short hostname. A destination with a user or another domain may be a different machine with the same short name, so it is reached through `ssh`.
 fn is_this_machine(host: &str) -> bool {
     let hostname = nix::unistd::gethostname().unwrap_or_default();
     let hostname = hostname.to_string_lossy();
@@ -124,7 +124,7 @@ impl Connection {
 
     /// Sends a request, and waits for its response. Meanwhile Compose's progress appears on standard error.
     pub fn call<T: DeserializeOwned>(&mut self, request: &Request) -> Result<T, Failure> {
-        // If the connection has ended, so has its output.
+        // A failed send can be ignored: if the connection has ended, the read below fails too.
         let _ = self
             .lines
             .send(serde_json::to_string(request).map_err(Failure::error)?);
@@ -148,7 +148,7 @@ impl Connection {
     }
 
     fn explain_end(&mut self) -> Failure {
-        // The agent ends with its input.
+        // Dropping the sender closes the agent's input, which makes it exit.
         self.lines = mpsc::channel().0;
         let status = self.child.wait().ok().and_then(|status| status.code());
 

@@ -237,7 +237,7 @@ fn follow_logs(project: &str, call: &Call, width: usize) -> Outcome {
         .take()
         .is_none_or(|output| copy_lines(output, &prefix).is_ok());
 
-    // The reader has left, as `head` does.
+    // Whoever reads our output has closed the pipe, as `head` does, so stop following.
     if !is_read {
         let _ = child.kill();
         let _ = child.wait();

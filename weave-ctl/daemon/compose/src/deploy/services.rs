@@ -127,7 +127,7 @@ impl LocalService<'_> {
         Err(self.failure(container, &problem))
     }
 
-    /// Compose may no longer know the service, so this uses Docker. Volumes stay.
+    /// Removes the service's containers, but not their volumes. This calls Docker directly, because Compose may no longer know the service.
     pub async fn remove(&self) -> Outcome {
         for container in self.containers().await? {
             for verb in ["stop", "rm"] {
@@ -157,7 +157,7 @@ pub(super) fn addresses(containers: &[ServiceContainer]) -> BTreeSet<String> {
         .collect()
 }
 
-/// Runs a program with another standard output than this process's, which carries the responses.
+/// Runs a program with its standard output redirected, because the agent's own standard output carries the responses.
 async fn run(words: &[String], output: Stdio) -> Outcome {
     let Some((program, arguments)) = words.split_first() else {
         return Ok(());

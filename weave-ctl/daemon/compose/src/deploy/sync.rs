@@ -53,7 +53,7 @@ enum Present {
     Nothing,
     /// Regular file with this hash.
     File(String),
-    /// Something that is not written to. A container can plant a link that leads out of the project.
+    /// Anything else, which is never overwritten, because a container can plant a link that leads out of the project.
     Other,
 }
 
@@ -218,7 +218,7 @@ impl FileChanges {
         manifest
     }
 
-    /// Returns the manifest for the time in which the changes are made. It is right wherever they are interrupted.
+    /// Returns the manifest to store while the changes are applied. It accepts both old and new contents, so it stays valid if they are interrupted.
     pub fn interim_manifest(&self, old: &Manifest) -> Manifest {
         let mut manifest = old.clone();
 

@@ -138,14 +138,13 @@ impl Rollout {
                 next.service == step.service
                     && plans[next.host].addresses.contains_key(&next.service)
             });
-            self.take(
-                step,
-                if interrupts_replica {
-                    REPLICA_PAUSE
-                } else {
-                    Duration::ZERO
-                },
-            )?;
+            let probation = if interrupts_replica {
+                REPLICA_PAUSE
+            } else {
+                Duration::ZERO
+            };
+
+            self.take(step, probation)?;
         }
 
         for (host, plan) in plans.iter().enumerate() {
