@@ -91,11 +91,13 @@ impl Admission {
             self.rejected += 1;
             return None;
         }
+
         let evicted = self.choose_eviction(new, quota);
         if let Some(ticket) = evicted {
             self.active.remove(&ticket);
             self.rejected += 1;
         }
+
         self.last_ticket += 1;
         self.active.insert(self.last_ticket, new);
         Some(Admitted {
@@ -112,6 +114,7 @@ impl Admission {
                 return false;
             }
         }
+
         let bucket = self
             .rates
             .entry(key)
@@ -124,7 +127,12 @@ impl Admission {
         if self.active.len() < quota.per_source {
             return None;
         }
-        let same_class = || self.active.iter().filter(|(_, h)| h.class == new.class);
+
+        let same_class = || {
+            self.active
+                .iter()
+                .filter(|(_, handshake)| handshake.class == new.class)
+        };
         let mut networks = HashMap::new();
         let mut sources = HashMap::new();
         for (_, handshake) in same_class() {
@@ -133,18 +141,29 @@ impl Admission {
                 .or_insert(0_usize) += 1;
             *sources.entry(handshake.source).or_insert(0_usize) += 1;
         }
+
         if sources
             .get(&new.source)
             .is_some_and(|n| *n >= quota.per_source)
         {
-            return Some(*same_class().find(|(_, h)| h.source == new.source)?.0);
+            return Some(
+                *same_class()
+                    .find(|(_, handshake)| handshake.source == new.source)?
+                    .0,
+            );
         }
         if same_class().count() < quota.total {
             return None;
         }
-        let weight = |h: &Handshake| (networks.get(&network_of(h.source)), sources.get(&h.source));
+
         // `max_by_key` returns the last of equal elements: the oldest.
-        Some(*same_class().rev().max_by_key(|(_, h)| weight(h))?.0)
+        let (ticket, _) = same_class().rev().max_by_key(|(_, handshake)| {
+            (
+                networks.get(&network_of(handshake.source)),
+                sources.get(&handshake.source),
+            )
+        })?;
+        Some(*ticket)
     }
 
     /// Frees the slot of a finished handshake.

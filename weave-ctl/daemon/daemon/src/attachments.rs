@@ -38,6 +38,7 @@ async fn list(
         .await;
         ids.ok().and_then(Result::ok).unwrap_or_default()
     };
+
     let records = timeout(
         TIMEOUT,
         endpoints.records(|record| wanted.states || !record.is_stopped()),
@@ -53,48 +54,63 @@ async fn list(
         .await;
         listed.ok().and_then(Result::ok).unwrap_or_default()
     };
+
     let (records, stopped, paused, unhealthy) = tokio::join!(
         records,
         stopped,
         matching("status", "paused"),
         matching("health", "unhealthy")
     );
-    let ips = |networks: &[IpNetwork]| {
-        let all = weave_linux::ipv6::complete(endpoints.settings().ipv6, networks);
-        Vec::from_iter(all.iter().map(IpNetwork::ip))
-    };
-    let describe = |record: &Record| {
-        let container = &record.container;
-        let state = if record.is_stopped() {
-            ContainerState::Stopped
-        } else if paused.contains(&container.id) {
-            ContainerState::Paused
-        } else if unhealthy.contains(&container.id) {
-            ContainerState::Unhealthy
-        } else {
-            ContainerState::Running
-        };
-        let workload = match &container.labels {
-            Some(labels) => Workload::clone(&labels.workload),
-            None => Workload {
-                name: container.name.clone(),
-                ..Workload::default()
-            },
-        };
-        Attachment {
-            id: container.id.clone(),
-            workload,
-            aliases: container.aliases.clone(),
-            state,
-            addresses: ips(&record.networks()),
-            inherited: ips(&record.inherited),
-        }
-    };
+
     let mut records = records.unwrap_or_default();
     // A record without a port is that of a stopped container. These come last, so that one with a record is listed once.
     records.extend(stopped.into_iter().map(|container| Record {
         container,
         ..Record::default()
     }));
-    records.iter().map(describe).collect()
+    records
+        .iter()
+        .map(|record| describe(&endpoints, record, &paused, &unhealthy))
+        .collect()
+}
+
+/// Describes a container. `paused` and `unhealthy` list the IDs that Docker reports in these states.
+fn describe(
+    endpoints: &Endpoints,
+    record: &Record,
+    paused: &[String],
+    unhealthy: &[String],
+) -> Attachment {
+    let container = &record.container;
+    let state = if record.is_stopped() {
+        ContainerState::Stopped
+    } else if paused.contains(&container.id) {
+        ContainerState::Paused
+    } else if unhealthy.contains(&container.id) {
+        ContainerState::Unhealthy
+    } else {
+        ContainerState::Running
+    };
+    let workload = match &container.labels {
+        Some(labels) => Workload::clone(&labels.workload),
+        None => Workload {
+            name: container.name.clone(),
+            ..Workload::default()
+        },
+    };
+
+    Attachment {
+        id: container.id.clone(),
+        workload,
+        aliases: container.aliases.clone(),
+        state,
+        addresses: with_implied_ipv6(endpoints, &record.networks()),
+        inherited: with_implied_ipv6(endpoints, &record.inherited),
+    }
+}
+
+/// Returns the addresses of `networks`, together with the IPv6 addresses that they imply.
+fn with_implied_ipv6(endpoints: &Endpoints, networks: &[IpNetwork]) -> Vec<std::net::IpAddr> {
+    let all = weave_linux::ipv6::complete(endpoints.settings().ipv6, networks);
+    all.iter().map(IpNetwork::ip).collect()
 }

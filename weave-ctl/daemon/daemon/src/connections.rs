@@ -126,6 +126,7 @@ impl Connections {
             host: host.filter(|host| *host != Ipv6Addr::UNSPECIFIED),
             port,
         };
+
         Self {
             shared: Arc::new(shared),
             events,
@@ -176,9 +177,11 @@ impl Connections {
             Event::Refused(records) => return Some((Input::Refused(records), None)),
             Event::Connected(done, dialled, our_conn_id) => (*done, dialled, our_conn_id),
         };
+
         if matches!(&accepted, Accepted::Peer(features) if features.dialect() == Dialect::Weave) {
             connected.reader.rely_on_heartbeats();
         }
+
         self.next.0 += 1;
         let input = match accepted {
             Accepted::Stream(_) | Accepted::Applicant(..) if connected.is_over_udp() => {
@@ -208,6 +211,7 @@ impl Connections {
                 is_trusted: connected.trusted_by_us,
             })),
         };
+
         self.unstarted.insert(self.next, connected);
         Some((input, None))
     }
@@ -237,29 +241,7 @@ impl Connections {
                     endpoint.open_nat(target);
                 }
             }
-            ConnectionCommand::Start(conn) => {
-                let Some(Connected { reader, writer, .. }) = self.unstarted.remove(&conn) else {
-                    return;
-                };
-                let (queue, bodies) = mpsc::unbounded_channel();
-                let round_trip = Arc::<AtomicU32>::default();
-                let proven = reader.authenticated();
-                let mut tasks = JoinSet::new();
-                tasks.spawn(read(
-                    Arc::clone(shared),
-                    conn,
-                    reader,
-                    Arc::clone(&round_trip),
-                ));
-                tasks.spawn(write(Arc::clone(shared), conn, writer, bodies));
-                let live = Live {
-                    writer: queue,
-                    round_trip,
-                    proven,
-                    _tasks: tasks,
-                };
-                self.live.insert(conn, live);
-            }
+            ConnectionCommand::Start(conn) => self.start(conn),
             ConnectionCommand::Send(conn, body) => {
                 if let Some(live) = self.live.get(&conn) {
                     // A writer that has ended has reported why.
@@ -284,6 +266,33 @@ impl Connections {
             }
             ConnectionCommand::KnownPeers(addresses) => shared.known.remember(addresses),
         }
+    }
+
+    /// Starts the reader and the writer of a connection that the node has accepted.
+    fn start(&mut self, conn: ConnId) {
+        let Some(Connected { reader, writer, .. }) = self.unstarted.remove(&conn) else {
+            return;
+        };
+
+        let (queue, bodies) = mpsc::unbounded_channel();
+        let round_trip = Arc::<AtomicU32>::default();
+        let proven = reader.authenticated();
+        let mut tasks = JoinSet::new();
+        tasks.spawn(read(
+            Arc::clone(&self.shared),
+            conn,
+            reader,
+            Arc::clone(&round_trip),
+        ));
+        tasks.spawn(write(Arc::clone(&self.shared), conn, writer, bodies));
+
+        let live = Live {
+            writer: queue,
+            round_trip,
+            proven,
+            _tasks: tasks,
+        };
+        self.live.insert(conn, live);
     }
 
     fn send_and_close(&mut self, conn: ConnId, body: Vec<u8>) {
@@ -353,8 +362,10 @@ async fn read(shared: Arc<Shared>, conn: ConnId, mut reader: Reader, round_trip:
             Ok(message) => message,
             Err(error) => return shared.closed(conn, error).await,
         };
+
         let micros = reader.round_trip().map_or(0, |time| time.as_micros());
         round_trip.store(u32::try_from(micros).unwrap_or(u32::MAX), Ordering::Relaxed);
+
         let input = MeshInput::Received { conn, message };
         shared
             .send(Event::Mesh(input, reader.take_reservation()))

@@ -91,6 +91,7 @@ impl Daemon {
         let mut timer = std::pin::pin!(tokio::time::sleep_until(self.started.into()));
         let mut heartbeat = tokio::time::interval_at(self.started.into(), watchdog::INTERVAL);
         heartbeat.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Skip);
+
         loop {
             self.finish_turn();
             if let Some(reason) = self.exit
@@ -98,6 +99,7 @@ impl Daemon {
             {
                 return Ok(reason);
             }
+
             let deadline = self
                 .node
                 .next_deadline()
@@ -105,6 +107,7 @@ impl Daemon {
             if let Some(deadline) = deadline.filter(|at| *at != timer.deadline()) {
                 timer.as_mut().reset(deadline);
             }
+
             let mut heartbeats = Vec::new();
             tokio::select! {
                 reason = &mut stop, if self.exit.is_none() => self.stop(reason),
@@ -129,6 +132,7 @@ impl Daemon {
                 _ = heartbeat.tick() => watchdog.feed(),
                 () = &mut timer, if deadline.is_some() => {}
             }
+
             // A busy runtime polls descriptors late, while sleeve's threads wake this task at once. If their probes overtook
             // those of the fast path, both ends would count the latter as lost.
             heartbeats.extend(self.paths.take_heartbeats());
@@ -144,8 +148,9 @@ impl Daemon {
 
     fn on_connection(&mut self, event: Event) {
         // The memory of a received message stays reserved until the message has been handled.
-        let take_stream = |ticket, stream| self.paths.accept_stream(ticket, stream);
-        if let Some((input, _reservation)) = self.connections.register(event, take_stream) {
+        if let Some((input, _reservation)) = self.connections.register(event, |ticket, stream| {
+            self.paths.accept_stream(ticket, stream)
+        }) {
             self.handle(input);
         }
     }

@@ -39,14 +39,17 @@ impl PreviousInstallation {
                 "it has belonged to an address ring",
             );
         }
+
         let has_peers = |name: &str| read_peers(&paths.run_dir.join(name)).is_some();
         if has_peers(OPEN_PEERS_FILE) || has_peers(PEERS_FILE) {
             return found(None, "it has had peers");
         }
+
         // `weave reset` keeps the interfaces of Docker networks, but they are then not ports of a bridge.
-        let is_attached =
-            |link: &Link| is_port(&link.name) && link.master.is_some() && link.identity().is_some();
-        if nl.links().await?.iter().any(is_attached) {
+        let is_attached = nl.links().await?.iter().any(|link: &Link| {
+            is_port(&link.name) && link.master.is_some() && link.identity().is_some()
+        });
+        if is_attached {
             found(None, "containers are attached")
         } else {
             Ok(None)

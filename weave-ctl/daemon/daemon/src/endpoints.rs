@@ -50,6 +50,7 @@ impl Containers {
             allows_ip_annotation: options.config.ip_annotation,
             follows_docker: !options.docker_api.is_empty(),
         };
+
         let dns = control.dns.clone();
         let endpoints = Endpoints::new(settings, control, saved);
         let cni = Cni::new(endpoints.clone(), options.paths.saved_requests());

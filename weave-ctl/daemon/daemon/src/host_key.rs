@@ -23,17 +23,22 @@ pub(crate) const HAS_KEY: &str = "has-key";
 /// # Errors
 /// Fails if there are copies, but none can be read.
 pub fn load(directories: &[PathBuf]) -> anyhow::Result<Option<Credentials>> {
-    let files = directories
+    directories
         .iter()
-        .map(|directory| directory.join(CREDENTIALS));
-    let copies = files.filter(|file| file.symlink_metadata().is_ok()).map(|file| {
-        let read = fs::read(&file).and_then(|bytes| {
-            // The parser's message could quote the key.
-            serde_json::from_slice(&Zeroizing::new(bytes)).map_err(|_| io::Error::other("it is damaged"))
-        });
-        read.with_context(|| format!("cannot read this host's key from {}; run 'weave restore FILE' with a backup, or run 'weave reset --force' and join again", file.display()))
+        .map(|directory| directory.join(CREDENTIALS))
+        .filter(|file| file.symlink_metadata().is_ok())
+        .map(|file| read_copy(&file))
+        .reduce(|first, next| first.or(next))
+        .transpose()
+}
+
+fn read_copy(file: &std::path::Path) -> anyhow::Result<Credentials> {
+    let read = fs::read(file).and_then(|bytes| {
+        // The parser's message could quote the key.
+        serde_json::from_slice(&Zeroizing::new(bytes))
+            .map_err(|_| io::Error::other("it is damaged"))
     });
-    copies.reduce(|first, next| first.or(next)).transpose()
+    read.with_context(|| format!("cannot read this host's key from {}; run 'weave restore FILE' with a backup, or run 'weave reset --force' and join again", file.display()))
 }
 
 /// Saves the credentials in all directories that can be written.
@@ -79,6 +84,7 @@ pub(crate) fn at_start(
         .flags
         .get(HAS_KEY)
         .is_some_and(|flag| flag == "yes");
+
     if options.host_key == Some(false) {
         let files = directories
             .iter()
@@ -91,6 +97,7 @@ pub(crate) fn at_start(
         }
         return Ok(HostKey::None);
     }
+
     Ok(match load(directories)? {
         Some(_) if options.kubernetes.is_some() => bail!(
             "this host has a key, which Kubernetes nodes do not use: run 'weave reset --force' on it first"

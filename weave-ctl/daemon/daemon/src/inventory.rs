@@ -39,8 +39,8 @@ impl Inventory {
     /// Returns the first copy that can be read, or an empty list.
     #[must_use]
     pub fn read(paths: &Paths) -> Self {
-        let mut directories = [&paths.run_dir, &paths.data_dir].into_iter();
-        directories
+        [&paths.run_dir, &paths.data_dir]
+            .into_iter()
             .find_map(|directory| read_json(&directory.join(FILE)))
             .unwrap_or_default()
     }
@@ -48,42 +48,46 @@ impl Inventory {
     fn of(store: &Store) -> Result<Self, StoreError> {
         let stored = store.load()?;
         let mut items = BTreeSet::new();
+
         for service in &stored.services {
-            let targets = Vec::from_iter(service.targets.iter().map(ToString::to_string)).join(" ");
+            let targets: Vec<_> = service.targets.iter().map(ToString::to_string).collect();
+            let targets = targets.join(" ");
             items.insert(format!(
                 "the service '{} {} {targets}'",
                 service.kind.name(),
                 service.listen
             ));
         }
+
         for exposed in stored
             .exposed
             .iter()
-            .filter(|one| one.uses.contains(&Use::Expose))
+            .filter(|exposed| exposed.uses.contains(&Use::Expose))
         {
             items.insert(format!(
                 "the exposed address in {}",
                 network_of(exposed.cidr)
             ));
         }
-        let describe =
-            |name: &str, of: &str| format!("the name {} ({of})", name.trim_end_matches('.'));
+
         for record in stored.attached.values().flat_map(Record::deserialize) {
             items.extend(
                 record
                     .chosen
                     .names
                     .iter()
-                    .map(|(name, _)| describe(name, &record.container.name)),
+                    .map(|(name, _)| describe_name(name, &record.container.name)),
             );
         }
+
         for key in store.load_prefixed::<bool>(names::PREFIX)?.keys() {
             if let Some((owner, address, name)) = names::decode(&format!("{}{key}", names::PREFIX))
                 && owner.starts_with(NO_CONTAINER)
             {
-                items.insert(describe(name, &address.to_string()));
+                items.insert(describe_name(name, &address.to_string()));
             }
         }
+
         let version = stored.flags.get(VERSION).and_then(|text| text.parse().ok());
         Ok(Self {
             version: version.unwrap_or(0),
@@ -92,12 +96,17 @@ impl Inventory {
     }
 }
 
+/// Describes a DNS name for people. `owner` is its container or its address.
+fn describe_name(name: &str, owner: &str) -> String {
+    format!("the name {} ({owner})", name.trim_end_matches('.'))
+}
+
 /// Keeps the list current, and knows what was lost before this start.
 pub(crate) struct Keeper {
     store: Arc<Store>,
     paths: Paths,
     lost: watch::Sender<BTreeSet<String>>,
-    /// Held during an update: the last one of a daemon may meet one of the task.
+    /// Held during an update: the final update at shutdown may run at the same time as one of the background task.
     updating: Mutex<()>,
 }
 
@@ -111,6 +120,7 @@ impl Keeper {
         } else {
             BTreeSet::new()
         };
+
         for item in &lost {
             tracing::warn!(%item, "a setting was lost with this host's data: add it again");
         }
@@ -154,6 +164,7 @@ impl Keeper {
         if current.items == listed.items {
             return Ok(());
         }
+
         current.version = current.version.max(listed.version).saturating_add(1);
         self.store.set_flag(VERSION, &current.version.to_string())?;
         let text = serde_json::to_vec(&current)?;

@@ -30,6 +30,7 @@ impl KnownAddresses {
             .into_iter()
             .map(|address| (admission::source_of(address), now));
         table.confirmed.extend(addresses);
+
         if table.confirmed.len() > MAX_ADDRESSES {
             let mut calls: Vec<u64> = table.confirmed.values().copied().collect();
             let (_, oldest_to_keep, _) =

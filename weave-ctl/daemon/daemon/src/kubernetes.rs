@@ -56,8 +56,10 @@ pub(super) async fn run(parts: Parts) {
     if node.started().await.is_err() {
         return;
     }
+
     let api = retry("create a Kubernetes API client", Api::new).await;
     let (set_ready, ready) = oneshot::channel();
+
     let bridge = async {
         readiness.send_modify(|state| {
             *state =
@@ -67,11 +69,11 @@ pub(super) async fn run(parts: Parts) {
             bridge::expose(&settings.expose, &endpoints)
         })
         .await;
-        let addresses = Vec::from_iter(
-            host.addresses(Use::Expose)
-                .iter()
-                .map(|one| one.ip().to_string()),
-        );
+        let addresses: Vec<_> = host
+            .addresses(Use::Expose)
+            .iter()
+            .map(|address| address.ip().to_string())
+            .collect();
         let _ = set_ready.send(addresses.join(","));
 
         let takeover = weave_net::Takeover {
@@ -91,6 +93,7 @@ pub(super) async fn run(parts: Parts) {
         // Both end early only if the daemon stops.
         let _ = tokio::join!(takeover.remove_old_rules(), become_ready);
     };
+
     let membership = async {
         let addresses = async { ready.await.unwrap_or_default() };
         let port = host.config().options.port;
@@ -100,6 +103,7 @@ pub(super) async fn run(parts: Parts) {
         );
         let _ = raise(Signal::SIGTERM);
     };
+
     let policies = async {
         let mut changes = weave_kube::policy::changes(&api);
         while settings.policies
@@ -109,6 +113,7 @@ pub(super) async fn run(parts: Parts) {
             node.tell(Input::Policy(PolicyInput::Cluster(update))).await;
         }
     };
+
     let own_secret = secret.as_ref().and(settings.password_secret.as_ref());
     let publishing = OptionFuture::from(own_secret.map(|name| password::publish(&api, name)));
     let following = secret
@@ -119,6 +124,7 @@ pub(super) async fn run(parts: Parts) {
     let limits = retry("limit the bandwidth of inherited pods", || {
         weave_net::limit_inherited_pods(&api, &settings.node, &endpoints)
     });
+
     tokio::join!(
         bridge,
         limits,

@@ -35,12 +35,14 @@ impl LogLimiter {
         let (count, latest) = self.0.get(line).copied().unwrap_or_default();
         let is_old = now.saturating_sub(latest) >= FORGET_AFTER;
         let count = if is_old { 1 } else { count + 1 };
+
         if count == 1 && self.0.len() >= MAX_LINES {
             let oldest = self.0.iter().min_by_key(|(_, (_, latest))| *latest);
             if let Some(oldest) = oldest.map(|(line, _)| line.clone()) {
                 self.0.remove(&oldest);
             }
         }
+
         self.0.insert(line.to_owned(), (count, now));
         (count <= Self::ALWAYS_LOGGED || count.is_power_of_two()).then_some(count)
     }

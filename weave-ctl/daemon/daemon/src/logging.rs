@@ -47,12 +47,14 @@ impl LineFormatter {
         if *statement.level() > tracing::Level::INFO {
             return Some(remarks);
         }
+
         let now = self.started.elapsed();
         let mut limiter = self.limiter.lock().unwrap_or_else(PoisonError::into_inner);
         let times = limiter.count(now, line)?;
         if times > LogLimiter::ALWAYS_LOGGED {
             remarks += &format!(" ({times} times so far)");
         }
+
         let rate = if statement.target() == STRANGER {
             STRANGER_RATE
         } else {
@@ -66,6 +68,7 @@ impl LineFormatter {
         if suppressed > 0 {
             remarks += &format!(" ({suppressed} similar lines were suppressed)");
         }
+
         Some(remarks)
     }
 }
@@ -84,6 +87,7 @@ where
         let mut fields = Fields::default();
         event.record(&mut fields);
         let severity = fields.severity(*event.metadata().level());
+
         // The priorities are those of sd-daemon(3). Debug lines keep the default, as a journal may discard lower ones.
         let (level, priority) = match severity {
             tracing::Level::ERROR => ("ERRO", "<3>"),
@@ -91,12 +95,14 @@ where
             tracing::Level::INFO => ("INFO", ""),
             tracing::Level::DEBUG | tracing::Level::TRACE => ("DEBU", ""),
         };
+
         let Fields(mut fields) = fields;
         let message = fields
             .remove("message")
             .as_ref()
             .map(plain)
             .unwrap_or_default();
+
         let mut spans = Vec::new();
         for span in context.event_scope().into_iter().flatten() {
             spans.insert(0, span.name());
@@ -109,15 +115,18 @@ where
                 fields.entry(name).or_insert_with(|| value.clone());
             }
         }
+
         let line = text_line(&message, &fields);
         let Some(remarks) = self.admit(event.metadata(), &line) else {
             return Ok(());
         };
+
         if *event.metadata().level() == tracing::Level::ERROR
             && let Some(run_dir) = &self.run_dir
         {
             crate::last_error::record(run_dir, &line);
         }
+
         if self.is_for_journal {
             writer.write_str(priority)?;
         }
@@ -151,6 +160,7 @@ fn text_line(message: &str, fields: &Map<String, Value>) -> String {
     for (name, value) in fields.iter().filter(|(name, _)| *name != "error") {
         line += &format!(" {name}={}", plain(value));
     }
+
     line.truncate(line.floor_char_boundary(MAX_LENGTH));
     line
 }

@@ -11,18 +11,17 @@ use crate::options::LaunchOptions;
 /// Returns the keys of the options whose values cannot work, each with the reason.
 #[must_use]
 pub fn unusable_values(options: &LaunchOptions) -> Vec<(&'static str, String)> {
-    let listeners = |list: &str| list.split(',').try_for_each(usable::listener);
-    let hosts = |subnets: &weave_types::trusted::TrustedSubnets| {
-        let mut subnets = subnets.texts().filter_map(|text| network(&text));
-        subnets.try_for_each(|subnet| usable::host_or_all(subnet.ip()))
-    };
     let ipam = options.ipam.as_ref();
     let dns = options.dns.as_ref().and_then(|dns| dns.listen);
     let own_default = ipam.filter(|ipam| ipam.default_subnet != ipam.range);
     let subnet = own_default.map(|ipam| ipam.default_subnet);
     let prefix = options.ipv6().map(|range| IpNetwork::V6(range.prefix()));
-    let places = options.proxy.places.iter();
-    let mut proxy = places.map(|(text, _)| text.trim_start_matches("tcp://"));
+    let mut proxy = options
+        .proxy
+        .places
+        .iter()
+        .map(|(text, _)| text.trim_start_matches("tcp://"));
+
     let all: [(_, Option<Checked>); 12] = [
         ("ipalloc-range", ipam.map(|ipam| usable::pool(ipam.range))),
         ("ipalloc-default-subnet", subnet.map(usable::pool)),
@@ -30,27 +29,51 @@ pub fn unusable_values(options: &LaunchOptions) -> Vec<(&'static str, String)> {
         ("host", options.config.host.map(usable::host_or_all)),
         (
             "dns-listen-address",
-            dns.map(|at| listeners(&at.to_string())),
+            dns.map(|at| check_listeners(&at.to_string())),
         ),
-        ("http-addr", Some(listeners(&options.config.http_addr))),
-        ("status-addr", Some(listeners(&options.config.status_addr))),
+        (
+            "http-addr",
+            Some(check_listeners(&options.config.http_addr)),
+        ),
+        (
+            "status-addr",
+            Some(check_listeners(&options.config.status_addr)),
+        ),
         (
             "metrics-addr",
-            Some(listeners(&options.config.metrics_addr)),
+            Some(check_listeners(&options.config.metrics_addr)),
         ),
         ("proxy-listen", Some(proxy.try_for_each(usable::listener))),
         (
             "trusted-subnets",
-            Some(hosts(&options.config.trusted_subnets)),
+            Some(check_hosts(&options.config.trusted_subnets)),
         ),
-        ("peers-behind", Some(hosts(&options.config.peers_behind))),
+        (
+            "peers-behind",
+            Some(check_hosts(&options.config.peers_behind)),
+        ),
         (
             "rekey-after",
             Some(usable::interval(options.config.rekey_after.0)),
         ),
     ];
-    let message = |(key, checked): (_, Option<Checked>)| Some((key, checked?.err()?.to_string()));
-    all.into_iter().filter_map(message).collect()
+
+    all.into_iter()
+        .filter_map(|(key, checked)| Some((key, checked?.err()?.to_string())))
+        .collect()
+}
+
+/// Checks a comma-separated list of listen addresses.
+fn check_listeners(list: &str) -> Checked {
+    list.split(',').try_for_each(usable::listener)
+}
+
+/// Checks that each subnet stands for real hosts, or for all addresses.
+fn check_hosts(subnets: &weave_types::trusted::TrustedSubnets) -> Checked {
+    subnets
+        .texts()
+        .filter_map(|text| network(&text))
+        .try_for_each(|subnet| usable::host_or_all(subnet.ip()))
 }
 
 /// Address in an option that is not assigned to this host.
@@ -64,14 +87,6 @@ pub struct AbsentAddress {
 /// Returns one warning for each option whose listen address is not assigned to this host.
 #[must_use]
 pub fn absent_addresses(options: &LaunchOptions) -> Vec<AbsentAddress> {
-    let ips = |list: &str| -> Vec<IpAddr> {
-        let parsed = list
-            .split(',')
-            .map(|address| address.trim().parse::<SocketAddr>());
-        parsed
-            .filter_map(|address| Some(address.ok()?.ip()))
-            .collect()
-    };
     let dns = options.dns.as_ref().and_then(|dns| dns.listen);
     let all = [
         ("--host", options.config.host.into_iter().collect()),
@@ -79,15 +94,26 @@ pub fn absent_addresses(options: &LaunchOptions) -> Vec<AbsentAddress> {
             "--dns-listen-address",
             dns.iter().map(|at| (*at.ip()).into()).collect(),
         ),
-        ("--http-addr", ips(&options.config.http_addr)),
-        ("--status-addr", ips(&options.config.status_addr)),
-        ("--metrics-addr", ips(&options.config.metrics_addr)),
+        ("--http-addr", listen_ips(&options.config.http_addr)),
+        ("--status-addr", listen_ips(&options.config.status_addr)),
+        ("--metrics-addr", listen_ips(&options.config.metrics_addr)),
     ];
-    let absent = all.into_iter().flat_map(|(flag, ips): (_, Vec<IpAddr>)| {
-        let absent = ips.into_iter().filter(|ip| is_absent(*ip));
-        absent.map(move |ip| AbsentAddress { flag, ip })
-    });
-    absent.collect()
+
+    all.into_iter()
+        .flat_map(|(flag, ips): (_, Vec<IpAddr>)| {
+            ips.into_iter()
+                .filter(|ip| is_absent(*ip))
+                .map(move |ip| AbsentAddress { flag, ip })
+        })
+        .collect()
+}
+
+/// Returns the IP addresses in a comma-separated list of listen addresses.
+fn listen_ips(list: &str) -> Vec<IpAddr> {
+    list.split(',')
+        .filter_map(|address| address.trim().parse::<SocketAddr>().ok())
+        .map(|address| address.ip())
+        .collect()
 }
 
 /// Returns a warning if the file given with `--resolv-conf` does not exist.

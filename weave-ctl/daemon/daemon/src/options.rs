@@ -71,10 +71,12 @@ impl LaunchOptions {
     /// Returns the container traffic that the host's firewall must let pass, as far as the options determine it.
     #[must_use]
     pub fn traffic(&self) -> Traffic {
-        let port = |dns: &DnsOptions| dns.listen.map_or(PORT, |listen| listen.port());
         Traffic {
             bridge: self.config.weave_bridge.clone(),
-            dns: self.dns.as_ref().map(port),
+            dns: self
+                .dns
+                .as_ref()
+                .map(|dns| dns.listen.map_or(PORT, |listen| listen.port())),
             ..Traffic::default()
         }
     }

@@ -48,6 +48,7 @@ pub(crate) fn peer_name(
         info!(%name, "peer name taken from the existing bridge");
         return Ok(name);
     }
+
     let data = system_ids(sources)?;
     if data.trim_ascii().is_empty() {
         let name = PeerIdentity::name_of(rng.random());
@@ -59,25 +60,27 @@ pub(crate) fn peer_name(
 
 /// Returns the content of machine-id followed by that of the system UUID.
 fn system_ids(sources: &Sources<'_>) -> Result<Vec<u8>, IdentityError> {
-    let first_of = |root: &Path, files: [&str; 2]| {
-        for file in files {
-            let path = root.join(file);
-            match std::fs::read(&path) {
-                Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-                result => {
-                    return result.map_err(|source| IdentityError::Unreadable { path, source });
-                }
-            }
-        }
-        Ok(Vec::new())
-    };
-    let mut data = first_of(
+    let mut data = read_first(
         sources.host_root,
         ["etc/machine-id", "var/lib/dbus/machine-id"],
     )?;
     let uuids = ["sys/class/dmi/id/product_uuid", "sys/hypervisor/uuid"];
-    data.extend(first_of(sources.root, uuids)?);
+    data.extend(read_first(sources.root, uuids)?);
     Ok(data)
+}
+
+/// Returns the content of the first of these files that exists, or nothing if none does.
+fn read_first(root: &Path, files: [&str; 2]) -> Result<Vec<u8>, IdentityError> {
+    for file in files {
+        let path = root.join(file);
+        match std::fs::read(&path) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+            result => {
+                return result.map_err(|source| IdentityError::Unreadable { path, source });
+            }
+        }
+    }
+    Ok(Vec::new())
 }
 
 fn hash(data: &[u8]) -> PeerName {

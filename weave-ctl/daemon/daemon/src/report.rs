@@ -44,6 +44,7 @@ impl Reporter {
             .addresses()
             .into_iter()
             .find(|address| address.port() != REDIRECTED_PORT)?;
+
         let occupied = if address.port() == PORT {
             chosen
         } else {
@@ -81,6 +82,7 @@ impl Reporter {
             let counts = server.counts().named();
             dns.queries = counts.map(|(how, count)| (how.to_owned(), count)).into();
         }
+
         let process = report.process.get_or_insert_default();
         process.pid = std::process::id();
         process.restarts = self.restarts;
@@ -88,6 +90,7 @@ impl Reporter {
         process.data_dir = self.options.paths.data_dir.display().to_string();
         process.open_files = std::fs::read_dir("/proc/self/fd").map_or(0, Iterator::count) as u64;
         process.open_files_limit = getrlimit(Resource::RLIMIT_NOFILE).unwrap_or_default().0;
+
         process.problems.extend(
             absent_addresses(&self.options)
                 .iter()

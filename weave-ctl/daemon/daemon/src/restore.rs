@@ -37,6 +37,7 @@ impl Interfaces {
         let nl = Netlink::current().await?;
         let mut ports = nl.links().await?;
         ports.retain(|link| is_port(&link.name));
+
         let mut on_bridge = Vec::new();
         if let Some(bridge) = nl.find_link(bridge).await? {
             on_bridge.extend(ipv4(&expose::addresses(&nl, &bridge).await?));
@@ -57,6 +58,7 @@ pub fn merge(
 ) -> Result<Snapshot, StoreError> {
     let old = backup.load()?;
     let mut taken = drop_ended_containers(&mut backup, &old, &interfaces.ports);
+
     let mut current = Stored::default();
     if let Some(local) = local {
         let stored = local.load()?;
@@ -70,8 +72,12 @@ pub fn merge(
             current = stored;
         }
     }
-    let records = current.ipam.iter().flat_map(|ipam| ipam.owned.values());
-    let of_containers = records.filter(|record| record.id != EXPOSE);
+
+    let of_containers = current
+        .ipam
+        .iter()
+        .flat_map(|ipam| ipam.owned.values())
+        .filter(|record| record.id != EXPOSE);
     taken.extend(
         of_containers
             .flat_map(|record| &record.cidrs)
@@ -90,6 +96,7 @@ pub fn merge(
         }
     }
     backup.set_exposed(&current.exposed);
+
     for service in old.services {
         if current
             .services
@@ -100,9 +107,11 @@ pub fn merge(
         }
     }
     backup.set_services(&current.services);
+
     if let Some(ipam) = merge_addresses(old.ipam, current.ipam, &taken, &interfaces.on_bridge) {
         backup.set_ipam(ipam)?;
     }
+
     if let Some(mut identity) = current.identity.or(old.identity) {
         // The daemon chooses a new one. With the old one, neighbours would take this host for a restart of an original that still runs.
         identity.instance = 0;
@@ -110,8 +119,10 @@ pub fn merge(
             .values
             .insert(PeerIdentity::KEY.to_owned(), serde_json::json!(identity));
     }
+
     // A backup of a running daemon would look like a crash.
     backup.set_flag(STOPPED, "yes");
+
     let hosts = credentials.map_or_else(|| remembered_peers(&backup), |ours| ours.roster.names());
     // A host that is already on hold may have heard of further hosts from a revoked admin.
     backup
@@ -130,10 +141,10 @@ fn drop_ended_containers(backup: &mut Snapshot, old: &Stored, ports: &[Link]) ->
             .map(|identity| identity.addrs)
             .unwrap_or_default()
     };
-    let mut outdated = BTreeSet::from_iter(ports.iter().flat_map(addresses_of));
+    let mut outdated: BTreeSet<_> = ports.iter().flat_map(addresses_of).collect();
     for (key, value) in &old.attached {
         let record = Record::deserialize(value).unwrap_or_default();
-        let addresses = Vec::from_iter(record.networks().iter().map(IpNetwork::ip));
+        let addresses: Vec<_> = record.networks().iter().map(IpNetwork::ip).collect();
         let present = ports.iter().find(|port| record.has(port)).map(addresses_of);
         if present.is_some_and(|present| addresses.iter().all(|address| present.contains(address)))
         {
@@ -143,6 +154,7 @@ fn drop_ended_containers(backup: &mut Snapshot, old: &Stored, ports: &[Link]) ->
             outdated.extend(addresses);
         }
     }
+
     backup.values.retain(|key, _| {
         names::decode(key).is_none_or(|(owner, address, _)| {
             owner.starts_with(NO_CONTAINER) || !outdated.contains(&address)
@@ -163,13 +175,13 @@ fn merge_addresses(
         .map(|old| std::mem::take(&mut old.owned))
         .unwrap_or_default();
     let mut state = current.or(old)?;
-    let mut records = Vec::from_iter(std::mem::take(&mut state.owned).into_values());
-    let mut recorded = BTreeSet::from_iter(
-        records
-            .iter()
-            .flat_map(|record| &record.cidrs)
-            .map(|cidr| cidr.addr),
-    );
+
+    let mut records: Vec<_> = std::mem::take(&mut state.owned).into_values().collect();
+    let mut recorded: BTreeSet<_> = records
+        .iter()
+        .flat_map(|record| &record.cidrs)
+        .map(|cidr| cidr.addr)
+        .collect();
     let mut add = |mut new: OwnedRecord| {
         new.cidrs.retain(|cidr| recorded.insert(cidr.addr));
         match records.iter_mut().find(|record| record.id == new.id) {
@@ -178,6 +190,7 @@ fn merge_addresses(
             None => records.push(new),
         }
     };
+
     // The hold takes these off the bridge, perhaps before the daemon has seen them.
     add(OwnedRecord {
         id: EXPOSE.to_owned(),
@@ -188,6 +201,7 @@ fn merge_addresses(
         record.cidrs.retain(|cidr| !taken.contains(&cidr.ip()));
         add(record);
     }
+
     state.owned = (0..).zip(records).collect();
     Some(state)
 }

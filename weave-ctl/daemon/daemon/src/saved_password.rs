@@ -51,10 +51,13 @@ impl SavedPassword {
     }
 
     fn replaced(&self) -> BTreeSet<String> {
-        let text = |directory: &PathBuf| {
-            fs::read_to_string(directory.join(REPLACED_PASSWORDS)).unwrap_or_default()
-        };
-        let all: String = self.directories.iter().map(text).collect();
+        let all: String = self
+            .directories
+            .iter()
+            .map(|directory| {
+                fs::read_to_string(directory.join(REPLACED_PASSWORDS)).unwrap_or_default()
+            })
+            .collect();
         all.lines().map(str::to_owned).collect()
     }
 
@@ -67,17 +70,10 @@ impl SavedPassword {
         replaced.extend(passwords.previous.as_ref().map(hash));
         replaced.remove(&hash(&passwords.current));
         let replaced: String = replaced.into_iter().map(|hash| hash + "\n").collect();
-        let save_in = |directory: &Path| {
-            match &passwords.previous {
-                Some(previous) => write(&directory.join(PREVIOUS_PASSWORD), previous)?,
-                None => remove(&directory.join(PREVIOUS_PASSWORD))?,
-            }
-            write(&directory.join(PASSWORD), &passwords.current)?;
-            replace_private(&directory.join(REPLACED_PASSWORDS), replaced.as_bytes())
-        };
+
         let mut result = Ok(());
         for directory in &self.directories {
-            let saved = save_in(directory)
+            let saved = save_in(directory, passwords, &replaced)
                 .map_err(|error| io::Error::other(format!("{}: {error}", directory.display())));
             result = result.and(saved);
         }
@@ -98,9 +94,20 @@ impl SavedPassword {
     }
 
     fn files(&self) -> impl Iterator<Item = PathBuf> {
-        let directories = self.directories.iter();
-        directories.flat_map(|directory| PASSWORD_FILES.map(|name| directory.join(name)))
+        self.directories
+            .iter()
+            .flat_map(|directory| PASSWORD_FILES.map(|name| directory.join(name)))
     }
+}
+
+/// Writes one copy of the passwords. `replaced` has the hashes of the replaced ones, one per line.
+fn save_in(directory: &Path, passwords: &Passwords, replaced: &str) -> io::Result<()> {
+    match &passwords.previous {
+        Some(previous) => write(&directory.join(PREVIOUS_PASSWORD), previous)?,
+        None => remove(&directory.join(PREVIOUS_PASSWORD))?,
+    }
+    write(&directory.join(PASSWORD), &passwords.current)?;
+    replace_private(&directory.join(REPLACED_PASSWORDS), replaced.as_bytes())
 }
 
 fn hash(password: &Password) -> String {

@@ -22,8 +22,6 @@ pub(crate) struct Storage {
 
 impl Storage {
     fn save(&self, save: &Save) -> anyhow::Result<()> {
-        let fail_with =
-            |why: Option<String>| why.map_or(Ok(()), |why| Err(anyhow::Error::msg(why)));
         match save {
             Save::Addresses(changes) => self.store.save_ipam(changes)?,
             Save::LearntAddresses(changes) => self.store.save_ipam_or_delay(changes)?,
@@ -52,6 +50,7 @@ impl Storage {
         let Err(error) = self.save(save) else {
             return Ok(Ok(()));
         };
+
         let addresses = match save {
             Save::Addresses(_) => self.store.ipam()?,
             _ => None,
@@ -59,6 +58,11 @@ impl Storage {
         let why = error.to_string();
         Ok(Err(SaveFailure { why, addresses }))
     }
+}
+
+/// Turns the store's reason for a failure, if there is one, into an error.
+fn fail_with(why: Option<String>) -> anyhow::Result<()> {
+    why.map_or(Ok(()), |why| Err(anyhow::Error::msg(why)))
 }
 
 /// Handle of the thread, which ends when this is dropped. The node limits the number of saves in progress.
@@ -71,17 +75,18 @@ impl Saver {
     pub(crate) fn start(storage: Storage) -> anyhow::Result<Self> {
         let (saves, queue) = mpsc::channel();
         let (done, results) = async_mpsc::unbounded_channel();
-        let work = move || {
-            for save in queue {
-                if done.send(storage.execute(&save)).is_err() {
-                    return;
-                }
-            }
-        };
+
         std::thread::Builder::new()
             .name("saver".to_owned())
-            .spawn(work)
+            .spawn(move || {
+                for save in queue {
+                    if done.send(storage.execute(&save)).is_err() {
+                        return;
+                    }
+                }
+            })
             .context("cannot start the thread that saves changes")?;
+
         Ok(Self { saves, results })
     }
 

@@ -1,4 +1,6 @@
 //! Start and stop of the daemon. Steps that may fail come first; changes to the host are undone if a later step fails.
+//!
+//! `run` sets up the process, and calls `run_once` for each life of the daemon, because a new peer name or a first password restarts it within the same process. `run_once` loads the saved state, opens sockets and devices, starts all tasks, waits for a reason to end, and stops the tasks in order.
 
 mod listeners;
 mod saved_state;
@@ -69,9 +71,11 @@ pub fn run(mut options: LaunchOptions) -> anyhow::Result<()> {
     if let Some(error) = &options.file_error {
         tracing::warn!(%error, "the configuration file is refused");
     }
+
     raise_file_limit()?;
     #[cfg(target_env = "gnu")]
     crate::memory::limit_retention();
+
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(2)
         .enable_all()
@@ -79,6 +83,7 @@ pub fn run(mut options: LaunchOptions) -> anyhow::Result<()> {
         .context("cannot start")?;
     #[cfg(target_env = "gnu")]
     runtime.spawn(crate::memory::release_regularly());
+
     let is_service =
         std::env::var_os("INVOCATION_ID").is_some() && std::os::unix::process::parent_id() == 1;
     let is_supervised = is_service || options.launch.is_some();
@@ -93,10 +98,12 @@ pub fn run(mut options: LaunchOptions) -> anyhow::Result<()> {
         } else {
             drop(connect);
         }
+
         let store = Arc::new(Store::open(
             options.paths.data_dir.join(weave_store::FILE_NAME),
         )?);
         let mut passwords = take_passwords(&mut options);
+
         // A new peer name or a first password ends the daemon, and starts another one in this process.
         loop {
             let daemon = run_once(
@@ -108,6 +115,7 @@ pub fn run(mut options: LaunchOptions) -> anyhow::Result<()> {
                 &watchdog,
             );
             let reason = watchdog.cover_start(Box::pin(daemon)).await?;
+
             options.password = signals.first_password.take();
             if options.password.is_some() {
                 tracing::info!("=== restarting with a password ===");
@@ -125,8 +133,10 @@ pub fn run(mut options: LaunchOptions) -> anyhow::Result<()> {
             options.resume = true;
         }
     });
+
     // A blocked name lookup may keep a thread busy.
     runtime.shutdown_timeout(Duration::from_millis(100));
+
     // `weave stop` sends SIGINT. After SIGTERM, the supervisor or systemd must see that signal as the cause of the end:
     // they then restart the daemon, unless they are stopping it themselves.
     if ended? {
@@ -145,6 +155,7 @@ fn take_passwords(options: &mut LaunchOptions) -> Option<Passwords> {
     let saved = &options.saved_password;
     let given = options.password.take();
     let passwords = given.map(|current| saved.starting_with(current));
+
     let updated = match &passwords {
         Some(passwords) => saved.save(passwords),
         None => saved.forget(),
@@ -167,6 +178,7 @@ pub fn raise_file_limit() -> anyhow::Result<()> {
         "weave may open only {hard} files, and needs at least {MIN_OPEN_FILES}. Raise the limit: 'ulimit -n {MAX_OPEN_FILES}' \
          in a shell, LimitNOFILE= in a systemd unit, --ulimit nofile= for a container."
     );
+
     if let Err(error) = setrlimit(
         Resource::RLIMIT_NOFILE,
         soft.max(hard.min(MAX_OPEN_FILES)),
@@ -268,6 +280,7 @@ impl Resources {
                 dns,
             })
         };
+
         let opened = opened.await;
         if opened.is_err() {
             guarded.undo(has_devices).await;
@@ -289,8 +302,10 @@ async fn run_once(
     // A full disk must not prevent the start, so failed writes are delayed instead of refused.
     store.set_strict(false);
     write_launch_file(&options.paths.run_dir, Launched::begin);
+
     let nl = Netlink::current().await?.with_link_table().await?;
     let bridge = nl.find_link(&options.config.weave_bridge).await?;
+
     let host_key = crate::host_key::at_start(&options, store, passwords.is_some())?;
     let mut tasks = JoinSet::new();
     let mut is_encrypted = passwords.is_some();
@@ -303,16 +318,19 @@ async fn run_once(
         }
         listeners::leave_dns_port_free(&mut options, &nl).await;
     }
+
     let saved = SavedState::load(&options, store, &nl, bridge.as_ref(), is_encrypted).await?;
     let initial =
         InitialPeers::choose(&mut options, &saved, matches!(host_key, HostKey::Saved(_)))?;
-    let warnings = absent_addresses(&options).into_iter();
-    for line in warnings
+
+    for line in absent_addresses(&options)
+        .into_iter()
         .map(|absent| absent.to_string())
         .chain(absent_resolv_conf(&options))
     {
         tracing::warn!(error = %line, "a launch option does not fit this host");
     }
+
     let (handle, mut inbox) = weave_node_handle::channel();
     let port_conflicts = PortConflicts::default();
     let mut config = settings::host(&options, saved.identity.name, is_encrypted);
@@ -324,6 +342,7 @@ async fn run_once(
         host: prepared,
         dns,
     } = Resources::open(&options, &guarded, &handle, store, &saved, &port_conflicts).await?;
+
     let host = prepared.handle().clone();
     let dns_handle = dns.as_ref().map(Server::handle);
     if let Some(ipam) = &mut options.ipam {
@@ -339,6 +358,7 @@ async fn run_once(
     let config = settings::node(&options, &initial, secrets, prepared.paths());
     let mut node = Node::new(time_since(started), config, store.saved(saved.identity)?)
         .map_err(|error| store.damaged(&error))?;
+
     let control = ControlPlane {
         node: handle.clone(),
         host: host.clone(),
@@ -346,6 +366,7 @@ async fn run_once(
         dns: dns_handle.clone(),
     };
     let containers = Containers::new(&options, control, saved.stored.attached, docker);
+
     // The node learns the state of the host before anything else.
     let endpoints = containers.endpoints.clone();
     let starting = prepared.run(started, dns_handle.clone(), move |port| {
@@ -358,6 +379,7 @@ async fn run_once(
             Some(input) = inbox.next() => node.handle(time_since(started), input),
         }
     };
+
     while let Some(input) = inbox.try_next() {
         node.handle(time_since(started), input);
     }
@@ -376,12 +398,14 @@ async fn run_once(
         None
     };
     tasks.spawn(connections.accept(listeners.mesh, udp));
+
     let storage = Storage {
         store: Arc::clone(store),
         password: options.saved_password.clone(),
         data_dir: options.paths.data_dir.clone(),
         peers_file: crate::data_loss::peers_file(&options.paths, is_encrypted),
     };
+
     let daemon = Daemon::new((node, started), inbox, connections, paths, storage)?;
     let (stop, stopped) = watch::channel(None);
     let mut running = tokio::spawn(daemon.run(watchdog.clone(), reason(stopped.clone())));
@@ -397,6 +421,7 @@ async fn run_once(
         saved.stored.services,
     );
     tasks.spawn(task);
+
     let inventory = crate::inventory::Keeper::new(store, &options.paths)?;
     tasks.spawn(Arc::clone(&inventory).run());
     let reporter = Reporter {
@@ -414,6 +439,7 @@ async fn run_once(
         docker: docker_status,
         dns: dns_handle,
     };
+
     let (readiness, joined) = watch::channel(match options.kubernetes {
         Some(_) => Err("the node is starting".to_owned()),
         None => Ok(()),
@@ -425,6 +451,7 @@ async fn run_once(
         &stopped,
         (&mut tasks, is_encrypted),
     );
+
     if let Some(settings) = options.kubernetes.clone() {
         let password = passwords
             .as_ref()
@@ -441,6 +468,7 @@ async fn run_once(
                 .then(|| (password, signals.passwords.0.clone())),
         }));
     }
+
     let launched = Launched {
         bridge: options.config.weave_bridge.clone(),
         http_addr: Some(options.config.http_addr.clone()),
@@ -468,6 +496,7 @@ async fn run_once(
     if matches!(ended, Err(ExitReason::Stop)) && is_ephemeral {
         leave(&host, &handle).await;
     }
+
     drop(serving);
     stop.send_replace(Some(
         ended.as_ref().err().copied().unwrap_or(ExitReason::Stop),
@@ -475,6 +504,7 @@ async fn run_once(
     if let Some((docker, _)) = &docker {
         docker.begin_stop();
     }
+
     let ended = match ended {
         Ok(ended) => ended,
         Err(_) => {
@@ -484,6 +514,7 @@ async fn run_once(
         }
     };
     let reason = ended.context("the daemon's loop has failed")??;
+
     if let Err(error) = store.set_flag(STOPPED, "yes") {
         tracing::warn!(
             %error, "cannot save that the daemon has stopped; the next launch will assume a crash"
@@ -492,6 +523,7 @@ async fn run_once(
     // Last attempt to save delayed changes.
     store.recover();
     inventory.update();
+
     let host_stopped = host_tasks.stop(reason == ExitReason::HandOver).await;
     servers.join_all().await;
     if let Some((docker, _tasks)) = docker {
@@ -500,6 +532,7 @@ async fn run_once(
     if let Some(dns) = dns {
         dns.stop().await;
     }
+
     // The tasks are awaited, so that the mesh port is closed before the next daemon opens it.
     tasks.shutdown().await;
     tracing::info!("*** exiting");
@@ -507,7 +540,7 @@ async fn run_once(
     host_stopped.map(|()| reason)
 }
 
-/// Has an ephemeral host removed, after it has stopped using its addresses. If that fails, its absence removes it.
+/// Gives up the addresses of an ephemeral host, and asks the admin to remove the host. If that fails, the host is removed once it has been absent for long enough.
 async fn leave(host: &HostHandle, node: &NodeHandle) {
     let left = async {
         host.give_up_lease().await?;
@@ -539,6 +572,7 @@ fn serve_http(
         report: Arc::new(report),
         is_ready: Arc::new(AtomicBool::new(false)),
     };
+
     let allows_inspection = is_encrypted || parts.options.config.allow_inspection;
     let services = parts.services.clone();
     let own = weave_inspect::Settings {
@@ -554,6 +588,7 @@ fn serve_http(
     };
     let (inspector, task) = Inspector::new(&parts.node, &parts.host, status.report.clone(), own);
     tasks.spawn(task);
+
     let host = http::Host {
         node: parts.node.clone(),
         kernel: parts.host.clone(),
@@ -566,6 +601,7 @@ fn serve_http(
         status: status.clone(),
         joined,
     };
+
     let mut servers = JoinSet::new();
     let routers = [
         http::control_router(control, health.clone()).merge(http::host_routes(host.clone())),
@@ -573,6 +609,7 @@ fn serve_http(
         http::metrics_router(status.clone()),
         http::reader_router(host),
     ];
+
     for (listeners, router) in listeners.into_iter().zip(routers) {
         for listener in listeners {
             let mut stop = Box::pin(reason(stopped.clone()).map(drop));
@@ -585,6 +622,7 @@ fn serve_http(
             });
         }
     }
+
     (status, servers)
 }
 

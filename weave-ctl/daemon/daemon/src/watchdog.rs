@@ -55,6 +55,7 @@ impl Watchdog {
             start_deadline: Some(Instant::now() + BUSY_TIMEOUT),
             has_lost_supervisor: false,
         });
+
         let shared = state.clone();
         std::thread::Builder::new()
             .name("watchdog".to_owned())
@@ -73,12 +74,14 @@ impl Watchdog {
     pub(crate) async fn cover_start<T>(&self, mut work: impl Future<Output = T> + Unpin) -> T {
         self.state
             .send_modify(|state| state.start_deadline = Some(Instant::now() + BUSY_TIMEOUT));
+
         while self.state.borrow().is_starting() {
             let _ = self.progress.try_send(());
             if let Ok(result) = tokio::time::timeout(INTERVAL, &mut work).await {
                 return result;
             }
         }
+
         work.await
     }
 

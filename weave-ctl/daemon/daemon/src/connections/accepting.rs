@@ -54,6 +54,7 @@ pub(super) async fn accept(
     let mut logged_at = None::<Instant>;
     let mut handshakes = JoinSet::new();
     let mut active = BTreeMap::<Ticket, AbortHandle>::new();
+
     loop {
         tokio::select! {
             Some(ended) = handshakes.join_next() => {
@@ -75,6 +76,7 @@ pub(super) async fn accept(
                     {
                         handshake.abort();
                     }
+
                     if (admitted.is_none() || evicted.is_some())
                         && logged_at.is_none_or(|at| at.elapsed() > LOG_INTERVAL)
                     {
@@ -87,6 +89,7 @@ pub(super) async fn accept(
                             "too many connection attempts"
                         );
                     }
+
                     let Some(Admitted { ticket, .. }) = admitted else { continue };
                     let stream = match arrival {
                         Arrival::Tcp(stream) => ByteStream::Tcp(stream),
@@ -111,6 +114,7 @@ impl Shared {
         let ours = self.handshake_config_for(&stream, remote);
         let passwords = both(ours.passwords.as_ref());
         let credentials = ours.credentials.as_deref();
+
         match weave_transport::negotiate(
             stream,
             &ours.features,

@@ -45,6 +45,7 @@ impl Shared {
                 .send(self.connect(target, Dialler::Tcp(effort)).await)
                 .await;
         }
+
         let mut moved = 0;
         for text in &names {
             if let Some(peer) = peer_names::resolve_again(text, target, self.port, self.host).await
@@ -54,11 +55,13 @@ impl Shared {
                 self.send(MeshInput::Resolved(peer)).await;
             }
         }
+
         if moved > 0 && moved == names.len() {
             let error =
                 ConnectionError::other(format!("{} has another address now", names.join(", ")));
             return self.send(dial_failed(target, error, Stage::Connect)).await;
         }
+
         self.send(self.connect(target, Dialler::Tcp(effort)).await)
             .await;
     }
@@ -77,6 +80,7 @@ impl Shared {
                 connected => return self.send(connected).await,
             }
         }
+
         self.send(MeshInput::UdpDialFailed { target }).await;
     }
 
@@ -86,6 +90,7 @@ impl Shared {
         let handshake_config = self.handshake_config.borrow().clone();
         let (mut password, mut previous) = both(handshake_config.passwords.as_ref());
         let mut credentials = handshake_config.credentials.as_deref();
+
         loop {
             let dialled = match dialler {
                 Dialler::Udp(endpoint) => endpoint.dial(target).await.map(ByteStream::Udp),
@@ -103,6 +108,7 @@ impl Shared {
                     return dial_failed(target, ConnectionError::new(kind, error), Stage::Connect);
                 }
             };
+
             let ours = self.handshake_config_for(&stream, target).features;
             let is_moving = password.is_some() && credentials.is_some_and(|ours| !ours.is_locked());
             match weave_transport::negotiate(

@@ -39,6 +39,7 @@ pub(super) async fn wait_joined(
         if connections.any(|connection| connection.state == State::Established) {
             return;
         }
+
         if round % 8 == 0 {
             let why = match api.other_ready_node(node).await {
                 Ok(None) => return,
@@ -64,12 +65,18 @@ pub(super) async fn report_events(api: &Api, node: &str, status: &Status) {
         let Ok(report) = (status.report)(Detail::All).await else {
             continue;
         };
-        let closed = report.policy.iter().flat_map(|policy| &policy.closed);
-        let of_pods = closed.filter_map(|pod| {
-            let subject = Subject::Pod([pod.namespace.clone(), pod.name.clone(), pod.pod.clone()?]);
-            Some(((subject, "policy-too-large"), TOO_LARGE.to_owned()))
-        });
-        let mut events: BTreeMap<_, _> = of_pods.collect();
+
+        let mut events: BTreeMap<_, _> = report
+            .policy
+            .iter()
+            .flat_map(|policy| &policy.closed)
+            .filter_map(|pod| {
+                let subject =
+                    Subject::Pod([pod.namespace.clone(), pod.name.clone(), pod.pod.clone()?]);
+                Some(((subject, "policy-too-large"), TOO_LARGE.to_owned()))
+            })
+            .collect();
+
         let earlier = std::mem::take(&mut since);
         let facts = weave_doctor::HostFacts {
             no_portmap: weave_cni::directories::missing_portmap(),
@@ -83,6 +90,7 @@ pub(super) async fn report_events(api: &Api, node: &str, status: &Status) {
                 events.entry((Subject::Node, id)).or_insert(text);
             }
         }
+
         sent.retain(|key, at| events.contains_key(key) && at.elapsed() < REPEAT);
         events.retain(|key, _| !sent.contains_key(key));
         for ((subject, id), text) in events.into_iter().take(MAX_EVENTS) {

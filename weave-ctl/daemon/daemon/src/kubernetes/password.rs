@@ -22,6 +22,7 @@ pub(super) async fn publish(api: &Api, name: &str) {
             );
             continue;
         };
+
         let shared = Shared {
             password,
             encrypts: true,
@@ -67,12 +68,14 @@ pub(super) async fn follow(
             _ => None,
         })
     });
+
     let Some(mut current) = current else {
         if let Some(first) = passwords.next().await {
             let _stops_anyway = restart.send(first).await;
         }
         return;
     };
+
     // An earlier daemon may have left a change unfinished.
     let mut is_changing = true;
     loop {

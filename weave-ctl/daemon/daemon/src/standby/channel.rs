@@ -125,7 +125,8 @@ impl Channel {
         let descriptor = socket.map(|socket| [socket.as_raw_fd()]);
         let rights = descriptor
             .as_ref()
-            .map(|one| ControlMessage::ScmRights(one));
+            .map(|descriptors| ControlMessage::ScmRights(descriptors));
+
         loop {
             match sendmsg::<()>(
                 self.0.as_raw_fd(),
@@ -152,6 +153,7 @@ impl Channel {
                     Err(Errno::EINTR) => continue,
                     received => received?,
                 };
+
             let mut socket = None;
             // Without a free descriptor, the message arrives without its socket.
             for message in received.cmsgs().into_iter().flatten() {
@@ -162,6 +164,7 @@ impl Channel {
                     }
                 }
             }
+
             let length = received.bytes;
             return Ok((serde_json::from_slice(&text[..length])?, socket));
         }

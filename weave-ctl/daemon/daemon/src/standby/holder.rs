@@ -69,8 +69,10 @@ impl Holder {
     }
 
     pub(super) fn sockets(&self) -> Vec<(Key, Arc<OwnedFd>)> {
-        let copy = |(key, held): (&Key, &Held)| (key.clone(), Arc::clone(&held.socket));
-        self.sockets.iter().map(copy).collect()
+        self.sockets
+            .iter()
+            .map(|(key, held)| (key.clone(), Arc::clone(&held.socket)))
+            .collect()
     }
 
     /// Holds a socket, in place of any other with the same key.
@@ -81,9 +83,11 @@ impl Holder {
             Some(_) => descriptor_store::remove(&key),
             None => {}
         }
+
         if creator == Creator::Weave {
             descriptor_store::add(&key, &socket);
         }
+
         let held = Held {
             socket: Arc::new(socket),
             file: SocketFile::of(&key),
@@ -119,6 +123,7 @@ impl Holder {
         {
             return;
         }
+
         descriptor_store::remove(key);
         if let Some(file) = self.sockets.remove(key).and_then(|held| held.file) {
             file.remove();
@@ -142,8 +147,11 @@ impl Holder {
 
     /// Returns whether a daemon serves all sockets, and its heartbeats come on time.
     pub(super) fn is_idle(&self) -> bool {
-        let is_served = |held: &Held| held.is_served && held.unserved < LATE_HEARTBEAT;
-        self.daemon.is_connected() && self.sockets.values().all(is_served)
+        self.daemon.is_connected()
+            && self
+                .sockets
+                .values()
+                .all(|held| held.is_served && held.unserved < LATE_HEARTBEAT)
     }
 
     /// Handles the end of the daemon's connection.
@@ -182,6 +190,7 @@ impl Holder {
         {
             self.reopen(dns);
         }
+
         let mut obsolete = Vec::new();
         for (key, held) in &mut self.sockets {
             held.unserved += elapsed;
@@ -196,6 +205,7 @@ impl Holder {
                 Duty::Close => obsolete.push(key.clone()),
             }
         }
+
         for key in obsolete {
             self.close(&key);
         }
@@ -221,6 +231,7 @@ impl Held {
         {
             return;
         }
+
         let (stop, stopped) = oneshot::channel();
         self.responder = Some(stop);
         let responder = respond(
@@ -258,9 +269,11 @@ async fn respond(
 ) -> io::Result<()> {
     let socket = socket.try_clone()?;
     let stopped = stopped.map(drop);
+
     if let Some(settings) = dns {
         return host_fallback::serve(&key, socket, settings, stopped).await;
     }
+
     match key {
         Key::Plugin { path, has_ipam } => {
             docker::serve(socket.into(), &path, has_ipam, &data_dir, stopped).await

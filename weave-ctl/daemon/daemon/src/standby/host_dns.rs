@@ -60,6 +60,7 @@ pub async fn container_losses(run_dir: &Path, default_engine: &str) -> Vec<Strin
     if engine.is_empty() {
         return Vec::new();
     }
+
     let search = docker::container_losses(engine, |ip| {
         record.is_some_and(|record| record.settings.is_reached_at(ip))
     });
@@ -75,6 +76,7 @@ pub(super) fn has_clients(run_dir: &Path, runtime: &Handle) -> bool {
     let Some(record) = DnsHandover::read(run_dir) else {
         return false;
     };
+
     let search = docker::uses_nameserver(&record.docker, |ip| record.settings.is_reached_at(ip));
     let found = runtime.block_on(async { tokio::time::timeout(DOCKER_TIMEOUT, search).await });
     found.unwrap_or(true)

@@ -74,6 +74,7 @@ impl Link {
             next_attempt: Instant::now(),
             failure: failure_sender,
         };
+
         let changes = events.clone();
         let connect = move || {
             weave_sockets::enable(mirror.connect(), move || {
@@ -82,6 +83,7 @@ impl Link {
             let thread = std::thread::Builder::new().name("standby".to_owned());
             thread.spawn(move || mirror.run(&inbox)).map(drop)
         };
+
         (Self { events, failure }, connect)
     }
 
@@ -150,6 +152,7 @@ impl Mirror {
         while let Ok(first) = inbox.recv() {
             let mut has_heartbeat = false;
             let mut waiters = Vec::new();
+
             for event in std::iter::once(first).chain(inbox.try_iter()) {
                 if let Some(connection) = &mut self.connection {
                     connection.is_current &= matches!(event, Event::Heartbeat);
@@ -171,6 +174,7 @@ impl Mirror {
                     }
                 }
             }
+
             self.release_unclaimed();
             self.update(has_heartbeat);
         }
@@ -204,6 +208,7 @@ impl Mirror {
         } else if Instant::now() < self.next_attempt {
             return;
         }
+
         self.replace();
         if let Some(connection) = &mut self.connection {
             // systemd may be set up to run another program, and would only start that again.
@@ -256,6 +261,7 @@ impl Mirror {
             is_current: false,
             is_outdated: false,
         };
+
         match self.fetch_sockets(&mut connection) {
             Ok(sockets) => Ok((connection, sockets)),
             Err(error) => {
@@ -271,6 +277,7 @@ impl Mirror {
             data_dir: self.paths.data_dir.clone(),
         };
         connection.channel.send(&hello, None)?;
+
         let mut sockets = Vec::new();
         loop {
             match connection.channel.receive()? {
@@ -321,6 +328,7 @@ impl Connection {
         if has_heartbeat {
             self.channel.send(&Request::Heartbeat, None)?;
         }
+
         self.channel.send(&Request::Sync, None)?;
         self.channel.receive::<Reply>().map(drop)
     }
@@ -333,6 +341,7 @@ impl Connection {
         {
             self.channel.send(&Request::Release(key), None)?;
         }
+
         for (key, entry) in table {
             let socket = Arc::downgrade(&entry.socket);
             let is_served = is_serving && entry.unclaimed_since.is_none();

@@ -67,6 +67,7 @@ pub fn expect_no_daemon(paths: &Paths) {
     if Lock::holder(&paths.run_dir).is_some() {
         return;
     }
+
     let mut channel = Channel::connect(&paths.run_dir);
     if channel.is_err() && (is_needed_by_docker(paths) || keeps_dns_port(&paths.run_dir)) {
         channel = start(paths);
@@ -98,6 +99,7 @@ fn command(paths: &Paths) -> Command {
         .stdin(Stdio::null())
         .stdout(Stdio::null())
         .stderr(Stdio::null());
+
     // SAFETY: setsid may be called between fork and exec, and the closure touches no memory.
     unsafe {
         command.pre_exec(|| nix::unistd::setsid().map(drop).map_err(io::Error::from));

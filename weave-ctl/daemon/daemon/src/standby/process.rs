@@ -49,15 +49,18 @@ pub fn run(paths: Paths, plugin_dir: &Path) -> anyhow::Result<()> {
     crate::logging::init(LevelFilter::INFO, weave_config::LogFormat::Text, None);
     crate::raise_file_limit()?;
     STANDBY.set_process_name();
+
     // After a reboot, a stale PID file may name this process.
     if STANDBY.recorded_pid(&paths.run_dir) != Some(std::process::id().cast_signed()) {
         STANDBY.end(&paths.run_dir);
     }
+
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()?;
     let _context = runtime.enter();
     let mut terminated = signal(SignalKind::terminate())?;
+
     let holder = initial_sockets(&paths, plugin_dir)?;
     let standby = Arc::new(Standby {
         holder: Mutex::new(holder),
@@ -65,6 +68,7 @@ pub fn run(paths: Paths, plugin_dir: &Path) -> anyhow::Result<()> {
         is_service: weave_docker::service::is_awaited(),
         paths,
     });
+
     let run_dir = &standby.paths.run_dir;
     std::fs::create_dir_all(run_dir)?;
     STANDBY.write_pid_file(run_dir, std::process::id())?;
@@ -79,9 +83,11 @@ pub fn run(paths: Paths, plugin_dir: &Path) -> anyhow::Result<()> {
         let _context = handle.enter();
         acceptor.accept(&listener, &handle);
     })?;
+
     let watcher = Arc::clone(&standby);
     let handle = runtime.handle().clone();
     std::thread::Builder::new().spawn(move || watcher.watch_dns_clients(&handle))?;
+
     let _ = sd_notify::notify(&[sd_notify::NotifyState::Ready]);
     runtime.block_on(async {
         // Without its socket file no daemon can find this process, which would then block that daemon's ports.
@@ -99,6 +105,7 @@ pub fn run(paths: Paths, plugin_dir: &Path) -> anyhow::Result<()> {
 fn initial_sockets(paths: &Paths, plugin_dir: &Path) -> io::Result<Holder> {
     let mut holder = Holder::new(paths);
     let passed = descriptor_store::take_passed()?;
+
     for socket in passed.activated {
         if let Some(path) = SockRef::from(&socket).local_addr()?.as_pathname() {
             holder.hold(docker::default_key(path), socket, Creator::Systemd);
@@ -107,11 +114,13 @@ fn initial_sockets(paths: &Paths, plugin_dir: &Path) -> io::Result<Holder> {
     for (key, socket) in passed.stored {
         holder.hold(key, socket, Creator::Weave);
     }
+
     if docker::has_networks(&paths.data_dir) {
         for (key, socket) in docker::open_missing_sockets(plugin_dir) {
             holder.hold(key, socket, Creator::Weave);
         }
     }
+
     Ok(holder)
 }
 
@@ -122,6 +131,7 @@ impl Standby {
             tokio::time::sleep(TICK).await;
             return TICK;
         }
+
         let start = Instant::now();
         let _ = tokio::time::timeout(IDLE_TICK, self.is_needed.notified()).await;
         let silent_since = start.max(lock(&self.holder).last_heartbeat);
@@ -146,6 +156,7 @@ impl Standby {
         if !holder.daemon.is_connected() {
             holder.close_all();
         }
+
         let _ = std::fs::remove_file(self.paths.run_dir.join(STANDBY.pid_file));
         let _ = std::fs::remove_file(channel::path(&self.paths.run_dir));
         std::process::exit(0)
@@ -162,6 +173,7 @@ impl Standby {
                 idle_checks = 0;
                 continue;
             }
+
             idle_checks = idle_checks.saturating_add(1);
             // The lock keeps a new daemon from connecting and writing its record meanwhile.
             let holder = lock(&self.holder);
@@ -178,12 +190,14 @@ impl Standby {
                 std::thread::sleep(TICK);
                 continue;
             };
+
             let channel = Channel(socket);
             let mut expects_restart = true;
             while self.handle_request(&channel, &mut expects_restart).is_ok() {}
             if !expects_restart && !host_dns::has_clients(&self.paths.run_dir, runtime) {
                 host_dns::release_dns_port(&self.paths.run_dir);
             }
+
             let mut holder = lock(&self.holder);
             holder.disconnect(if expects_restart {
                 Daemon::EXPECTED
@@ -234,6 +248,7 @@ impl Standby {
         for (key, socket) in sockets {
             channel.send(&Reply::Socket(key), Some(&socket))?;
         }
+
         let welcome = Reply::Welcome {
             program: FileId::of_this_program(),
             is_service: self.is_service,

@@ -71,10 +71,12 @@ impl PortConflicts {
             Err(error) if ports::is_tcp_conflict_with_user(address, &error) => {}
             bound => return Ok(std::future::ready(bound?).boxed()),
         }
+
         let text = format!(
             "another user's process occupies TCP {address}. Find it with 'ss -tap' and stop it; weave then listens there"
         );
         self.add(text.clone());
+
         let conflicts = self.0.clone();
         Ok(Box::pin(async move {
             loop {
@@ -111,9 +113,10 @@ impl PortConflicts {
 }
 
 async fn bind_http(address: String, guard: Option<Guard>) -> io::Result<Listener> {
-    let bound = Listener::bind(&address).await;
-    let bound = bound.map_err(|error| io::Error::new(error.source.kind(), error.to_string()))?;
-    let listener = bound.ok_or(io::ErrorKind::InvalidInput)?;
+    let listener = Listener::bind(&address)
+        .await
+        .map_err(|error| io::Error::new(error.source.kind(), error.to_string()))?
+        .ok_or(io::ErrorKind::InvalidInput)?;
     Ok(match guard {
         Some(guard) => listener.guarded(guard),
         None => listener,
@@ -152,6 +155,7 @@ impl Listeners {
                  port with --port"
             )
         })?;
+
         let guard = Guard {
             bridge: options.config.weave_bridge.clone(),
             ranges: options.ipam.iter().flat_map(|ipam| ipam.ranges()).collect(),
@@ -159,15 +163,21 @@ impl Listeners {
         let mut control = conflicts
             .open_http(&options.config.http_addr, Some(&guard))
             .await?;
+
         // Commands prefer this socket, which only root and the group that owns it can open.
         let socket = options.paths.run_dir.join(CONTROL_SOCKET);
-        let is_given = |address: &str| Path::new(address.trim()) == socket;
-        if !control.is_empty() && !options.config.http_addr.split(',').any(is_given) {
+        let is_given = options
+            .config
+            .http_addr
+            .split(',')
+            .any(|address| Path::new(address.trim()) == socket);
+        if !control.is_empty() && !is_given {
             match bind_http(socket.display().to_string(), None).await {
                 Ok(listener) => control.push(std::future::ready(listener).boxed()),
                 Err(error) => tracing::warn!(%error, "cannot open the control socket"),
             }
         }
+
         let mut reader = Vec::new();
         if options.kubernetes.is_some() {
             match bind_reader(&options.paths.run_dir).await {
@@ -175,6 +185,7 @@ impl Listeners {
                 Err(error) => tracing::warn!(%error, "cannot open the socket for 'kubectl weave'"),
             }
         }
+
         let http = [
             control,
             conflicts
@@ -186,6 +197,7 @@ impl Listeners {
                 .await?,
             reader,
         ];
+
         for (what, address) in [
             ("control", &options.config.http_addr),
             ("status", &options.config.status_addr),
@@ -194,6 +206,7 @@ impl Listeners {
                 tracing::info!("Listening for HTTP {what} messages on {address}");
             }
         }
+
         Ok(Self { mesh, http })
     }
 }
@@ -210,6 +223,7 @@ pub(super) fn start_dns(
     let Some(dns) = &options.dns else {
         return Ok(None);
     };
+
     let config = Config {
         local: LocalDomain::new(&dns.domain, dns.ttl)?,
         listen: match dns.listen {
@@ -223,11 +237,13 @@ pub(super) fn start_dns(
         upstream_port: PORT,
         awaits_policy: weave_reconciler::policy::inherited_rules(&options.paths.bpf_dir).is_some(),
     };
+
     // Queries may arrive before the node runs.
     node.zone().write().gaps = weave_names::gaps::Gaps::Everything;
     node.zone().write().awaits_docker = !options.docker_api.is_empty();
     let started = Server::start(config.clone(), node.zone().clone());
     let server = started.context("Unable to start dns server")?;
+
     if has_fallback {
         let docker = options.docker_api.clone();
         let run_dir = options.paths.run_dir.clone();
@@ -246,6 +262,7 @@ pub(super) async fn leave_dns_port_free(options: &mut LaunchOptions, nl: &Netlin
     let Some(dns) = options.dns.as_mut().filter(|dns| dns.listen.is_none()) else {
         return;
     };
+
     let support = dns_redirect::check_support(nl.ns(), &traffic, REDIRECTED_PORT).await;
     if let Err(error) = &support
         && !is_transient(error)
@@ -255,6 +272,7 @@ pub(super) async fn leave_dns_port_free(options: &mut LaunchOptions, nl: &Netlin
         );
         return;
     }
+
     dns.redirected_port = Some(choose_dns_port(REDIRECTED_PORT));
     // The daemon before may have had no key. Its sockets would get the queries, and nobody would read them.
     weave_sockets::release(
@@ -280,16 +298,18 @@ fn is_transient(error: &NetError) -> bool {
 /// Returns the first port that is free, or that the previous daemon has left to this one.
 fn choose_dns_port(preferred: u16) -> u16 {
     let held = weave_sockets::snapshot();
-    let is_available = |port: &u16| {
-        let own = SocketAddr::from((Ipv4Addr::LOCALHOST, *port));
-        let any = SocketAddr::from((Ipv4Addr::UNSPECIFIED, *port));
-        let has_udp =
-            held.contains_key(&Key::Udp(own, 0)) || std::net::UdpSocket::bind(any).is_ok();
-        let has_tcp = held.contains_key(&Key::Tcp(own)) || std::net::TcpListener::bind(any).is_ok();
-        has_udp && has_tcp
-    };
-    let mut candidates = std::iter::once(preferred).chain(SPARE_DNS_PORTS);
-    candidates.find(is_available).unwrap_or(preferred)
+    std::iter::once(preferred)
+        .chain(SPARE_DNS_PORTS)
+        .find(|port| {
+            let own = SocketAddr::from((Ipv4Addr::LOCALHOST, *port));
+            let any = SocketAddr::from((Ipv4Addr::UNSPECIFIED, *port));
+            let has_udp =
+                held.contains_key(&Key::Udp(own, 0)) || std::net::UdpSocket::bind(any).is_ok();
+            let has_tcp =
+                held.contains_key(&Key::Tcp(own)) || std::net::TcpListener::bind(any).is_ok();
+            has_udp && has_tcp
+        })
+        .unwrap_or(preferred)
 }
 
 #[cfg(test)]

@@ -1,5 +1,7 @@
 //! First phase of the start: loads the saved state, determines the identity of this host, and chooses the initial
 //! peers.
+//!
+//! `SavedState` refuses options that contradict the store, imports the data of Weave Net 2 at the first launch, and notices a lost data directory. `InitialPeers` tells a launch from a restart, which decides whether the given or the saved peers are dialled.
 
 use std::net::Ipv4Addr;
 use std::path::Path;
@@ -60,12 +62,14 @@ impl SavedState {
         let data_dir = &options.paths.data_dir;
         let mut stored = store.load()?;
         refuse_contradiction(options, &stored)?;
+
         let first_launch = stored.identity.is_none();
         let previous = if first_launch {
             PreviousInstallation::find(&options.paths, nl).await?
         } else {
             None
         };
+
         let root = Path::new("/");
         let sources = peer_name::Sources {
             given: options.name,
@@ -78,12 +82,14 @@ impl SavedState {
             host_root: root,
         };
         let name = peer_name::peer_name(&sources, &mut rand::rng())?;
+
         let now = SystemTime::UNIX_EPOCH
             .elapsed()
             .unwrap_or_default()
             .as_secs();
         let mut identity =
             PeerIdentity::for_name(stored.identity.take(), name, now, &mut rand::rng());
+
         tracing::info!("Our name is {name}({})", options.nickname);
         if let Some(why) = &identity.renamed {
             tracing::info!(reason = %why, "this host has changed its peer name");
@@ -94,15 +100,7 @@ impl SavedState {
             tracing::info!("Communication between peers is unencrypted.")
         }
 
-        // Anyone could join while this host had no password. The dialling end of a connection encrypts first, so
-        // dialling such a peer again would let it test passwords offline.
-        if is_encrypted && stored.flags.get(OPEN).is_some_and(|open| open == "yes") {
-            store.save_updates(&[(KNOWN_PEERS_KEY.to_owned(), None)].into());
-        }
-        let open = if is_encrypted { "no" } else { "yes" };
-        if stored.flags.get(OPEN).is_none_or(|known| known != open) {
-            store.set_flag(OPEN, open)?;
-        }
+        record_encryption(store, &stored, is_encrypted)?;
 
         let returned = stored.flags.get(RETURNED).filter(|file| !file.is_empty());
         // If the file has changed, Weave Net 2 has run since `weave stop --for-weave-net`: its newer state is imported.
@@ -115,6 +113,7 @@ impl SavedState {
         if has_returned {
             store.set_flag(RETURNED, "")?;
         }
+
         let mut has_lost_data = !store
             .load_prefixed::<RestoreHold>(RestoreHold::KEY)?
             .is_empty();
@@ -146,6 +145,21 @@ impl SavedState {
             stored,
         })
     }
+}
+
+/// Saves whether this run is encrypted, and forgets the remembered peers if the previous run was not.
+fn record_encryption(store: &Store, stored: &Stored, is_encrypted: bool) -> anyhow::Result<()> {
+    // Anyone could join while this host had no password. The dialling end of a connection encrypts first, so
+    // dialling such a peer again would let it test passwords offline.
+    if is_encrypted && stored.flags.get(OPEN).is_some_and(|open| open == "yes") {
+        store.save_updates(&[(KNOWN_PEERS_KEY.to_owned(), None)].into());
+    }
+
+    let open = if is_encrypted { "no" } else { "yes" };
+    if stored.flags.get(OPEN).is_none_or(|known| known != open) {
+        store.set_flag(OPEN, open)?;
+    }
+    Ok(())
 }
 
 /// Keeps Weave Net from starting on this Kubernetes node with data that weave is about to make outdated.
@@ -190,6 +204,7 @@ fn refuse_contradiction(options: &LaunchOptions, stored: &Stored) -> anyhow::Res
     else {
         return Ok(());
     };
+
     let (range, on_purpose) = match options.kubernetes {
         Some(_) => (
             "IPALLOC_RANGE",
@@ -200,6 +215,7 @@ fn refuse_contradiction(options: &LaunchOptions, stored: &Stored) -> anyhow::Res
             "run 'weave reset --force' first, which removes this host and its containers from the cluster, and then 'weave init' or 'weave join'",
         ),
     };
+
     let was_renamed = stored.identity.iter().any(|known| known.renamed.is_some());
     let (option, given, saved) = match (&options.ipam, options.name) {
         (Some(ipam), _) if ipam.range.range() != saved.ring.range => (
@@ -212,6 +228,7 @@ fn refuse_contradiction(options: &LaunchOptions, stored: &Stored) -> anyhow::Res
         }
         _ => return Ok(()),
     };
+
     bail!(
         "{option} is {given}, but the saved addresses of this host belong to {saved}. Nothing was changed: set {option} to \
          {saved}. To change it on purpose, {on_purpose}."
@@ -230,6 +247,7 @@ async fn import_legacy(
     let Some((path, mut found)) = legacy::find(data_dir, name)? else {
         return Ok(());
     };
+
     tracing::info!(
         addresses = found.addresses(),
         path = %path.display(),
@@ -242,6 +260,7 @@ async fn import_legacy(
         (nl, &options.config.weave_bridge),
     )
     .await?;
+
     if let Some(ipam) = found.ipam {
         store.save_ipam_or_delay(&Changes::all(ipam.clone()))?;
         stored.ipam = Some(ipam);
@@ -252,6 +271,7 @@ async fn import_legacy(
         store.set_flag(&flag, &value)?;
     }
     import_legacy_names(store, data_dir, name);
+
     if options.kubernetes.is_none()
         && let Some(bridge) = nl.find_link(&options.config.weave_bridge).await?
     {
@@ -272,6 +292,7 @@ async fn import_legacy(
         }
         store.save_exposed(&stored.exposed)?;
     }
+
     Ok(())
 }
 
@@ -300,6 +321,7 @@ async fn remove_unexplained_addresses(nl: &Netlink, bridge: &Link) -> anyhow::Re
     let rules = weave_linux::gateway::rules(nl.ns())
         .await
         .unwrap_or_default();
+
     for address in expose::addresses(nl, bridge).await? {
         if weave_linux::gateway::listed_uses(&rules, address).is_empty() {
             tracing::warn!(
@@ -324,6 +346,7 @@ fn import_legacy_names(store: &Store, data_dir: &Path, name: PeerName) {
             return;
         }
     };
+
     tracing::info!(count = names.len(), file, "taking over names");
     for found in names {
         let address = Ipv4Addr::from(found.addr).into();
@@ -359,22 +382,26 @@ impl InitialPeers {
         let has_lost_ring =
             saved.identity.had_ring && stored.ipam.iter().all(|ipam| ipam.ring.entries.is_empty());
         let flag = |name| stored.flags.get(name).map(String::as_str);
+
         // A restart by a service manager or after a crash keeps the changes made with `connect` and `forget`. With
         // `--resume` the earlier launch continues, so its peers stay recorded: the service manager may still pass them.
         let given = match flag(LAUNCHED_WITH) {
             Some(before) if options.resume => before.to_owned(),
             _ => options.peers.join(" "),
         };
+
         let launch = options.launch.clone().unwrap_or_default();
         // The first start by `weave launch` itself is not a restart.
         options.managed &= launch.is_empty() || flag(LAUNCH) == Some(&launch);
         // A member must come back although Docker is down, or another program has taken the address of the proxy.
         options.managed |= options.resume;
+
         let crashed = flag(STOPPED) == Some("no");
         let restarts = match flag(RESTARTS).and_then(|count| count.parse::<u32>().ok()) {
             before if crashed => before.unwrap_or(0).saturating_add(1),
             _ => 0,
         };
+
         let may_be_restart = (options.managed || crashed) && !was_stopped;
         let is_restart =
             may_be_restart && stored.direct_peers.is_some() && flag(LAUNCHED_WITH) == Some(&given);
@@ -395,6 +422,7 @@ impl InitialPeers {
             );
             options.peers.clone()
         };
+
         let ParsedPeers {
             known,
             names,
@@ -407,13 +435,13 @@ impl InitialPeers {
         for error in &errors {
             tracing::warn!(%error, "ignoring a saved peer");
         }
+
         let flags = [
             (LAUNCHED_WITH, given),
             (LAUNCH, launch),
             (RESTARTS, restarts.to_string()),
             (STOPPED, "no".to_owned()),
         ];
-        let is_new = |(name, value): &(&str, String)| stored.flags.get(*name) != Some(value);
         Ok(Self {
             targets: Targets {
                 known,
@@ -423,7 +451,10 @@ impl InitialPeers {
             restarts,
             // A host with a key cannot join another cluster, and its user has never named a peer.
             forgets_peers: was_stopped && !resume && !has_lost_ring && !has_key,
-            flags: flags.into_iter().filter(is_new).collect(),
+            flags: flags
+                .into_iter()
+                .filter(|(name, value)| stored.flags.get(*name) != Some(value))
+                .collect(),
         })
     }
 
@@ -433,9 +464,11 @@ impl InitialPeers {
             store.save_updates(&[(UDP_ADDRESSES_KEY.to_owned(), None)].into());
             store.save_updates(&[(KNOWN_PEERS_KEY.to_owned(), None)].into());
         }
+
         // The file is missing unless `weave stop` has run.
         let _ = std::fs::remove_file(run_dir.join(STOP_FILE));
-        store.save_direct_peers(&Vec::from_iter(self.targets.texts().cloned()))?;
+        let peers: Vec<_> = self.targets.texts().cloned().collect();
+        store.save_direct_peers(&peers)?;
         for (name, value) in &self.flags {
             store.set_flag(name, value)?;
         }

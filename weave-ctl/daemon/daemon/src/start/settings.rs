@@ -49,6 +49,7 @@ pub(super) fn node(
 ) -> weave_node::Config {
     // Host names go only into tokens.
     let advertised = ParsedPeers::new(&options.config.advertise_address, options.config.port).known;
+
     weave_node::Config {
         nickname: options.nickname.clone(),
         is_name_given: options.name.is_some(),
@@ -90,6 +91,7 @@ pub(super) fn control(
         let id = id.to_owned();
         async move { !docker.is_empty() && weave_docker::has_ended(&docker, &id).await }.boxed()
     });
+
     Control {
         node: node.clone(),
         port: options.config.port,
