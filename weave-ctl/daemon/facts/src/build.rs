@@ -22,19 +22,28 @@ pub fn formats() -> Formats {
 
 /// Returns the lines of `version --verbose`.
 pub fn describe() -> String {
-    let either = |condition, yes, no| if condition { yes } else { no };
+    let profile = if cfg!(debug_assertions) {
+        "development"
+    } else {
+        "release"
+    };
     let compiler = weave_embedded::BPF_COMPILER.bytes();
-    let is_static = cfg!(target_feature = "crt-static");
+    let linking = if cfg!(target_feature = "crt-static") {
+        "static"
+    } else {
+        "dynamically linked"
+    };
     let Formats {
         protocol,
         data,
         api,
     } = formats();
+
     format!(
         "Build:        {}, {}, {}\nBPF compiler: {}\nFormats:      protocol {protocol}, data {data}, API {api}\n",
-        either(cfg!(debug_assertions), "development", "release"),
+        profile,
         std::env::consts::ARCH,
-        either(is_static, "static", "dynamically linked"),
+        linking,
         String::from_utf8_lossy(compiler.as_deref().unwrap_or(b"none")),
     )
 }

@@ -1,6 +1,8 @@
 //! Collects the input of the checks: the daemon's report and the state of the host.
 //!
 //! Facts that cannot be determined are left out. Nothing on the host is changed.
+//!
+//! `collect` fetches the report, and fills in the facts one topic at a time. Some need root, and some can be checked only while no daemon runs.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -48,6 +50,7 @@ pub(super) async fn collect(env: &Env) -> Observations {
     let lock_holder = Lock::holder(&env.paths.run_dir);
     let root = nix::unistd::geteuid().is_root();
     let no_daemon = lock_holder.is_none() && report.is_none();
+
     let mut facts = HostFacts {
         version: weave_types::VERSION.to_owned(),
         root,
@@ -69,6 +72,7 @@ pub(super) async fn collect(env: &Env) -> Observations {
         resolved: resolve(report.as_ref()).await,
         ..HostFacts::default()
     };
+
     if let Some(dns) = report.as_ref().and_then(|report| report.dns.as_ref()) {
         facts.dns_conflicts = super::dns_conflicts::find(dns).await;
         if dns.entries.iter().any(|entry| entry.namespace.is_some()) {
@@ -85,20 +89,7 @@ pub(super) async fn collect(env: &Env) -> Observations {
     {
         interfaces(&mut facts, report.as_ref(), &links);
         if let Some(bridge) = &mut facts.bridge {
-            // New containers have the program as a filter, which the daemon replaces at a rate of one a second.
-            for link in &links {
-                if bridge.without_program.contains(&link.name)
-                    && let Ok(true) = nl
-                        .has_filter(
-                            link.index,
-                            weave_linux::TcDirection::Ingress,
-                            attach::PRIORITY,
-                        )
-                        .await
-                {
-                    bridge.without_program.retain(|name| *name != link.name);
-                }
-            }
+            accept_filters(bridge, &nl, &links).await;
         }
 
         if report.is_some() && root {
@@ -138,6 +129,24 @@ pub(super) async fn collect(env: &Env) -> Observations {
     Observations { report, facts }
 }
 
+/// Takes the ports that have their BPF program as a tc filter off the list of those without one.
+async fn accept_filters(bridge: &mut Bridge, nl: &Netlink, links: &[Link]) {
+    // New containers have the program as a filter, which the daemon replaces at a rate of one a second.
+    for link in links {
+        if bridge.without_program.contains(&link.name)
+            && let Ok(true) = nl
+                .has_filter(
+                    link.index,
+                    weave_linux::TcDirection::Ingress,
+                    attach::PRIORITY,
+                )
+                .await
+        {
+            bridge.without_program.retain(|name| *name != link.name);
+        }
+    }
+}
+
 async fn route_overlap(
     nl: &Netlink,
     range: Option<&str>,
@@ -160,6 +169,7 @@ async fn firewall(
         Some(shown) => PortRules::Dropped(mesh_ports::dropped_packets(&shown)),
         None => PortRules::Absent,
     };
+
     let dns = report.and_then(|report| report.dns.as_ref());
     let mut traffic = Traffic {
         bridge: env.bridge.clone(),
@@ -168,22 +178,24 @@ async fn firewall(
     };
     traffic.set_dns_bridges(links, &env.docker_bridge);
     facts.blocking_chains = blocking_chains::find(nl, &traffic).await;
-    let bypasses_stack = |report: &&Report| {
+
+    let Some(report) = report.filter(|report| {
         report
             .router
             .connections
             .iter()
             .any(Connection::bypasses_stack)
-    };
-    let Some(report) = report.filter(bypasses_stack) else {
+    }) else {
         return;
     };
+
     let chains = blocking_chains::watching(nl, report.router.port.wrapping_add(1)).await;
     for chain in chains {
         facts
             .skipped
             .push(format!("the firewall's chain '{chain}'"));
     }
+
     for underlay in report.fast_datapath.iter().flat_map(|fast| &fast.underlay) {
         let Some(link) = links.iter().find(|link| link.name == underlay.name) else {
             continue;
@@ -228,6 +240,7 @@ async fn fetch_report(client: &Client) -> (Option<Report>, Answer) {
             Err(error) => Answer::Other(format!("the response is not a report: {error}")),
         },
     };
+
     (None, answer)
 }
 
@@ -293,29 +306,36 @@ fn data(dir: &Path) -> Data {
 
 fn interfaces(facts: &mut HostFacts, report: Option<&Report>, links: &[Link]) {
     let bridge = links.iter().find(|link| link.name == facts.bridge_name);
-    let host_ends = links.iter().filter(|link| link.name.starts_with(HOST_END));
-    let loose = host_ends.filter(|link| link.master.is_none());
-    facts.off_bridge = loose.map(|link| link.name.clone()).collect();
-    let Some(bridge) = bridge else { return };
-    let ports = links
+    facts.off_bridge = links
         .iter()
-        .filter(|link| link.master == Some(bridge.index));
-    let ports: Vec<String> = ports.map(|link| link.name.clone()).collect();
+        .filter(|link| link.name.starts_with(HOST_END) && link.master.is_none())
+        .map(|link| link.name.clone())
+        .collect();
+    let Some(bridge) = bridge else { return };
+
+    let ports: Vec<String> = links
+        .iter()
+        .filter(|link| link.master == Some(bridge.index))
+        .map(|link| link.name.clone())
+        .collect();
+
     let fast = report.and_then(|report| report.fast_datapath.as_ref());
     let without_program = fast
         // With clsact the filters of single interfaces are not checked.
         .filter(|fast| facts.root && fast.program.loaded && fast.attach == "tcx")
         .map(|fast| {
-            let lacking = ports
+            let mut lacking: Vec<_> = ports
                 .iter()
-                .filter(|name| lacks_program(name, hooks_of_port(name)));
-            let mut lacking = Vec::from_iter(lacking.cloned());
+                .filter(|name| lacks_program(name, hooks_of_port(name)))
+                .cloned()
+                .collect();
             if fast.open_vswitch.is_none() {
                 let underlays = fast.underlay.iter().map(|underlay| underlay.name.clone());
                 lacking.extend(underlays.filter(|name| lacks_program(name, &[Hook::Underlay])));
             }
             lacking
         });
+
     facts.bridge = Some(Bridge {
         up: bridge.up,
         without_program: without_program.unwrap_or_default(),
@@ -406,6 +426,7 @@ fn holders(records: &[Record]) -> BTreeMap<IpAddr, Holder> {
                 .map(|own| (own.ip(), holder.clone())),
         );
     }
+
     holders
 }
 
@@ -422,8 +443,9 @@ fn hooks_of_port(name: &str) -> &'static [Hook] {
 /// Returns whether an interface lacks one of these BPF programs.
 fn lacks_program(name: &str, hooks: &[Hook]) -> bool {
     // A program whose state is unknown does not count as missing.
-    let is_missing = |hook: &Hook| attach::is_attached(*hook, name) == Some(false);
-    hooks.iter().any(is_missing)
+    hooks
+        .iter()
+        .any(|hook| attach::is_attached(*hook, name) == Some(false))
 }
 
 /// Returns the names of the weave bridge, and of Docker's bridges for named networks.
@@ -440,8 +462,11 @@ fn own_bridges(env: &Env, report: Option<&Report>) -> Vec<String> {
             .any(|network| network.subnet == route.destination)
     });
 
-    let devices = routes.into_iter().map(|route| route.device);
-    devices.chain([env.bridge.clone()]).collect()
+    routes
+        .into_iter()
+        .map(|route| route.device)
+        .chain([env.bridge.clone()])
+        .collect()
 }
 
 /// Processes that use ports which the daemon needs.
@@ -450,6 +475,7 @@ fn port_users(env: &Env) -> Vec<PortUser> {
     let Ok(config) = weave_launcher::options::best_known(env) else {
         return Vec::new();
     };
+
     let mesh = config.port;
     let tcp = [
         Some(mesh),

@@ -18,12 +18,13 @@ pub(super) async fn find(dns: &Dns) -> DnsConflicts {
     if dns.taken.is_empty() && dns.sockets.iter().all(|socket| socket.port() != PORT) {
         return found;
     }
+
     let search = async {
         let all: Vec<Value> = get("/containers/json?all=true").await.unwrap_or_default();
         let suspects = all
             .iter()
-            .filter(|one| one["State"] != "running" || !dns.taken.is_empty());
-        for id in suspects.filter_map(|one| one["Id"].as_str()) {
+            .filter(|summary| summary["State"] != "running" || !dns.taken.is_empty());
+        for id in suspects.filter_map(|summary| summary["Id"].as_str()) {
             let container: Value = get(&format!("/containers/{id}/json"))
                 .await
                 .unwrap_or_default();
@@ -35,16 +36,17 @@ pub(super) async fn find(dns: &Dns) -> DnsConflicts {
             }
         }
     };
+
     let _incomplete = tokio::time::timeout(TIMEOUT, search).await;
     found
 }
 
 fn is_blocked(container: &Value, dns: &Dns) -> bool {
-    let ports = container["HostConfig"]["PortBindings"]
+    let mut bindings = container["HostConfig"]["PortBindings"]
         .as_object()
         .into_iter()
-        .flatten();
-    let mut bindings = ports.flat_map(|(_, bindings)| items(bindings));
+        .flatten()
+        .flat_map(|(_, bindings)| items(bindings));
     let has_failed =
         container["State"]["Running"] == false && !text(&container["State"]["Error"]).is_empty();
     has_failed
@@ -59,11 +61,12 @@ fn collides(binding: &Value, socket: SocketAddrV4) -> bool {
     overlaps && text(&binding["HostPort"]).parse() == Ok(socket.port())
 }
 
-/// A container without weave's domain may mean the other server.
+/// Returns whether a running container expects WeaveDNS at an address that another server has taken. A container without weave's domain may want that other server, so it doesn't count.
 fn is_misled(container: &Value, dns: &Dns) -> bool {
     let config = &container["HostConfig"];
     let mut domains = items(&config["DnsSearch"]).chain([&container["Config"]["Domainname"]]);
     let mut servers = items(&config["Dns"]).filter_map(|server| text(server).parse().ok());
+
     container["State"]["Running"] == true
         && domains
             .any(|domain| text(domain).trim_end_matches('.') == dns.domain.trim_end_matches('.'))

@@ -35,6 +35,7 @@ pub async fn apply(fix: &Fix, env: &Env) -> String {
                 .map_err(Failure::error),
         ),
     };
+
     match done {
         Ok(result) if result.is_empty() => format!("done: {what}"),
         Ok(result) => format!("done: {what}: {result}"),
@@ -62,6 +63,7 @@ async fn replug(port: &str, bridge: &str) -> Result<String, NetError> {
     let nl = Netlink::current().await?;
     let link = nl.link(port).await?;
     let bridge = nl.link(bridge).await?;
+
     // The hairpin mode is kept. An interface outside any bridge has no mode to keep, and gets hairpin mode if it leads
     // to a container.
     let hairpin = link

@@ -46,6 +46,7 @@ async fn confirm(
     if findings.iter().all(|finding| !finding.temporary) {
         return (observations, findings);
     }
+
     tokio::time::sleep(RECHECK_DELAY).await;
     let (observations, mut again) = check(env).await;
     again.retain(|finding| {

@@ -20,22 +20,25 @@ pub(super) fn users(
     let path = format!("/proc/net/{}", protocol.to_lowercase());
     let tables =
         ["", "6"].map(|family| fs::read_to_string(format!("{path}{family}")).unwrap_or_default());
-    let lines = tables.iter().flat_map(|table| table.lines());
-    let found: BTreeMap<u16, u64> = lines.filter_map(|line| socket(line, state)).collect();
-    let user = |port| {
-        let inode = *found.get(&port)?;
-        if standby.is_some_and(|pid| has_socket(pid, inode)) {
-            return None;
+    let found: BTreeMap<u16, u64> = tables
+        .iter()
+        .flat_map(|table| table.lines())
+        .filter_map(|line| socket(line, state))
+        .collect();
+
+    let mut users = Vec::new();
+    for port in ports.into_iter().collect::<BTreeSet<_>>() {
+        let Some(&inode) = found.get(&port) else {
+            continue;
+        };
+        if !standby.is_some_and(|pid| has_socket(pid, inode)) {
+            users.push(PortUser {
+                port: format!("{protocol} port {port}"),
+                who: owner(inode),
+            });
         }
-        Some(PortUser {
-            port: format!("{protocol} port {port}"),
-            who: owner(inode),
-        })
-    };
-    BTreeSet::from_iter(ports)
-        .into_iter()
-        .filter_map(user)
-        .collect()
+    }
+    users
 }
 
 /// Local port and inode of a line in `/proc/net`, if the socket has this state.
@@ -48,22 +51,24 @@ fn socket(line: &str, state: &str) -> Option<(u16, u64)> {
 }
 
 fn owner(inode: u64) -> Option<String> {
-    let processes = fs::read_dir("/proc").ok()?.flatten();
-    let mut pids = processes.filter_map(|process| process.file_name().to_str()?.parse().ok());
-    let pid = pids.find(|pid| has_socket(*pid, inode))?;
+    let pid = fs::read_dir("/proc")
+        .ok()?
+        .flatten()
+        .filter_map(|process| process.file_name().to_str()?.parse::<i32>().ok())
+        .find(|pid| has_socket(*pid, inode))?;
     let name = fs::read_to_string(format!("/proc/{pid}/comm")).unwrap_or_default();
     Some(format!("process {pid} ({})", name.trim().escape_debug()))
 }
 
 fn has_socket(pid: i32, inode: u64) -> bool {
     let wanted = format!("socket:[{inode}]");
-    let mut files = fs::read_dir(format!("/proc/{pid}/fd"))
+    fs::read_dir(format!("/proc/{pid}/fd"))
         .into_iter()
         .flatten()
-        .flatten();
-    files.any(|file| {
-        fs::read_link(file.path()).is_ok_and(|link| link.as_os_str() == wanted.as_str())
-    })
+        .flatten()
+        .any(|file| {
+            fs::read_link(file.path()).is_ok_and(|link| link.as_os_str() == wanted.as_str())
+        })
 }
 
 #[cfg(test)]

@@ -23,6 +23,7 @@ fn volume_of(container: &Value) -> Option<ServiceVolume> {
     if labels["weave.volumes"] == "ignore" {
         return None;
     }
+
     let writable = container["Mounts"]
         .as_array()?
         .iter()
@@ -36,8 +37,6 @@ fn volume_of(container: &Value) -> Option<ServiceVolume> {
 
 /// Returns the name or path of a mount whose data are meant to last, and stay on this host.
 fn local_data(mount: &Value) -> Option<&str> {
-    let is_anonymous =
-        |name: &str| name.len() == 64 && name.bytes().all(|byte| byte.is_ascii_hexdigit());
     match mount["Type"].as_str()? {
         "bind" => mount["Source"]
             .as_str()
@@ -47,6 +46,11 @@ fn local_data(mount: &Value) -> Option<&str> {
         }
         _ => None,
     }
+}
+
+/// Returns whether a volume has a name that Docker has generated.
+fn is_anonymous(name: &str) -> bool {
+    name.len() == 64 && name.bytes().all(|byte| byte.is_ascii_hexdigit())
 }
 
 #[cfg(test)]

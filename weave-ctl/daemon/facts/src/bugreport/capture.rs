@@ -61,6 +61,7 @@ pub(super) async fn capture(command: Command, limit: Duration) -> (String, Endin
         Ok(Err(error)) => Ending::Error(error.to_string()),
         Err(_) => Ending::TimedOut,
     };
+
     if !matches!(ending, Ending::Complete | Ending::Failed(_)) {
         // Half a secret would not be recognised.
         let last_newline = output.iter().rposition(|byte| *byte == b'\n');
@@ -76,13 +77,15 @@ async fn run(mut command: Command, output: &mut Vec<u8>) -> io::Result<Ending> {
         .stdout(writer.try_clone()?)
         .stderr(writer);
     let mut child = command.kill_on_drop(true).spawn()?;
-    // It holds the pipe open.
+    // The command still holds the write end of the pipe, so reading would never end.
     drop(command);
+
     let mut reader = Receiver::from_owned_fd(reader.into())?.take(MAX_OUTPUT as u64);
     while reader.read_buf(output).await? > 0 {}
     if output.len() == MAX_OUTPUT {
         return Ok(Ending::TooLong);
     }
+
     let status = child.wait().await?;
     Ok(match status.code() {
         Some(0) => Ending::Complete,

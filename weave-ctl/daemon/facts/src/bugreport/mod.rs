@@ -80,16 +80,10 @@ pub async fn collect(limit: Duration, env: &Env) -> Result<BugReport, Failure> {
     let weave =
         std::env::current_exe().map_err(|error| failure!("cannot find weave-ctl: {error}"))?;
     let redactor = Redactor::new(redact::passwords(env)).map_err(Failure::error)?;
-    let limit_for = |line| {
-        if SELF_LIMITED.contains(line) {
-            limit.max(MIN_SELF_LIMITED)
-        } else {
-            limit
-        }
-    };
     let captures = SOURCES
         .iter()
-        .map(|(_, line)| capture(command(line, &weave), limit_for(line)));
+        .map(|(_, line)| capture(command(line, &weave), limit_for(line, limit)));
+
     let mut files = Vec::new();
     let mut index = Vec::new();
     let mut gaps = Vec::new();
@@ -101,6 +95,7 @@ pub async fn collect(limit: Duration, env: &Env) -> Result<BugReport, Failure> {
         } else {
             ending
         };
+
         let output = redactor.redact(&output);
         if ending != Ending::Complete {
             gaps.push(format!("{name}: {}", ending.reason(&output)));
@@ -108,9 +103,19 @@ pub async fn collect(limit: Duration, env: &Env) -> Result<BugReport, Failure> {
         index.push(format!("{name}: {ending}\n    {line}\n"));
         files.push((*name, output));
     }
+
     files.push(("index.txt", index.concat()));
     let archive = pack(&files).map_err(|error| failure!("cannot create the archive: {error}"))?;
     Ok(BugReport { archive, gaps })
+}
+
+/// Returns the time limit of a command. Those that limit themselves get enough time to do so.
+fn limit_for(line: &str, limit: Duration) -> Duration {
+    if SELF_LIMITED.contains(&line) {
+        limit.max(MIN_SELF_LIMITED)
+    } else {
+        limit
+    }
 }
 
 fn command(line: &str, weave: &Path) -> Command {
@@ -138,5 +143,6 @@ fn pack(files: &[(&str, String)]) -> io::Result<Vec<u8>> {
             text.as_bytes(),
         )?;
     }
+
     archive.into_inner()?.finish()
 }

@@ -30,12 +30,12 @@ pub(super) fn passwords(env: &Env) -> Vec<String> {
     let directories = [&env.paths.data_dir, &env.paths.run_dir];
     let files =
         directories.map(|directory| [PASSWORD, PREVIOUS_PASSWORD].map(|name| directory.join(name)));
-    let saved = files
+    files
         .into_iter()
         .flatten()
-        .filter_map(|file| fs::read(file).ok());
-    let all = saved.chain([env.password.as_bytes().to_vec()]);
-    all.map(|bytes| String::from_utf8_lossy(&bytes).trim().to_owned())
+        .filter_map(|file| fs::read(file).ok())
+        .chain([env.password.as_bytes().to_vec()])
+        .map(|bytes| String::from_utf8_lossy(&bytes).trim().to_owned())
         .collect()
 }
 
@@ -48,12 +48,14 @@ pub(super) struct Redactor {
 impl Redactor {
     pub(super) fn new(mut passwords: Vec<String>) -> Result<Self, regex::Error> {
         passwords.retain(|password| password.len() >= MIN_PASSWORD_LENGTH);
-        let escaped = passwords
+        let escaped: Vec<_> = passwords
             .iter()
-            .map(|password| password.replace('\\', r"\\").replace('"', "\\\""));
-        passwords.extend(Vec::from_iter(escaped));
+            .map(|password| password.replace('\\', r"\\").replace('"', "\\\""))
+            .collect();
+        passwords.extend(escaped);
         // One password may contain another.
         passwords.sort_by_key(|password| Reverse(password.len()));
+
         let patterns = PATTERNS
             .into_iter()
             .map(Regex::new)
