@@ -27,6 +27,7 @@ const OLD_CONFIG: &str = "10-weave.conf";
 pub fn install(conf_dir: &Path, bin_dir: &Path) -> io::Result<()> {
     install_program(bin_dir)?;
     remove(&conf_dir.join(OLD_CONFIG))?;
+
     let config = conf_dir.join(CONFIG);
     if let Some(completed) = with_capabilities(&config) {
         replace(&config, completed.as_bytes(), 0o644)?;
@@ -35,9 +36,9 @@ pub fn install(conf_dir: &Path, bin_dir: &Path) -> io::Result<()> {
         note(&format!("{config} already exists and was left unchanged"));
     } else {
         // The configuration comes last: as soon as it exists, runtimes run the plugin.
-
         replace(&config, default_config().as_bytes(), 0o644)?;
     }
+
     if !bin_dir.join(PORTMAP).exists() {
         note(&format!(
             "{} has no plugin \"{PORTMAP}\", which the configuration needs: install the standard CNI plugins there \
@@ -64,6 +65,7 @@ pub(crate) fn upgrade(conf_dir: &Path, bin_dir: &Path) -> io::Result<()> {
     if !target.to_string_lossy().contains(OLD_PROGRAM) {
         return Ok(());
     }
+
     note("Replacing Weave Net's CNI plugin:");
     let config = conf_dir.join(CONFIG);
     if let Some(completed) = with_capabilities(&config) {
@@ -79,6 +81,7 @@ fn with_capabilities(file: &Path) -> Option<String> {
     if config["cniVersion"] != WEAVE_NET_VERSION {
         return None;
     }
+
     let plugin = config.pointer_mut("/plugins/0")?;
     if *plugin != json!({"name": "weave", "type": PLUGINS[0], "hairpinMode": plugin["hairpinMode"]})
     {
@@ -118,16 +121,20 @@ fn capabilities() -> Value {
 pub fn uninstall(conf_dir: &Path, bin_dir: &Path) -> io::Result<()> {
     // The configuration goes first: without it, runtimes do not look for the plugin.
     let config = conf_dir.join(CONFIG);
-    let is_ours = |text: String| text.contains(PLUGINS[0]);
-    if fs::read_to_string(&config).is_ok_and(is_ours) {
+    if fs::read_to_string(&config).is_ok_and(|text| text.contains(PLUGINS[0])) {
         remove(&config)?;
     }
+
     for name in PLUGINS {
         remove(&bin_dir.join(name))?;
     }
+
     // Binaries of Weave Net 2, to which the names above were links.
-    let entries = fs::read_dir(bin_dir).into_iter().flatten().flatten();
-    let old = entries.filter(|entry| entry.file_name().to_string_lossy().starts_with(OLD_PROGRAM));
+    let old = fs::read_dir(bin_dir)
+        .into_iter()
+        .flatten()
+        .flatten()
+        .filter(|entry| entry.file_name().to_string_lossy().starts_with(OLD_PROGRAM));
     for entry in old {
         remove(&entry.path())?;
     }

@@ -36,6 +36,7 @@ impl Destination {
         {
             bail!("Weave Net is already running; stop it first with its 'weave stop'");
         }
+
         // A daemon that doesn't answer must not keep a host from going back.
         let report =
             weave_client::within(REPORT_TIMEOUT, env.client().without_waiting().report()).await;
@@ -45,6 +46,7 @@ impl Destination {
                  back, run 'weave-ctl stop' on each first"
             );
         }
+
         if let Some(prefix) = db_prefix {
             // With a prefix other than its own, Weave Net would read its old file, and crash.
             let file = absolute(Path::new(&format!("{prefix}data.db")));
@@ -54,6 +56,7 @@ impl Destination {
             }
             return Ok(Self::File(file));
         }
+
         let docker = stop::plugin_record(env).docker;
         let nl = Netlink::current().await?;
         let has_docker = nl.find_link(&env.docker_bridge).await?.is_some();
@@ -66,6 +69,7 @@ impl Destination {
             ),
             Err(why) => format!("Docker does not answer ({why}). Start it"),
         };
+
         Err(failure!(
             "cannot give Weave Net the current addresses, so nothing was changed: {problem}, and try again. If Weave Net \
              will not be launched by its script, give its --db-prefix: {} for Docker's managed plugin",
@@ -86,6 +90,7 @@ impl Destination {
                 export.path.display()
             )
         };
+
         if export.copied_to != place {
             let content = std::fs::read(&export.path).map_err(|why| failed(&why))?;
             match self {
@@ -112,14 +117,15 @@ pub(super) async fn prepare(env: &Env, destination: &Destination) -> Outcome {
     crate::restart::end_standby(run_dir);
     // The lock prevents a concurrent launch.
     let _lock = Lock::acquire(run_dir).map_err(Failure::error)?;
+
     let nl = Netlink::current().await?;
     let history = weave_daemon::data_loss::history(&env.paths, &nl).await?;
-    let export = Export::write(&env.paths.data_dir, history);
-    let export = export.map_err(|why| failure!("{why:#}"))?;
+    let export = Export::write(&env.paths.data_dir, history).map_err(|why| failure!("{why:#}"))?;
     if let Some(export) = &export {
         let place = destination.deliver(export).await?;
         note(&format!("The state for Weave Net is in {place}."));
     }
+
     remove(&env.paths.bpf_dir).map_err(Failure::error)?;
     withdraw(&nl, &env.bridge).await?;
     let converted = migration::to_weave_net(&nl, &env.bridge, env.no_fastdp).await;
@@ -139,11 +145,13 @@ pub(super) async fn prepare(env: &Env, destination: &Destination) -> Outcome {
         }
         Err(error) => return Err(error.into()),
     });
+
     if !pair::netkit_namespaces(&nl).await?.is_empty() {
         note(
             "Weave Net 2 carries the traffic of containers with netkit interfaces, but cannot list or detach them. Restart them soon.",
         );
     }
+
     // With this module, ESP is decrypted before the firewall rule by which Weave Net recognizes it.
     if Path::new("/sys/module/esp4_offload").exists() {
         note(

@@ -58,24 +58,30 @@ pub fn prepare_launch(options: Vec<String>, env: &Env) -> Result<(Vec<String>, E
     let bridge = &env.bridge;
     let mut env = Env::from_process();
     let mut words = vec!["launch".to_owned()];
+
     if let Some(dir) = &settings.data_dir {
         env.paths.data_dir = absolute(Path::new(dir));
         words.push(format!("--data-dir={dir}"));
     }
+
     wait_for_weave_net_to_end(&env.paths.data_dir);
     install_cni_plugin()?;
 
-    let names_password = |word: &String| {
-        let name = word.trim_start_matches('-');
-        name.starts_with("password") || name.starts_with("no-password")
-    };
     let source = match env.password.clone() {
-        _ if settings.flags.iter().chain(&options).any(names_password) => Source::Options,
+        _ if settings
+            .flags
+            .iter()
+            .chain(&options)
+            .any(|word| is_password_option(word)) =>
+        {
+            Source::Options
+        }
         none if none.is_empty() => Source::Secret {
             saved: last_secret(&env),
         },
         given => Source::Given(given),
     };
+
     let start = block_on(prepare(&settings, &env, bridge, &source))?;
     let protection = protect(&settings, &source, start.shared, &mut env);
     words.extend(
@@ -89,6 +95,11 @@ pub fn prepare_launch(options: Vec<String>, env: &Env) -> Result<(Vec<String>, E
         .concat(),
     );
     Ok((words, env))
+}
+
+fn is_password_option(word: &str) -> bool {
+    let name = word.trim_start_matches('-');
+    name.starts_with("password") || name.starts_with("no-password")
 }
 
 /// Waits while Weave Net's daemon still runs, and may give out addresses. `kubectl weave migrate` starts weave's pod
@@ -142,11 +153,13 @@ fn protect(
         (Source::Secret { .. }, Some(shared)) => settings.encrypts.unwrap_or(shared.encrypts),
         (Source::Secret { .. }, None) => settings.encrypts.unwrap_or(has_saved && !marker.exists()),
     };
+
     match shared {
         Some(shared) => env.password = shared.password,
         None if has_saved || !env.password.is_empty() => {}
         None => note(OPEN),
     }
+
     // If this fails, a start without the API server encrypts.
     let _ = if encrypts {
         std::fs::remove_file(marker)
@@ -171,6 +184,7 @@ async fn prepare(
     )
     .await?;
     prepare_kernel()?;
+
     let links = Netlink::current().await?.links().await?;
     let local = LocalState {
         has_data: presence::has_data(&env.paths),
@@ -200,24 +214,26 @@ fn prepare_kernel() -> Outcome {
             "Services need the kernel module br_netfilter: run 'modprobe br_netfilter' on this node"
         );
     }
+
     let mut settings = Vec::from(SYSCTLS.map(|name| (net.join(name), "1")));
     if std::env::var("IPALLOC_RANGE6").is_ok_and(|range| !["", "none"].contains(&range.trim())) {
         // A router ignores advertisements unless it is told otherwise, so the node would lose its default route.
-        let is = |file: PathBuf, value| {
-            std::fs::read_to_string(file).is_ok_and(|text| text.trim() == value)
-        };
         let interfaces = std::fs::read_dir(net.join("ipv6/conf"));
         for entry in interfaces.into_iter().flatten().flatten() {
             let name = entry.file_name();
             let dir = entry.path();
             let is_other =
                 name != "all" && name != "default" && !name.to_str().is_some_and(is_port);
-            if is_other && is(dir.join("accept_ra"), "1") && is(dir.join("forwarding"), "0") {
+            if is_other
+                && has_value(&dir.join("accept_ra"), "1")
+                && has_value(&dir.join("forwarding"), "0")
+            {
                 settings.push((dir.join("accept_ra"), "2"));
             }
         }
         settings.push((net.join("ipv6/conf/all/forwarding"), "1"));
     }
+
     for (file, wanted) in settings {
         if std::fs::read_to_string(&file).is_ok_and(|value| value.trim() != wanted)
             && let Err(error) = std::fs::write(&file, wanted)
@@ -227,6 +243,11 @@ fn prepare_kernel() -> Outcome {
         }
     }
     Ok(())
+}
+
+/// Returns whether a kernel setting has this value.
+fn has_value(file: &Path, value: &str) -> bool {
+    std::fs::read_to_string(file).is_ok_and(|text| text.trim() == value)
 }
 
 fn failed(error: impl std::fmt::Display) -> Failure {

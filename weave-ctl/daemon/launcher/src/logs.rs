@@ -34,19 +34,19 @@ pub fn reader(selection: &Selection, env: &Env) -> Result<Command, Failure> {
 
     let daemon = Lock::holder(&paths.run_dir);
     let is_service = daemon.map_or(systemctl::is_init() && !file.exists(), systemd::runs);
-    let lines = |all: &str| {
-        selection
-            .lines
-            .map_or(all.to_owned(), |count| count.to_string())
-    };
+    let line_count = selection.lines.map(|count| count.to_string());
+
     let reader = if is_service {
         let mut journal = systemd::journal();
-        journal.arg(format!("--lines={}", lines("all")));
+        journal.arg(format!(
+            "--lines={}",
+            line_count.as_deref().unwrap_or("all")
+        ));
         journal.args(selection.follow.then_some("--follow"));
         journal
     } else if file.exists() {
         let mut tail = Command::new("tail");
-        tail.args(["-n", &lines("+1")]);
+        tail.args(["-n", line_count.as_deref().unwrap_or("+1")]);
         tail.args(selection.follow.then_some("-F")).arg(file);
         tail
     } else if daemon.is_some() {
@@ -56,17 +56,20 @@ pub fn reader(selection: &Selection, env: &Env) -> Result<Command, Failure> {
     } else {
         bail!("there is no log, because weave has not run since this host has booted or was reset");
     };
+
     Ok(reader)
 }
 
 /// Returns the last 64 KiB of a log.
 pub(crate) fn tail(log: &Path) -> io::Result<String> {
     const LENGTH: u64 = 64 << 10;
+
     let mut file = File::open(log)?;
     let mut bytes = Vec::new();
     file.seek(SeekFrom::Start(
         file.metadata()?.len().saturating_sub(LENGTH),
     ))?;
     file.take(LENGTH).read_to_end(&mut bytes)?;
+
     Ok(String::from_utf8_lossy(&bytes).into_owned())
 }

@@ -31,6 +31,7 @@ pub(super) async fn confirm(env: &Env) -> Outcome {
     let directories = saved::directories(&env.paths, None);
     let mut losses = containers(env).await?;
     losses.extend(of_dependent_containers(env).await);
+
     if let Ok(Some(credentials)) = host_key::load(&directories) {
         losses.extend(membership(&credentials).map(str::to_owned));
         if credentials
@@ -46,15 +47,18 @@ pub(super) async fn confirm(env: &Env) -> Outcome {
             "the saved password: a later launch is unencrypted unless you give it again".to_owned(),
         );
     }
+
     losses.extend(Inventory::read(&env.paths).items);
     if losses.is_empty() {
         return Ok(());
     }
+
     note(&format!(
         "This will be lost:\n  - {}",
         losses.join("\n  - ")
     ));
     let _ = write!(io::stderr(), "Reset this host? [y/N] ");
+
     let mut answer = String::new();
     io::stdin().read_line(&mut answer).map_err(Failure::error)?;
     if !["y", "yes"].contains(&answer.trim().to_lowercase().as_str()) {
@@ -75,19 +79,21 @@ pub(super) async fn report(env: &Env) {
 
 /// Returns a warning for each container that depends on weave. Call it before the DNS port is freed.
 pub(super) async fn warnings(env: &Env) -> Vec<String> {
-    let losses = of_dependent_containers(env).await;
-    Vec::from_iter(
-        losses
-            .iter()
-            .map(|loss| format!("WARNING: this ends {loss}.")),
-    )
+    of_dependent_containers(env)
+        .await
+        .iter()
+        .map(|loss| format!("WARNING: this ends {loss}."))
+        .collect()
 }
 
 async fn of_dependent_containers(env: &Env) -> BTreeSet<String> {
     let engine = stop::plugin_record(env).docker;
-    let mut losses = BTreeSet::from_iter(
-        weave_daemon::standby::container_losses(&env.paths.run_dir, &engine).await,
-    );
+    let mut losses: BTreeSet<_> =
+        weave_daemon::standby::container_losses(&env.paths.run_dir, &engine)
+            .await
+            .into_iter()
+            .collect();
+
     // Only the daemon knows the sandboxes of other runtimes.
     for record in container::all_records(&env.client().without_waiting(), TIMEOUT).await {
         let labels = record.container.labels;
@@ -95,6 +101,7 @@ async fn of_dependent_containers(env: &Env) -> BTreeSet<String> {
             losses.insert(sandbox_loss(&record.container.name));
         }
     }
+
     losses
 }
 
@@ -112,6 +119,7 @@ pub(super) enum Remains {
 pub(super) fn advice(env: &Env, remains: Remains) -> Vec<String> {
     let has_data = weave_client::presence::has_data(&env.paths);
     let mut notes = Vec::new();
+
     match host_key::load(&saved::directories(&env.paths, None)) {
         _ if !has_data || remains == Remains::Nothing => {}
         Ok(None) => {
@@ -123,6 +131,7 @@ pub(super) fn advice(env: &Env, remains: Remains) -> Vec<String> {
         }
         Err(_) => notes.push(advise_revocation("HOST")),
     }
+
     if may_have_docker(env) {
         notes.push(UNDO_COMPOSE.to_owned());
     }
@@ -162,23 +171,32 @@ fn leaves_no_admin(credentials: &Credentials) -> bool {
 /// Returns the role of each other member; `None` if this host isn't one.
 fn roles_of_others(credentials: &Credentials) -> Option<Vec<Role>> {
     let own = credentials.own().filter(|own| own.is_member())?;
-    let hosts = credentials.roster.hosts().values();
-    let others = hosts.filter(|host| host.is_member() && host.name != own.name);
-    Some(others.map(|host| host.role).collect())
+    let roles = credentials
+        .roster
+        .hosts()
+        .values()
+        .filter(|host| host.is_member() && host.name != own.name)
+        .map(|host| host.role);
+    Some(roles.collect())
 }
 
 async fn containers(env: &Env) -> Result<Vec<String>, Failure> {
     let records = container::all_records(&env.client().without_waiting(), TIMEOUT).await;
     let mut ports = Netlink::current().await?.links().await?;
     ports.retain(|link| is_port(&link.name) && link.master.is_some());
-    let describe = |port: &str| match records.iter().find(|record| record.port == port) {
-        Some(record) => format!(
-            "the network of the running container {}",
-            record.container.name
-        ),
-        None => format!("the network of the running container at {port}"),
-    };
-    Ok(ports.iter().map(|port| describe(&port.name)).collect())
+
+    let mut losses = Vec::new();
+    for link in &ports {
+        let port = link.name.as_str();
+        losses.push(match records.iter().find(|record| record.port == port) {
+            Some(record) => format!(
+                "the network of the running container {}",
+                record.container.name
+            ),
+            None => format!("the network of the running container at {port}"),
+        });
+    }
+    Ok(losses)
 }
 
 fn membership(credentials: &Credentials) -> Option<&'static str> {

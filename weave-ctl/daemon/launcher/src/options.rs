@@ -1,4 +1,6 @@
 //! Checks and changes this host's configuration (cli.md 4.15).
+//!
+//! This is the logic behind `weave options`. [`set`] and [`unset`] restart the daemon with the new values, and roll back if the host then loses a peer, Docker's proxy or its plugin.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -30,16 +32,19 @@ const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
 /// If the user is not root, or the configuration can't be read.
 pub fn effective(env: &Env) -> Result<Layer, Failure> {
     need_root()?;
+
     let layers = match saved::read(&env.paths)? {
         Some(layers) => layers,
         None => Layers::current(env)?,
     };
     let mut effective = layers.effective()?;
+
     // An invalid configuration has no computed values, but the user must still be able to see it.
     if let Ok(options) = launch::checked(&layers, env) {
         add_computed_defaults(&mut effective, &options, report(env).as_ref());
         add_saved(&mut effective, &options);
     }
+
     Ok(effective)
 }
 
@@ -56,9 +61,12 @@ fn fill(effective: &mut Layer, key: &str, value: Value, origin: Origin) {
     }
 }
 
+fn path_value(path: Option<&Path>) -> Value {
+    json!(path.map(Path::to_string_lossy))
+}
+
 /// Adds the defaults that depend on the host or on other options. Only a running daemon knows some of them.
 fn add_computed_defaults(effective: &mut Layer, options: &LaunchOptions, report: Option<&Report>) {
-    let path = |path: Option<&Path>| json!(path.map(Path::to_string_lossy));
     let plugin = options.plugin.as_ref();
     let tls = options.proxy.tls.as_ref();
     let dns = report.and_then(|report| report.dns.as_ref());
@@ -67,9 +75,13 @@ fn add_computed_defaults(effective: &mut Layer, options: &LaunchOptions, report:
         .ipam
         .as_ref()
         .map(|ipam| ipam.default_subnet.to_string());
-    let proxy_addresses = Vec::from_iter(options.proxy.places.iter().map(|(text, _)| text));
+    let proxy_addresses: Vec<_> = options.proxy.places.iter().map(|(text, _)| text).collect();
+
     for (key, value) in [
-        ("data-dir", path(Some(options.paths.data_dir.as_path()))),
+        (
+            "data-dir",
+            path_value(Some(options.paths.data_dir.as_path())),
+        ),
         ("dns-listen-address", json!(dns.map(|dns| &dns.address))),
         ("docker-api", json!(options.docker_api)),
         ("ipalloc-default-subnet", json!(subnet)),
@@ -78,22 +90,23 @@ fn add_computed_defaults(effective: &mut Layer, options: &LaunchOptions, report:
         ("plugin", json!(plugin.is_some())),
         (
             "plugin-mesh-socket",
-            path(plugin.and_then(|plugin| plugin.mesh_socket.as_deref())),
+            path_value(plugin.and_then(|plugin| plugin.mesh_socket.as_deref())),
         ),
         (
             "plugin-socket",
-            path(plugin.and_then(|plugin| plugin.socket.as_deref())),
+            path_value(plugin.and_then(|plugin| plugin.socket.as_deref())),
         ),
         ("proxy", json!(options.proxy.run != Run::Off)),
         ("proxy-listen", json!(proxy_addresses)),
         ("tls", json!(tls.is_some())),
-        ("tlscacert", path(tls.map(|tls| tls.ca.as_path()))),
-        ("tlscert", path(tls.map(|tls| tls.cert.as_path()))),
-        ("tlskey", path(tls.map(|tls| tls.key.as_path()))),
+        ("tlscacert", path_value(tls.map(|tls| tls.ca.as_path()))),
+        ("tlscert", path_value(tls.map(|tls| tls.cert.as_path()))),
+        ("tlskey", path_value(tls.map(|tls| tls.key.as_path()))),
         ("tlsverify", json!(tls.is_some_and(|tls| tls.verify))),
     ] {
         fill(effective, key, value, Origin::Default);
     }
+
     // Layers express `ipv6` as a prefix.
     let prefix = effective.entries.get("ipalloc-range6");
     let origin = prefix.map_or(Origin::Default, |entry| entry.origin.clone());
@@ -109,6 +122,7 @@ fn add_saved(effective: &mut Layer, options: &LaunchOptions) {
             return;
         }
     }
+
     let mut copies = directories
         .iter()
         .map(|directory| directory.join(file_names::PASSWORD));
@@ -164,11 +178,12 @@ pub fn unset(names: &[String], env: &Env) -> Result<Layer, Failure> {
     })
 }
 
-/// Tells what of the file is not in effect.
+/// Tells the user which settings in the file are not in effect.
 fn report_pending(wanted: &Layers, running: &Layers) -> Outcome {
     for line in wanted.overridden() {
         note(&line);
     }
+
     let changes = wanted.changes_since(running)?.describe();
     if !changes.is_empty() {
         note(&format!(
@@ -187,6 +202,7 @@ pub fn check(path: Option<&Path>, env: &Env) -> Outcome {
         file::load(&env.config_file)?;
     }
     let path = path.unwrap_or(&env.config_file);
+
     // Only root can compare the file with what this host has.
     let running = saved::read(&env.paths).ok().flatten();
     let wanted = Layers {
@@ -194,10 +210,12 @@ pub fn check(path: Option<&Path>, env: &Env) -> Outcome {
         ..running.clone().unwrap_or_default()
     };
     let options = launch::checked(&wanted, env)?;
+
     // Other users can't read private keys.
     if need_root().is_ok() {
         launch::check_tls(&options.proxy, &options.docker_api)?;
     }
+
     // A line that is overridden now counts again after `options unset`.
     let mut unshadowed = wanted.clone();
     unshadowed
@@ -209,6 +227,7 @@ pub fn check(path: Option<&Path>, env: &Env) -> Outcome {
         .entries
         .retain(|key, _| wanted.file.value(key).is_none());
     launch::checked(&unshadowed, env)?;
+
     if let Some(running) = &running {
         wanted.check_change(running)?;
         report_pending(&wanted, running)?;
@@ -225,6 +244,7 @@ pub fn best_known(env: &Env) -> Result<weave_config::Config, Failure> {
     if let Ok(config) = Layers::current(env).and_then(|layers| layers.config()) {
         return Ok(config);
     }
+
     saved::read(&env.paths)
         .ok()
         .flatten()
@@ -232,7 +252,7 @@ pub fn best_known(env: &Env) -> Result<weave_config::Config, Failure> {
         .config()
 }
 
-/// Edits the configuration, and restarts the daemon with it. Goes back if that breaks anything.
+/// Edits the configuration, and restarts the daemon with it. Rolls back if that breaks anything.
 fn change(env: &Env, edit: impl FnOnce(&mut Layers) -> Outcome) -> Result<Layer, Failure> {
     let paths = &env.paths;
     let lock = restart::lock(env)?;
@@ -242,38 +262,47 @@ fn change(env: &Env, edit: impl FnOnce(&mut Layers) -> Outcome) -> Result<Layer,
             weave_client::advice::how_to_start()
         )
     })?;
+
     let mut new = launch::with_current_file(&old, env)?;
     let pending = new.changes_since(&old)?.describe();
     if !pending.is_empty() {
-        // Going back would not undo them.
+        // A rollback restores only the saved options, so it would not undo changes to the file.
         bail!(
             "{} has changes that are not applied yet ({pending}): run 'weave restart' first",
             env.config_file.display()
         );
     }
+
     edit(&mut new)?;
     new.check_change(&old)?;
     let checked = launch::checked(&new, env)?;
     launch::check_tls(&checked.proxy, &checked.docker_api)?;
+
     let running = Running::find(env)?;
     if matches!(running, Running::Service) && !launch::service::uses_saved_options(&paths.run_dir) {
         bail!(
             "the options of this host are in /etc/default/weave: edit that file, and run 'weave restart'"
         );
     }
-    let apply = |layers| {
-        saved::write(paths, layers)?;
-        running.replace(env, &lock)
-    };
+
     new.warn_of_ignored_variables(env)?;
     let needed = working(env, &checked).unwrap_or_default();
-    if let Err(failure) = apply(&new).and_then(|()| wait_until_working(&needed, env, &checked)) {
+    if let Err(failure) =
+        apply(&new, &running, env, &lock).and_then(|()| wait_until_working(&needed, env, &checked))
+    {
         failure.print();
         note("Going back to the previous options...");
-        apply(&old)?;
+        apply(&old, &running, env, &lock)?;
         bail!("weave runs with its previous options.");
     }
+
     new.changes_since(&old)
+}
+
+/// Saves a configuration, and restarts the daemon with it.
+fn apply(layers: &Layers, running: &Running, env: &Env, lock: &std::fs::File) -> Outcome {
+    saved::write(&env.paths, layers)?;
+    running.replace(env, lock)
 }
 
 /// Returns what a change must not break: the hosts that this one reaches, and Docker's proxy and plugin unless `options` turn
@@ -283,16 +312,23 @@ fn working(env: &Env, options: &LaunchOptions) -> Option<BTreeSet<String>> {
     let mut env = env.clone();
     env.follow_daemon();
     let report = report(&env)?;
+
     // A host has a route only while the connections to it carry traffic.
-    let routes = report.router.unicast_routes.iter();
-    let others = routes.filter(|route| route.dest != report.router.name);
-    let mut working = BTreeSet::from_iter(others.map(|route| format!("the peer {}", route.dest)));
+    let mut working: BTreeSet<_> = report
+        .router
+        .unicast_routes
+        .iter()
+        .filter(|route| route.dest != report.router.name)
+        .map(|route| format!("the peer {}", route.dest))
+        .collect();
+
     if report.proxy.is_some() && options.proxy.run != Run::Off {
         working.insert("the Docker API proxy".to_owned());
     }
     if report.plugin.is_some() && options.plugin.is_some() {
         working.insert("the Docker plugin".to_owned());
     }
+
     Some(working)
 }
 
@@ -300,10 +336,11 @@ fn working(env: &Env, options: &LaunchOptions) -> Option<BTreeSet<String>> {
 fn wait_until_working(needed: &BTreeSet<String>, env: &Env, options: &LaunchOptions) -> Outcome {
     let deadline = Instant::now() + RECOVERY_TIMEOUT;
     while let Some(working) = working(env, options) {
-        let lost = Vec::from_iter(needed.difference(&working).map(String::as_str));
+        let lost: Vec<_> = needed.difference(&working).map(String::as_str).collect();
         if lost.is_empty() {
             break;
         }
+
         if Instant::now() > deadline {
             bail!(
                 "With these options, this host loses {}. If you intend that, run 'weave stop', and \
@@ -323,6 +360,7 @@ fn add_overrides(layers: &mut Layers, flags: Flags) -> Outcome {
     if let Some(why) = flags.other.refused {
         bail!("{why}");
     }
+
     for (key, entry) in flags.layer.entries {
         check_changeable(&key)?;
         layers.given.entries.insert(key, entry);
@@ -336,6 +374,7 @@ fn remove_override(layers: &mut Layers, name: &str) -> Outcome {
         key => key,
     };
     check_changeable(key)?;
+
     if layers.given.entries.remove(key).is_some() {
         return Ok(());
     }
@@ -348,6 +387,7 @@ fn remove_override(layers: &mut Layers, name: &str) -> Outcome {
     if layers.cluster.entries.remove(key).is_none() {
         bail!("{name} is not set; 'weave options' lists the options that are");
     }
+
     Ok(())
 }
 

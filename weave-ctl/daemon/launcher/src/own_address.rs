@@ -38,6 +38,7 @@ fn parse(text: &str) -> Result<Option<IpAddr>, &'static str> {
     if text.contains(',') {
         return Err("is a list; repeat the option for each address");
     }
+
     let (host, port) = split(text);
     if !is_address(text) || host.is_empty() {
         return Err("is not of the form HOST or HOST:PORT");
@@ -45,12 +46,14 @@ fn parse(text: &str) -> Result<Option<IpAddr>, &'static str> {
     if port.is_some_and(|port| !matches!(port.parse::<u16>(), Ok(1..))) {
         return Err("has a port that is not between 1 and 65535");
     }
+
     let bracketed = host
         .strip_prefix('[')
         .and_then(|rest| rest.strip_suffix(']'));
     if bracketed.is_none() && port.is_some() && host.contains(':') {
         return Err("has too many colons; give an IPv6 address with a port as [ADDRESS]:PORT");
     }
+
     let Ok(ip) = bracketed.unwrap_or(host).parse::<IpAddr>() else {
         let is_numeric = host.chars().all(|c| c.is_ascii_digit() || c == '.');
         if is_numeric || host.contains(['[', ']']) {
@@ -58,6 +61,7 @@ fn parse(text: &str) -> Result<Option<IpAddr>, &'static str> {
         }
         return Ok(None);
     };
+
     let ip = ip.to_canonical();
     if is_link_local(ip) {
         return Err("is a link-local address");
@@ -65,6 +69,7 @@ fn parse(text: &str) -> Result<Option<IpAddr>, &'static str> {
     if usable::server(ip).is_err() {
         return Err("is not the address of a single host");
     }
+
     Ok(Some(ip))
 }
 
@@ -78,6 +83,7 @@ pub(crate) fn check_advertised(text: &str, container_ranges: &[IpNetwork]) -> Re
             "{text:?} is a loopback address, which other hosts cannot reach"
         ));
     }
+
     match container_ranges.iter().find(|range| range.contains(ip)) {
         Some(range) => Err(format!("{text:?} is in the containers' range {range}")),
         None => Ok(()),

@@ -24,18 +24,22 @@ pub async fn change(password_file: Option<&Path>, env: &Env) -> Result<PasswordP
     if let Some(warning) = check_password(&new)? {
         note(warning);
     }
+
     let password = Secret::new(new.as_bytes());
     env.client().send(&ChangePassword { password }).await
 }
 
 /// Asks for the new password twice, because typing errors are invisible.
 fn ask_twice() -> Result<Password, Failure> {
-    let failed = |error: io::Error| failure!("cannot read the password: {error}");
-    let new = ask("New password: ").map_err(failed)?;
-    if ask("Retype new password: ").map_err(failed)? != new {
+    let new = ask("New password: ").map_err(cannot_read)?;
+    if ask("Retype new password: ").map_err(cannot_read)? != new {
         bail!("the two passwords differ: nothing was changed");
     }
     Ok(new)
+}
+
+fn cannot_read(error: io::Error) -> Failure {
+    failure!("cannot read the password: {error}")
 }
 
 /// Reads a line from the terminal without showing it.
@@ -45,14 +49,17 @@ pub(crate) fn ask(prompt: &str) -> io::Result<Password> {
     let mut hidden = shown.clone();
     hidden.local_flags.remove(LocalFlags::ECHO);
     let mut stderr = io::stderr();
+
     // Echo is off before the prompt appears, so that no typed character is shown.
     tcsetattr(&stdin, SetArg::TCSAFLUSH, &hidden)?;
     write!(stderr, "{prompt}")?;
+
     let mut line = Zeroizing::new(Vec::with_capacity(8192));
     let read = stdin.read_until(b'\n', &mut line);
     tcsetattr(&stdin, SetArg::TCSANOW, &shown)?;
     writeln!(stderr)?;
     read?;
+
     if line.last() == Some(&b'\n') {
         line.pop();
     }

@@ -55,12 +55,15 @@ struct Manager {
 impl Info {
     /// Addresses of the swarm's managers on other hosts.
     fn peers(&self) -> Vec<String> {
-        let managers = self.swarm.remote_managers.iter().flatten();
-        let hosts =
-            managers.filter_map(|manager| manager.addr.rsplit_once(':').map(|(host, _)| host));
-        let hosts = hosts.map(|host| host.trim_matches(['[', ']']));
-        let others = hosts.filter(|host| *host != self.swarm.node_addr && is_address(host));
-        others.map(str::to_owned).collect()
+        self.swarm
+            .remote_managers
+            .iter()
+            .flatten()
+            .filter_map(|manager| manager.addr.rsplit_once(':').map(|(host, _)| host))
+            .map(|host| host.trim_matches(['[', ']']))
+            .filter(|host| *host != self.swarm.node_addr && is_address(host))
+            .map(str::to_owned)
+            .collect()
     }
 }
 
@@ -70,6 +73,7 @@ pub(crate) fn launch() -> Outcome {
     let root = PathBuf::from(lookup("HOST_ROOT").unwrap_or_else(|| "/host".to_owned()));
     let range = lookup("IPALLOC_RANGE").unwrap_or_else(|| DEFAULT_RANGE.to_owned());
     mount_proc_sys(&root);
+
     let start = if Path::new(SENTINEL).exists() {
         Start::Again
     } else {
@@ -85,15 +89,20 @@ pub(crate) fn launch() -> Outcome {
             Ok(info().await)
         }
     })?;
+
     let has_info = info.is_some();
     let args = arguments(&root, &range, start, &info.unwrap_or_default(), lookup);
-    let failed = |error: std::io::Error| failure!("cannot start the daemon: {error}");
-    let program = std::env::current_exe().map_err(failed)?;
+
+    let program = std::env::current_exe().map_err(cannot_start)?;
     let mut daemon = Command::new(program);
     if has_info {
         daemon.env(RESTART_SENTINEL, SENTINEL);
     }
-    Err(failed(daemon.args(args).exec()))
+    Err(cannot_start(daemon.args(args).exec()))
+}
+
+fn cannot_start(error: std::io::Error) -> crate::Failure {
+    failure!("cannot start the daemon: {error}")
 }
 
 /// Mounts the host's `/proc/sys`, because Docker mounts it read-only into plugins.
@@ -107,6 +116,7 @@ fn mount_proc_sys(root: &Path) {
         nix::mount::MsFlags::MS_BIND,
         none,
     );
+
     if let Err(error) = mounted {
         let from = from.display();
         note(&format!(
@@ -123,6 +133,7 @@ async fn info() -> Option<Info> {
         Ok(Err(why)) => why.to_string(),
         Err(_) => "no answer".to_owned(),
     };
+
     note(&format!(
         "WARNING: cannot get the swarm's hosts from Docker, so this host connects to no peers: {why}"
     ));
@@ -136,17 +147,25 @@ fn arguments(
     info: &Info,
     lookup: impl Fn(&str) -> Option<String>,
 ) -> Vec<String> {
-    let or = |name: &str, default: &str| lookup(name).unwrap_or_else(|| default.to_owned());
+    let variable_or =
+        |name: &str, default: &str| lookup(name).unwrap_or_else(|| default.to_owned());
     let nickname = std::fs::read_to_string(root.join("etc/hostname")).unwrap_or_default();
     let nickname = [info.name.as_str(), nickname.trim()]
         .into_iter()
         .find(|name| !name.is_empty());
+
     let mut args = vec!["launch".to_owned(), "--foreground".to_owned()];
     let mut set = |name: &str, value: &str| args.push(format!("--{name}={value}"));
     set("port", "6783");
-    set("http-addr", &or("WEAVE_HTTP_ADDR", "127.0.0.1:6784"));
-    set("status-addr", &or("WEAVE_STATUS_ADDR", "0.0.0.0:6782"));
-    set("log-level", &or("LOG_LEVEL", "info"));
+    set(
+        "http-addr",
+        &variable_or("WEAVE_HTTP_ADDR", "127.0.0.1:6784"),
+    );
+    set(
+        "status-addr",
+        &variable_or("WEAVE_STATUS_ADDR", "0.0.0.0:6782"),
+    );
+    set("log-level", &variable_or("LOG_LEVEL", "info"));
     set("ipalloc-range", range);
     set("data-dir", &root.join(DATA_DIR).display().to_string());
     set("docker-api", "");
@@ -158,12 +177,18 @@ fn arguments(
     if lookup("WEAVE_MULTICAST").is_some() {
         set("plugin-v2-multicast", "true");
     }
+
     args.push("--no-dns".to_owned());
     // The peers of the last run are saved with the addresses.
     if start == Start::Again {
         args.push("--resume".to_owned());
     }
-    args.extend(or("EXTRA_ARGS", "").split_whitespace().map(str::to_owned));
+
+    args.extend(
+        variable_or("EXTRA_ARGS", "")
+            .split_whitespace()
+            .map(str::to_owned),
+    );
     args.extend(info.peers());
     args
 }

@@ -1,4 +1,6 @@
 //! Leaves the cluster, and removes everything that weave created on this host (cli.md 4.16).
+//!
+//! [`reset`] hands this host's addresses to a peer, stops the daemon, and then deletes its devices, firewall rules and files. A removal that fails only causes a warning, so that a half-broken host can still be cleaned up.
 
 use std::io;
 use std::net::IpAddr;
@@ -55,11 +57,13 @@ pub async fn reset(settings: &Settings, env: &Env) -> Outcome {
             text, for_people,
         )));
     }
+
     if settings.asks_first {
         losses::confirm(env).await?;
     } else {
         losses::report(env).await;
     }
+
     let client = env.client().without_waiting();
     let limit = if running {
         STOP_TIMEOUT
@@ -69,6 +73,7 @@ pub async fn reset(settings: &Settings, env: &Env) -> Outcome {
     let report = tokio::time::timeout(limit, client.report()).await;
     let report = report.ok().and_then(Result::ok).unwrap_or_default();
     let is_on_hold = report.restore().is_some();
+
     // The addresses of a clone belong to its original.
     let is_shut_out = report
         .cluster
@@ -83,6 +88,7 @@ pub async fn reset(settings: &Settings, env: &Env) -> Outcome {
     for line in losses::advice(env, remains) {
         note(&line);
     }
+
     if is_on_hold && !is_shut_out {
         note(
             "WARNING: a restored host that is on hold hands no addresses over. If it will not return, run 'weave rmpeer' for it on another one",
@@ -95,6 +101,7 @@ pub async fn reset(settings: &Settings, env: &Env) -> Outcome {
             "WARNING: this host's addresses cannot be handed over ({why}): run 'weave rmpeer' for this host on another one"
         ));
     }
+
     let mut network_lock = None;
     // Docker removes the network only if its plugin answers.
     if running || standby::is_running(&paths.run_dir) {
@@ -103,6 +110,7 @@ pub async fn reset(settings: &Settings, env: &Env) -> Outcome {
     stop::stop_daemon(paths, STOP_TIMEOUT).await?;
     drop(network_lock);
     super::restart::free_dns_port(paths);
+
     // In a container, no process outlives this command.
     if standby::is_needed_by_docker(paths) && !env.foreground {
         note(
@@ -116,6 +124,7 @@ pub async fn reset(settings: &Settings, env: &Env) -> Outcome {
         super::restart::end_standby(&paths.run_dir);
     }
     remove_plugin_sockets(env);
+
     // The lock prevents a launch during the removal.
     let lock = Lock::acquire(&paths.run_dir).map_err(Failure::error)?;
     warn_on_error(disconnect_members(&report.networks).await);
@@ -139,21 +148,24 @@ pub(super) fn remove_plugin_sockets(env: &Env) {
 /// Deletes the interfaces on named networks. Those of Docker's plugin would otherwise be reconnected at the next launch,
 /// when their subnets may belong to other networks.
 async fn disconnect_members(networks: &[NamedNetwork]) -> Result<(), NetError> {
-    let is_member = |ip: &IpAddr| {
-        networks
-            .iter()
-            .any(|network| IpNetwork::from(network.subnet).contains(*ip))
-    };
     let nl = Netlink::current().await?;
     for link in nl.links().await? {
         let identity = link.alias.as_deref().and_then(Identity::from_alias);
         if bridge::is_port(&link.name)
-            && identity.is_some_and(|identity| identity.addrs.iter().any(is_member))
+            && identity.is_some_and(|identity| {
+                identity.addrs.iter().any(|ip| is_on_network(networks, *ip))
+            })
         {
             nl.delete(&link).await?;
         }
     }
     Ok(())
+}
+
+fn is_on_network(networks: &[NamedNetwork], ip: IpAddr) -> bool {
+    networks
+        .iter()
+        .any(|network| IpNetwork::from(network.subnet).contains(ip))
 }
 
 /// Gives the addresses of this host to another one, and waits for its confirmation. Returns the reason of a failure.
@@ -162,6 +174,7 @@ async fn hand_over(client: &Client) -> Option<String> {
     if reply.status == 503 {
         return Some(reply.body.trim_end().to_owned());
     }
+
     let until = Instant::now() + HANDOVER_TIMEOUT;
     loop {
         let heir = client.report().await.ok()?.ipam?.unconfirmed_heir?;
@@ -199,6 +212,7 @@ pub(super) async fn remove_tunnels(nl: &Netlink, bridge: &str) -> Result<(), Net
     if let Some(bridge) = nl.find_link(bridge).await? {
         bridge::delete_vxlans(nl, &bridge).await?;
     }
+
     if let Ok(xfrm) = Xfrm::open(nl.ns()).await {
         // A VXLAN device that is no longer attached to the bridge was not deleted above, but the BPF programs still
         // send through it.
@@ -210,6 +224,7 @@ pub(super) async fn remove_tunnels(nl: &Netlink, bridge: &str) -> Result<(), Net
         }
         warn_on_error(xfrm.clear());
     }
+
     warn_on_error(weave_linux::xfrm::device::remove(nl).await);
     Ok(())
 }
@@ -217,19 +232,20 @@ pub(super) async fn remove_tunnels(nl: &Netlink, bridge: &str) -> Result<(), Net
 /// Removes unpinned BPF programs from all interfaces, and weave's rules from the packet filter.
 pub(super) async fn remove_filters_and_rules(nl: &Netlink, bridge: &str) -> Result<(), NetError> {
     warn_on_error(weave_linux::container_guard::remove_all(nl).await);
+
     for link in nl.links().await? {
-        let remove = || {
-            attach::remove_filter(&link.name);
-            weave_overlay::policy::remove_filters(&link.name);
-        };
         // The qdisc of a container's port goes with the port, and is slow to delete.
         if bridge::is_port(&link.name) {
-            remove();
+            remove_bpf_filters(&link.name);
         } else {
-            warn_on_error(nl.remove_filters(&link, remove).await);
+            warn_on_error(
+                nl.remove_filters(&link, || remove_bpf_filters(&link.name))
+                    .await,
+            );
             warn_on_error(weave_linux::secondary::release(nl, &link).await);
         }
     }
+
     warn_on_error(weave_linux::barrier::remove(nl, bridge).await);
     let rules = gateway::clear(nl.ns()).await;
     let others = firewall::clear(nl.ns(), bridge).await;
@@ -238,11 +254,17 @@ pub(super) async fn remove_filters_and_rules(nl: &Netlink, bridge: &str) -> Resu
     rules.and(others).and(joined).and(services)
 }
 
+fn remove_bpf_filters(device: &str) {
+    attach::remove_filter(device);
+    weave_overlay::policy::remove_filters(device);
+}
+
 /// Removes weave's files. Removing the BPF pins also makes the kernel detach the programs.
 fn remove_files(paths: &Paths) {
     warn_on_error(remove(&paths.bpf_dir));
     warn_on_error(remove(&WaitDirectories::root(&paths.data_dir)));
     warn_on_error(remove(&paths.saved_requests()));
+
     let has_standby = standby::is_running(&paths.run_dir);
     for dir in [&paths.data_dir, &paths.run_dir] {
         for file in our_files(dir) {
@@ -271,6 +293,7 @@ pub fn remove(path: &Path) -> io::Result<()> {
         Ok(_) => std::fs::remove_file(path),
         Err(e) => Err(e),
     };
+
     match removed {
         Err(e) if e.kind() != io::ErrorKind::NotFound => Err(io::Error::other(format!(
             "cannot remove {}: {e}",

@@ -1,4 +1,6 @@
 //! Ends the daemon. The bridge, the addresses and the fast path stay (cli.md 4.15).
+//!
+//! The [`Purpose`] of a stop decides what else happens: which warnings the user gets, whether Docker's networks are removed, and whether traffic keeps flowing until the next launch.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -68,13 +70,15 @@ pub async fn stop(purpose: Purpose<'_>, env: &Env) -> Outcome {
         Purpose::WeaveNet { db_prefix } => Some(Destination::find(env, db_prefix).await?),
         _ => None,
     };
+
     if purpose == Purpose::Uninstall {
         let warnings = losses::warnings(env).await;
         for line in [warnings, losses::advice(env, Remains::KeyAndAddresses)].concat() {
-            // Packages discard standard error.
+            // Package scripts discard standard error, so this goes to standard output.
             out(&format!("{line}\n"));
         }
     }
+
     let mut network_lock = None;
     let is_running = Lock::holder(&env.paths.run_dir).is_some();
     let report = match purpose {
@@ -87,6 +91,7 @@ pub async fn stop(purpose: Purpose<'_>, env: &Env) -> Outcome {
     if let Some(report) = &report {
         warn_of_leases(purpose, report);
     }
+
     // Docker removes the network only if its plugin answers.
     if purpose == Purpose::Uninstall && (is_running || standby::is_running(&env.paths.run_dir)) {
         network_lock = remove_all_networks(env).await;
@@ -95,6 +100,7 @@ pub async fn stop(purpose: Purpose<'_>, env: &Env) -> Outcome {
         warn_of_named_networks(env).await;
         warn_of_proxy(env).await;
     }
+
     let ended = match purpose {
         // A new launch follows shortly, so the service keeps its options.
         Purpose::Relaunch => {
@@ -113,6 +119,7 @@ pub async fn stop(purpose: Purpose<'_>, env: &Env) -> Outcome {
         }
     };
     drop(network_lock);
+
     if matches!(purpose, Purpose::WeaveNet { .. } | Purpose::Uninstall) {
         restart::free_dns_port(&env.paths);
     }
@@ -120,12 +127,14 @@ pub async fn stop(purpose: Purpose<'_>, env: &Env) -> Outcome {
         restart::end_standby(&env.paths.run_dir);
         super::reset::remove_plugin_sockets(env);
     }
+
     if !ended {
         note(wording(
             "Weave is not running (ignore on Kubernetes).",
             "weave is not running.",
         ));
     }
+
     match destination {
         Some(destination) => for_weave_net::prepare(env, &destination).await,
         None => Ok(()),
@@ -155,11 +164,13 @@ fn warn_of_leases(purpose: Purpose<'_>, report: &Report) {
     let Some(cluster) = &report.cluster else {
         return;
     };
+
     if cluster.lease.is_some() && purpose != Purpose::Relaunch {
         note(
             "NOTE: this ephemeral host leaves the cluster, and disconnects its containers, also from each other.",
         );
     }
+
     let lessees = cluster.lessees_of(&cluster.key);
     if !lessees.is_empty() {
         note(&format!(
@@ -176,8 +187,10 @@ async fn settled_report(env: &Env) -> Option<Report> {
     while let Ok(report) = within(REPORT_TIMEOUT, client.report()).await {
         let process = report.process.as_ref();
         let uptime = process.map_or(u64::MAX, |process| process.uptime_seconds);
-        let is_settled = || joining::describe(&report, &HostFacts::default()).is_settled;
-        if uptime < SETTLING.start || SETTLING.contains(&uptime) && !is_settled() {
+        let is_settling = uptime < SETTLING.start
+            || (SETTLING.contains(&uptime)
+                && !joining::describe(&report, &HostFacts::default()).is_settled);
+        if is_settling {
             tokio::time::sleep(5 * POLL_INTERVAL).await;
             continue;
         }
@@ -188,27 +201,33 @@ async fn settled_report(env: &Env) -> Option<Report> {
 
 /// Warns about the connections whose traffic needs the daemon.
 fn warn_of_sleeve(report: &Report) {
-    let remotes = report.router.remotes().map(|(_, remote)| remote);
-    let neighbours = remotes.filter(|remote| remote.needs_daemon);
-    let mut hosts = Vec::from_iter(neighbours.map(|one| one.nick_name.as_str()));
-    let indirect = report.router.indirect_peers.iter();
-    hosts.extend(
-        indirect
-            .filter(|one| one.needs_daemon)
-            .map(|one| &*one.nick_name),
-    );
+    let neighbours = report
+        .router
+        .remotes()
+        .map(|(_, remote)| remote)
+        .filter(|remote| remote.needs_daemon)
+        .map(|remote| remote.nick_name.as_str());
+    let indirect = report
+        .router
+        .indirect_peers
+        .iter()
+        .filter(|peer| peer.needs_daemon)
+        .map(|peer| &*peer.nick_name);
+    let mut hosts: Vec<_> = neighbours.chain(indirect).collect();
     let has_idle_peers = !report.router.idle_peers.is_empty();
     hosts.extend(has_idle_peers.then_some("all that 'weave hosts' shows as idle"));
+
     if !hosts.is_empty() {
         note(&format!(
             "WARNING: traffic to these hosts needs the daemon, and pauses while it is stopped: {}",
             hosts.join(", ")
         ));
     }
+
     let relayed = report
         .sleeve
         .as_ref()
-        .and_then(|one| one.counters.get("relayed"));
+        .and_then(|sleeve| sleeve.counters.get("relayed"));
     if relayed > Some(&0) {
         note(
             "WARNING: traffic that this host relays for others needs the daemon, and pauses while it is stopped.",
@@ -256,12 +275,14 @@ pub(super) async fn remove_network(env: &Env, keep_for: KeepFor) -> Option<Netwo
     if record.docker.is_empty() || record.driver.is_empty() {
         return None;
     }
+
     let mut lock = None;
     let removing = async {
         lock = lock_network(&env.paths.run_dir).await;
         network::remove(&record.docker, &record.driver, keep_for).await
     };
     let removed = tokio::time::timeout(STOP_TIMEOUT, removing).await;
+
     match removed.unwrap_or_else(|_| Err(DockerError::Refused("no answer".to_owned()))) {
         Ok(attached) if attached.is_empty() => {}
         Ok(attached) => warn_of_attached(&attached),
@@ -279,10 +300,11 @@ async fn remove_all_networks(env: &Env) -> Option<NetworkLock> {
     if record.docker.is_empty() || !standby::is_needed_by_docker(&env.paths) {
         return None;
     }
+
     let lock = tokio::time::timeout(STOP_TIMEOUT, lock_network(&env.paths.run_dir)).await;
     let networks = Networks::load(env.paths.data_dir.join(FILE_NAME));
     for id in networks.ids() {
-        // Packages discard standard error.
+        // Package scripts discard standard error, so all messages go to standard output.
         match network::remove_by_force(&record.docker, &id).await {
             Ok(Some(Removed { name, disconnected })) => {
                 for container in disconnected {
@@ -299,6 +321,7 @@ async fn remove_all_networks(env: &Env) -> Option<NetworkLock> {
             )),
         }
     }
+
     lock.ok().flatten()
 }
 
@@ -336,8 +359,9 @@ async fn warn_of_named_networks(env: &Env) {
                 .insert(record.container.name.clone());
         }
     }
+
     for (network, names) in members {
-        let names = Vec::from_iter(names).join("\n  ");
+        let names = names.into_iter().collect::<Vec<_>>().join("\n  ");
         note(&format!(
             "WARNING: the following containers are still attached to network \"{network}\":\n  {names}"
         ));
@@ -359,6 +383,7 @@ async fn end_daemon(
 ) -> Result<bool, Failure> {
     let mut ended = supervisor::is_running(run_dir);
     supervisor::prevent_restart(run_dir);
+
     let until = Instant::now() + timeout;
     loop {
         ended |= end_process(run_dir, first_signal, timeout).await?;
@@ -375,15 +400,17 @@ async fn end_daemon(
 /// # Errors
 /// If the daemon runs in another PID namespace: the number in its lock file then means another process here.
 pub(super) fn own_daemon(run_dir: &Path) -> Result<Option<i32>, Failure> {
-    let is_foreign = |pid: i32| {
-        !Lock::is_open_in(run_dir, pid) && !is_exiting(pid) && Lock::holder(run_dir) == Some(pid)
-    };
     match Lock::holder(run_dir) {
-        Some(pid) if is_foreign(pid) => Err(Failure::error(
+        Some(pid) if is_foreign(run_dir, pid) => Err(Failure::error(
             "the daemon runs in another PID namespace, such as a container: run this command there, or stop that container",
         )),
         pid => Ok(pid),
     }
+}
+
+/// Returns whether the lock file names a process that, in this PID namespace, does not have the file open.
+fn is_foreign(run_dir: &Path, pid: i32) -> bool {
+    !Lock::is_open_in(run_dir, pid) && !is_exiting(pid) && Lock::holder(run_dir) == Some(pid)
 }
 
 async fn end_process(
@@ -394,6 +421,7 @@ async fn end_process(
     let Some(pid) = own_daemon(run_dir)? else {
         return Ok(false);
     };
+
     for (signal, limit) in [(first_signal, timeout), (Signal::SIGKILL, KILL_TIMEOUT)] {
         match kill(Pid::from_raw(pid), signal) {
             Ok(()) | Err(nix::errno::Errno::ESRCH) => {}
@@ -401,6 +429,7 @@ async fn end_process(
                 bail!("cannot stop the daemon (process {pid}): {e}");
             }
         }
+
         let until = Instant::now() + limit;
         while Instant::now() < until {
             if Lock::holder(run_dir) != Some(pid) && !is_exiting(pid) {
@@ -409,6 +438,7 @@ async fn end_process(
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
+
     Err(failure!(
         "the daemon (process {pid}) is still running after SIGKILL"
     ))

@@ -19,7 +19,7 @@ use weave_types::socket_address::{is_link_local, is_private};
 use crate::launch::{read_password, saved};
 use crate::{Env, Failure, own_address};
 
-/// Returns a recovery key as requests carry it.
+/// Returns a recovery key in the form that API requests use.
 pub(crate) fn secret_of(key: &SecretKey) -> Secret {
     Secret::new(&Hex::from(key.clone()).0)
 }
@@ -40,6 +40,7 @@ pub(crate) fn read_secret(
         }
         file => read_password(file.unwrap_or(Path::new("/dev/stdin")), what)?,
     };
+
     Ok(String::from_utf8_lossy(secret.as_bytes())
         .into_owned()
         .into())
@@ -66,8 +67,9 @@ async fn own_addresses(
     let links = nl.links().await?;
     let weave = links.iter().find(|link| link.name == env.bridge);
     let bridges = container_bridges(&links, &env.docker_bridge).chain(weave);
-    let internal = Vec::from_iter(bridges.map(|bridge| bridge.index));
-    let mut all = Vec::from_iter(underlay::addresses(&nl).await?);
+    let internal: Vec<_> = bridges.map(|bridge| bridge.index).collect();
+
+    let mut all: Vec<_> = underlay::addresses(&nl).await?.into_iter().collect();
     all.retain(
         |(index, ip)| match only.filter(|only| !only.is_unspecified()) {
             Some(only) => only == *ip,
@@ -75,8 +77,12 @@ async fn own_addresses(
         },
     );
     all.sort_by_key(|(_, ip)| ip.is_ipv6());
-    let text = |(_, ip): (u32, std::net::IpAddr)| std::net::SocketAddr::new(ip, port).to_string();
-    Ok(all.into_iter().take(MAX_ADDRESSES).map(text).collect())
+
+    Ok(all
+        .into_iter()
+        .take(MAX_ADDRESSES)
+        .map(|(_, ip)| std::net::SocketAddr::new(ip, port).to_string())
+        .collect())
 }
 
 /// Returns the addresses for a token: the advertised ones, the public ones that neighbours know, and those of interfaces.
@@ -88,6 +94,7 @@ async fn known_addresses(
     let mut all = config.advertise_address;
     all.extend(router.public_addresses.iter().map(ToString::to_string));
     all.extend(own_addresses(env, config.host, router.port).await?);
+
     let mut distinct = Vec::new();
     for address in all {
         if distinct.len() < MAX_ADDRESSES && !distinct.contains(&address) {
@@ -143,6 +150,7 @@ pub async fn invite(
     } else {
         invitation.addresses
     };
+
     for address in &addresses {
         own_address::check(address).map_err(|why| Failure::error(format!("--address: {why}")))?;
     }
@@ -154,6 +162,7 @@ pub async fn invite(
     let Ok(seconds @ 1..) = u32::try_from(invitation.lifetime.as_secs()) else {
         bail!("--expires must be between 1s and a hundred years.");
     };
+
     let parsed = ParsedPeers::new(&addresses, router.port);
     let mut unresolved = Vec::new();
     for name in &parsed.names {
@@ -161,6 +170,7 @@ pub async fn invite(
             unresolved.push(name.clone());
         }
     }
+
     let issuer = cluster.key.parse::<PublicKey>().map_err(Failure::error);
     let token = Token {
         cluster: cluster.fingerprint.parse().map_err(Failure::error)?,
@@ -169,6 +179,7 @@ pub async fn invite(
         addresses,
         settings: options.shared()?,
     };
+
     let request = cluster::Invitation {
         id: token.id().to_string(),
         uses: invitation.uses,
@@ -181,6 +192,7 @@ pub async fn invite(
             .map(|absence| absence.as_secs().try_into().unwrap_or(u32::MAX)),
     };
     env.client().send(&request).await?;
+
     Ok(Issued {
         id: token.id().to_string(),
         token: token.encode().to_string(),
@@ -203,6 +215,7 @@ pub async fn withdraw(text: String, env: &Env) -> Result<(), Failure> {
         }
         None => text,
     };
+
     env.client().send(&WithdrawInvitation { id }).await?;
     Ok(())
 }

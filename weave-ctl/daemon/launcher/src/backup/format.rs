@@ -56,6 +56,7 @@ impl Backup {
         body.push(b'\n');
         let header = format!("{VERSION} {}\n", Hex::<32>::hash_of(&body));
         let bytes = Zeroizing::new([MAGIC, header.as_bytes(), &body].concat());
+
         // A backup that cannot be restored must fail now.
         Self::decode(bytes.as_slice())?;
         Ok(bytes)
@@ -65,6 +66,7 @@ impl Backup {
         let mut bytes = Zeroizing::new(Vec::new());
         input.take(MAX_SIZE as u64 + 1).read_to_end(&mut bytes)?;
         let rest = bytes.strip_prefix(MAGIC).ok_or(FormatError::Foreign)?;
+
         let mut fields = rest.splitn(3, u8::is_ascii_whitespace);
         let mut next = || {
             fields
@@ -72,6 +74,7 @@ impl Backup {
                 .and_then(|field| str::from_utf8(field).ok())
                 .ok_or(FormatError::Damaged)
         };
+
         let version = next()?.parse().map_err(|_| FormatError::Damaged)?;
         if version != VERSION {
             return Err(FormatError::Version(version));
@@ -79,11 +82,13 @@ impl Backup {
         if bytes.len() > MAX_SIZE {
             return Err(FormatError::TooLarge);
         }
+
         let checksum = next()?;
         let body = next()?;
         if checksum != Hex::<32>::hash_of(body.as_bytes()).to_string() {
             return Err(FormatError::Damaged);
         }
+
         // The parser's message could quote a key.
         let backup = serde_json::from_str(body).ok();
         backup.filter(Self::is_valid).ok_or(FormatError::Damaged)

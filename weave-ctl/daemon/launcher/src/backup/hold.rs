@@ -38,10 +38,11 @@ pub enum Confirmation {
 pub async fn finish(confirmation: Confirmation, env: &Env) -> Outcome {
     let mut env = env.clone();
     env.follow_daemon();
+
     progress("Waiting for the other hosts to answer...");
     if let Some(hold) = wait(&env).await? {
         let force = confirmation == Confirmation::MembersAndLosses;
-        let is_enough = force || confirmation == Confirmation::Members && !hold.needs_force();
+        let is_enough = force || (confirmation == Confirmation::Members && !hold.needs_force());
         if !is_enough {
             let text = format!(
                 "WARNING: {hold}.\nMeanwhile its containers are disconnected.\nNext: {}.",
@@ -51,6 +52,7 @@ pub async fn finish(confirmation: Confirmation, env: &Env) -> Outcome {
         }
         env.client().send(&ConfirmRestore { force }).await?;
     }
+
     wait_for_containers().await?;
     out("This host is back in service.\n");
     Ok(())
@@ -60,6 +62,7 @@ pub async fn finish(confirmation: Confirmation, env: &Env) -> Outcome {
 async fn wait_for_containers() -> Outcome {
     let netlink = Netlink::current().await?;
     let deadline = Instant::now() + RECONNECT_TIMEOUT;
+
     while Instant::now() < deadline {
         let links = netlink.links().await?;
         let mut ports = links
@@ -70,6 +73,7 @@ async fn wait_for_containers() -> Outcome {
         }
         tokio::time::sleep(POLL).await;
     }
+
     bail!("The hold has ended, but some containers are still disconnected. Run 'weave doctor'.")
 }
 

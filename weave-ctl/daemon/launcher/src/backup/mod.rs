@@ -38,6 +38,7 @@ pub fn backup(file: &Path, env: &Env) -> Outcome {
             "A backup contains secrets, so it is not printed to a terminal. Give a file, or use a pipe."
         );
     }
+
     let bytes = collect(env)?
         .encode()
         .map_err(|why| failure!("Cannot make the backup: {why}"))?;
@@ -47,6 +48,7 @@ pub fn backup(file: &Path, env: &Env) -> Outcome {
             .and_then(|()| io::stdout().flush());
         return written.map_err(|error| failure!("Cannot write the backup: {error}"));
     }
+
     write_private(&absolute(file), &bytes)
         .map_err(|error| failure!("Cannot write {}: {error}", file.display()))?;
     out(&format!(
@@ -63,9 +65,11 @@ fn collect(env: &Env) -> Result<Backup, Failure> {
             "There is nothing to back up: this host is not in a cluster. Run 'weave init' or 'weave join' first."
         );
     };
+
     let directories = options.directories(&env.paths);
     // The store is read first: the roster must know the signers of all its records.
     let store = Snapshot::take(&store_file(&options, env)?).map_err(Failure::error)?;
+
     let mut credentials = host_key::load(&directories).map_err(|error| failure!("{error:#}"))?;
     match &mut credentials {
         Some(ours) if ours.own().is_some_and(|own| own.lease.is_some()) => {
@@ -80,6 +84,7 @@ fn collect(env: &Env) -> Result<Backup, Failure> {
         }
         None => {}
     }
+
     Ok(Backup {
         store,
         credentials,
@@ -119,6 +124,7 @@ fn read_policies(directory: &Path) -> Result<BTreeMap<String, String>, Failure> 
         let entry = entry.map_err(Failure::error)?;
         let name = entry.file_name().to_string_lossy().into_owned();
         let path = entry.path();
+
         // The daemon ignores a file that other users can change, and a restore must not make it root's.
         if is_policy_file(&name)
             && path.is_file()
@@ -128,6 +134,7 @@ fn read_policies(directory: &Path) -> Result<BTreeMap<String, String>, Failure> 
             files.extend(content.map(|content| (name, content)));
         }
     }
+
     Ok(files)
 }
 
@@ -155,6 +162,7 @@ fn write_private(file: &Path, bytes: &[u8]) -> io::Result<()> {
             "it exists, and is not a backup. Choose another name",
         ));
     }
+
     let temporary = file.with_file_name(format!(".weave-{:016x}.new", rand::random::<u64>()));
     let written =
         replace_durably(&temporary, bytes, 0o600).and_then(|()| fs::rename(&temporary, file));

@@ -40,21 +40,29 @@ pub(crate) fn check_not_interrupted(paths: &Paths) -> Outcome {
 /// If the backup is invalid or does not fit this host, a daemon runs, the disk fails, or the daemon does not start.
 pub fn restore(file: &Path, env: &Env) -> Outcome {
     need_root()?;
-    let unchanged = |failure: Failure| failure!("{}\nNothing was changed.", failure.text);
+
     let backup = read(file)
         .map_err(|why| unchanged(failure!("Cannot restore {}: {why}.", file.display())))?;
+
     let command_lock = launch::wait_for_other_commands(env)?;
     if presence::is_running(&env.paths.run_dir) || presence::is_restart_pending(&env.paths.run_dir)
     {
         bail!("weave is running. Run 'weave stop' first.");
     }
     let no_daemon = Lock::acquire(&env.paths.run_dir).map_err(Failure::error)?;
+
     let backup = combine_with_host(backup, env).map_err(unchanged)?;
     write(&backup, env)?;
     drop(no_daemon);
+
     launch::resume_quietly(env, command_lock).map_err(|failure| {
         failure!("{}\nThe backup is restored, but weave has not started. Fix the cause, and run 'weave launch --resume'.", failure.text)
     })
+}
+
+/// Adds to a failure that the host is as it was.
+fn unchanged(failure: Failure) -> Failure {
+    failure!("{}\nNothing was changed.", failure.text)
 }
 
 fn read(file: &Path) -> Result<Backup, FormatError> {
@@ -74,20 +82,22 @@ fn combine_with_host(mut backup: Backup, env: &Env) -> Result<Backup, Failure> {
     options.given.entries.append(&mut options.managed.entries);
     let config = options.config()?;
     let directories = options.directories(&env.paths);
+
     let local_store = match Snapshot::take(&store_file(options, env)?) {
         Err(error @ StoreError::Version(..)) => return Err(Failure::error(error)),
         // A missing or damaged file is the usual reason for a restore.
         taken => taken.ok(),
     };
-    let name_in = |store: &Snapshot| Some(store.load().ok()?.identity?.name);
+
     let local_credentials = host_key::load(&directories).ok().flatten();
     let bound_name = local_credentials
         .as_ref()
         .and_then(|ours| Some(ours.own()?.name));
-    let local_name = bound_name.or_else(|| name_in(local_store.as_ref()?));
-    if local_name.is_some() && local_name != name_in(&backup.store) {
+    let local_name = bound_name.or_else(|| peer_name_in(local_store.as_ref()?));
+    if local_name.is_some() && local_name != peer_name_in(&backup.store) {
         return Err(Failure::error(OTHER_HOST));
     }
+
     backup.credentials = merge_credentials(backup.credentials, local_credentials)?;
     if backup
         .credentials
@@ -102,6 +112,7 @@ fn combine_with_host(mut backup: Backup, env: &Env) -> Result<Backup, Failure> {
     if let Some(credentials) = &mut backup.credentials {
         credentials.is_restored = true;
     }
+
     // The password may have been changed to lock somebody out.
     if (SavedPassword { directories }).load().is_some() {
         backup.passwords.clear();
@@ -109,6 +120,7 @@ fn combine_with_host(mut backup: Backup, env: &Env) -> Result<Backup, Failure> {
     if read_policies(&config.policy_dir).is_ok_and(|present| present == backup.policies) {
         backup.policies.clear();
     }
+
     let interfaces = block_on(async { Ok(Interfaces::find(&config.weave_bridge).await?) })?;
     backup.store = merge(
         backup.store,
@@ -118,6 +130,10 @@ fn combine_with_host(mut backup: Backup, env: &Env) -> Result<Backup, Failure> {
     )
     .map_err(Failure::error)?;
     Ok(backup)
+}
+
+fn peer_name_in(store: &Snapshot) -> Option<weave_types::name::PeerName> {
+    Some(store.load().ok()?.identity?.name)
 }
 
 /// Joins two rosters. Revocations are records, so none is lost.
@@ -132,6 +148,7 @@ fn merge_credentials(
     if old.key != local.key || old.roster.root() != local.roster.root() {
         return Err(Failure::error(OTHER_HOST));
     }
+
     let lines: Vec<String> = old.roster.into();
     if let Some(roster) = local.roster.with(lines.iter().map(String::as_str)) {
         local.roster = roster;
@@ -146,6 +163,7 @@ fn write(backup: &Backup, env: &Env) -> Outcome {
     let marker = env.paths.data_dir.join(MARKER);
     let store = store_file(&backup.options, env)?;
     let policy_dir = backup.options.config()?.policy_dir;
+
     write_file(&marker, b"", 0o600).map_err(failed)?;
     write_data(backup, &store, &backup.options.directories(&env.paths)).map_err(failed)?;
     write_config(backup, &env.config_file).map_err(failed)?;
@@ -156,6 +174,7 @@ fn write(backup: &Backup, env: &Env) -> Outcome {
     )
     .map_err(failed)?;
     saved::write(&env.paths, &backup.options)?;
+
     let removed = reset::remove(&marker).and_then(|()| sync_directory_of(&marker));
     removed.map_err(|error| failed(error.into()))
 }
@@ -166,6 +185,7 @@ fn write_data(backup: &Backup, store: &Path, directories: &[PathBuf]) -> anyhow:
     if let Some(credentials) = &backup.credentials {
         host_key::save(directories, credentials)?;
     }
+
     // The password itself comes last: a repeated restore that finds it writes none of these files.
     for (name, content) in backup.passwords.iter().rev() {
         for directory in directories.iter().rev() {
@@ -184,6 +204,7 @@ fn write_config(backup: &Backup, file: &Path) -> anyhow::Result<()> {
     else {
         return Ok(());
     };
+
     if let Some(present) = present {
         let kept = file.with_added_extension("before-restore");
         write_file(&kept, &present, 0o644)?;
@@ -200,10 +221,12 @@ fn write_policies(backup: &Backup, aside: &Path, policy_dir: &Path) -> anyhow::R
     if backup.policies.is_empty() {
         return Ok(());
     }
+
     reset::remove(aside)?;
     for (name, text) in &backup.policies {
         write_file(&aside.join(name), text.as_bytes(), 0o644)?;
     }
+
     // An empty directory would withdraw this host's policies, while a missing one leaves them in force.
     let _ = fs::remove_dir(policy_dir);
     note(&format!(

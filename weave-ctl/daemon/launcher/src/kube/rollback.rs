@@ -156,8 +156,10 @@ impl Rollback<'_> {
     /// Prepares the node for Weave Net. The data come last, because they let it start.
     async fn hand_over(&self, weave_net: &Pod) -> Result<()> {
         let Env { paths, bridge, .. } = self.env;
-        let daemon = weave_net.spec.container(DAEMON_CONTAINER);
-        let daemon = daemon.context("the pod of Weave Net has no daemon")?;
+        let daemon = weave_net
+            .spec
+            .container(DAEMON_CONTAINER)
+            .context("the pod of Weave Net has no daemon")?;
         check_peer_name(daemon, &paths.data_dir)?;
 
         self.api.remove_identity(&self.node).await?;
@@ -242,11 +244,10 @@ fn uses_fast_datapath(daemon: &Container) -> bool {
 /// Both derive the name from the machine's IDs. But some manifests hide `/etc/machine-id` from Weave Net, and then the names
 /// agree only if weave has inherited its name.
 fn check_peer_name(daemon: &Container, data_dir: &Path) -> Result<()> {
-    let mut mounts = daemon
+    let sees_machine_id = daemon
         .volume_mounts
         .iter()
-        .map(|mount| mount.mount_path.as_str());
-    let sees_machine_id = mounts.any(|path| ["/host/etc/machine-id", "/host/etc"].contains(&path));
+        .any(|mount| ["/host/etc/machine-id", "/host/etc"].contains(&mount.mount_path.as_str()));
 
     ensure!(
         sees_machine_id || data::is_inherited_node(data_dir)?,

@@ -20,12 +20,14 @@ pub(super) fn check(options: &LaunchOptions, effective: &Layer) -> Result<(), In
         let entry = effective.entries.get(key);
         entry.is_some_and(|entry| matches!(entry.origin, Origin::File { .. }))
     };
+
     if is_in_file("docker-api") && Engine::parse(&options.docker_api).is_none() {
         return Err(invalid(
             &["docker-api"],
             "docker-api must be a unix:// or tcp:// address",
         ));
     }
+
     if (is_in_file("mtu") || is_in_file("ipalloc-range6"))
         && options.ipv6().is_some()
         && let Mtu::Bytes(bytes) = options.config.mtu
@@ -34,6 +36,7 @@ pub(super) fn check(options: &LaunchOptions, effective: &Layer) -> Result<(), In
         let reason = format!("IPv6 needs an MTU of at least {MIN_MTU} bytes, but mtu is {bytes}");
         return Err(invalid(&["mtu", "ipalloc-range6"], reason));
     }
+
     let all = listeners(options);
     for (index, (key, listener)) in all.iter().enumerate() {
         for (other_key, other) in all.iter().take(index) {
@@ -45,6 +48,7 @@ pub(super) fn check(options: &LaunchOptions, effective: &Layer) -> Result<(), In
             }
         }
     }
+
     Ok(())
 }
 
@@ -59,6 +63,7 @@ impl Listener {
         if address.starts_with('/') {
             return Some(Self::Unix(address.into()));
         }
+
         let (host, port) = split_port(address)?;
         let ip: IpAddr = match host {
             "" => ANY_ADDRESS,
@@ -69,9 +74,6 @@ impl Listener {
     }
 
     fn collides_with(&self, other: &Self) -> bool {
-        let covers = |a: IpAddr, b: IpAddr| {
-            a == b || a == ANY_ADDRESS || (a.is_unspecified() && b.is_ipv4())
-        };
         match (self, other) {
             (Self::Tcp(a), Self::Tcp(b)) => {
                 a.port() == b.port() && (covers(a.ip(), b.ip()) || covers(b.ip(), a.ip()))
@@ -82,17 +84,24 @@ impl Listener {
     }
 }
 
+/// Returns whether a socket that is bound to `bound` also takes the connections to `other`.
+fn covers(bound: IpAddr, other: IpAddr) -> bool {
+    bound == other || bound == ANY_ADDRESS || (bound.is_unspecified() && other.is_ipv4())
+}
+
 /// Returns the daemon's listeners, each with its option.
 fn listeners(options: &LaunchOptions) -> Vec<(&'static str, Listener)> {
     let config = &options.config;
     let mesh = SocketAddr::new(config.host.unwrap_or(ANY_ADDRESS), config.port);
     let mut all = vec![("port", Listener::Tcp(mesh))];
+
     for (key, address) in http_addresses(config) {
         all.extend(Listener::parse(address).map(|listener| (key, listener)));
     }
     if let Some(address) = options.dns.as_ref().and_then(|dns| dns.listen) {
         all.push(("dns-listen-address", Listener::Tcp(address.into())));
     }
+
     if options.proxy.run != Run::Off {
         let parsed = options
             .proxy
@@ -105,5 +114,6 @@ fn listeners(options: &LaunchOptions) -> Vec<(&'static str, Listener)> {
             });
         all.extend(parsed.map(|listener| ("proxy-listen", listener)));
     }
+
     all
 }

@@ -22,12 +22,7 @@ pub(super) fn checked(config: &Config) -> Result<Option<DnsOptions>, Invalid> {
     if config.no_dns {
         return Ok(None);
     }
-    let failed =
-        |key, why: String| invalid(&[key], &why).in_weave_net(format!("{CANNOT_START}: {why}"));
-    let invalid_domain = |why: String| {
-        let reason = format!("{why}. Set dns-domain to a name such as weave.local.");
-        invalid(&["dns-domain"], reason).in_weave_net(format!("{CANNOT_START}: {why}"))
-    };
+
     let mut domain = config.dns_domain.clone();
     if !domain.ends_with('.') {
         domain.push('.');
@@ -37,19 +32,14 @@ pub(super) fn checked(config: &Config) -> Result<Option<DnsOptions>, Invalid> {
     domain
         .parse::<Hostname>()
         .map_err(|e| invalid_domain(e.to_string()))?;
+
     let listen = config
         .dns_listen_address
         .as_deref()
-        .filter(|text| !text.is_empty());
-    let listen = listen.map(|text| address(text).ok_or(text)).transpose();
-    let listen = listen.map_err(|text| {
-        failed(
-            "dns-listen-address",
-            format!(
-                "invalid DNS listen address \"{text}\": give an IPv4 address and a port, like 172.17.0.1:53"
-            ),
-        )
-    })?;
+        .filter(|text| !text.is_empty())
+        .map(|text| address(text).ok_or_else(|| invalid_listen_address(text)))
+        .transpose()?;
+
     let timeout = config.dns_fallback_timeout.0;
     let path = PathBuf::from(&config.resolv_conf);
     let (resolv_conf, absent_resolv_conf) = if config.resolv_conf.is_empty() {
@@ -60,6 +50,7 @@ pub(super) fn checked(config: &Config) -> Result<Option<DnsOptions>, Invalid> {
         // A path that does not exist here may come from a script for Weave Net 2, which ran in a container.
         (Some(RESOLV_CONF.into()), Some(path))
     };
+
     Ok(Some(DnsOptions {
         domain,
         listen,
@@ -74,6 +65,18 @@ pub(super) fn checked(config: &Config) -> Result<Option<DnsOptions>, Invalid> {
         resolv_conf,
         absent_resolv_conf,
     }))
+}
+
+fn invalid_domain(why: String) -> Invalid {
+    let reason = format!("{why}. Set dns-domain to a name such as weave.local.");
+    invalid(&["dns-domain"], reason).in_weave_net(format!("{CANNOT_START}: {why}"))
+}
+
+fn invalid_listen_address(text: &str) -> Invalid {
+    let why = format!(
+        "invalid DNS listen address \"{text}\": give an IPv4 address and a port, like 172.17.0.1:53"
+    );
+    invalid(&["dns-listen-address"], &why).in_weave_net(format!("{CANNOT_START}: {why}"))
 }
 
 /// Parses `ADDRESS:PORT`, or `:PORT` for all addresses.

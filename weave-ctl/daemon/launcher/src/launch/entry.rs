@@ -1,4 +1,6 @@
 //! `weave init` and `weave join` (cli.md 4.18): a launch that first gives this host a key.
+//!
+//! `init` creates a cluster with this host as its admin, and `join` redeems a token at the host that issued it. Both can be repeated safely: if the daemon already runs, they only check that it is in the right cluster with the requested options. The exception is `init` in a cluster with a password, which moves it to host keys.
 
 use std::fs::{self, File};
 use std::io::ErrorKind;
@@ -52,6 +54,7 @@ impl StartArgs {
     fn layers(&self, env: &Env) -> Result<Layers, Failure> {
         let flags = &self.flags.layer;
         let mut layers = Layers::current(env)?;
+
         if flags.describe().contains(TOKEN_PREFIX) {
             bail!("The option before the token needs a value.");
         }
@@ -71,6 +74,7 @@ impl StartArgs {
                 entry.origin
             );
         }
+
         layers.given.entries.extend(flags.entries.clone());
         Ok(layers)
     }
@@ -103,6 +107,7 @@ fn check_unchanged(wanted: &Layers, env: &Env) -> Outcome {
     if changes.is_empty() {
         return Ok(());
     }
+
     wanted.check_change(&running)?;
     let text = format!(
         "weave is already running, but not with {changes}. Nothing was changed. 'weave restart' applies the configuration file, and 'weave options set' applies flags."
@@ -133,9 +138,11 @@ pub fn init(start: StartArgs, env: &Env) -> Outcome {
     need_root()?;
     let lock = wait_for_other_commands(env)?;
     let layers = start.layers(env)?;
+
     if Lock::holder(&env.paths.run_dir).is_none() {
         return start.launch(env, &Entry::Create, lock);
     }
+
     check_unchanged(&layers, env)?;
     if let Some(cluster) = running_cluster(env)?
         && cluster
@@ -146,11 +153,13 @@ pub fn init(start: StartArgs, env: &Env) -> Outcome {
         out("This host is already an admin of a cluster. Nothing was changed.\n");
         return Ok(());
     }
+
     let recovery = SecretKey::generate();
     let request = InitCluster {
         recovery_key: secret_of(&recovery),
     };
     block_on(env.client().send(&request))?;
+
     print_recovery_key(&recovery);
     out(
         "The cluster moves to host keys, with this host as its admin. The other hosts enrol automatically.\n\
@@ -170,6 +179,7 @@ pub fn join(start: StartArgs, words: &[String], env: &Env) -> Outcome {
         Some(token) => Entry::Join(token),
         None => read_token(&layers, env)?,
     };
+
     // The token is read first, so that a prompt does not block other commands.
     let lock = wait_for_other_commands(env)?;
     // Another `join` may have saved the cluster's settings meanwhile.
@@ -177,6 +187,7 @@ pub fn join(start: StartArgs, words: &[String], env: &Env) -> Outcome {
     if Lock::holder(&env.paths.run_dir).is_none() {
         return start.launch(env, &entry, lock);
     }
+
     let cluster = running_cluster(env)?;
     if let Entry::Join(token) = &entry
         && cluster.is_none_or(|cluster| cluster.fingerprint != token.cluster.to_string())
@@ -184,6 +195,7 @@ pub fn join(start: StartArgs, words: &[String], env: &Env) -> Outcome {
         let text = "weave is already running, in another cluster. 'weave status' shows it; to leave it, run 'weave reset', or 'weave stop' if it has no host keys.";
         return Err(Failure::new(RUNNING, text));
     }
+
     check_unchanged(&layers, env)?;
     check_lease(env)?;
     out("This host is already a member of that cluster. Nothing was changed.\n");
@@ -210,16 +222,18 @@ fn check_lease(env: &Env) -> Outcome {
 
 /// Returns the token among the arguments, which may be all words of the line that `invite` prints.
 fn token_argument(words: &[String]) -> Result<Option<Token>, Failure> {
-    let words = words
+    let words: Vec<_> = words
         .iter()
-        .skip_while(|word| COMMAND_WORDS.contains(&word.as_str()));
-    let words = Vec::from_iter(words.filter(|word| *word != "-"));
+        .skip_while(|word| COMMAND_WORDS.contains(&word.as_str()))
+        .filter(|word| *word != "-")
+        .collect();
     if !words.iter().all(|word| word.contains(TOKEN_PREFIX)) {
         // The word is not quoted, because it may be part of a token.
         bail!(
             "'weave join' takes a token, not an address. Run 'weave invite' on an admin to get one; it begins with {TOKEN_PREFIX}."
         );
     }
+
     match words[..] {
         [] => Ok(None),
         [word] => parse_invitation(word).map(Some),
@@ -250,6 +264,7 @@ fn read_token(layers: &Layers, env: &Env) -> Result<Entry, Failure> {
         ));
         return Ok(Entry::Rejoin);
     }
+
     let text = read_secret(file.as_deref(), "token")?;
     parse_invitation(&text).map(Entry::Join)
 }
@@ -274,8 +289,9 @@ pub fn check_invitations(args: &[String]) -> Outcome {
 
 /// Parses a token, or the whole line that `invite` prints.
 fn parse_invitation(text: &str) -> Result<Token, Failure> {
-    let words = text.split_whitespace();
-    let mut words = words.skip_while(|word| COMMAND_WORDS.contains(word));
+    let mut words = text
+        .split_whitespace()
+        .skip_while(|word| COMMAND_WORDS.contains(word));
     match (words.next(), words.next()) {
         (Some(token), None) => token.parse().map_err(Failure::error),
         (None, _) => Err(Failure::error(DamagedToken)),
@@ -322,6 +338,7 @@ impl Entry {
         let saved = host_key::load(directories).map_err(failed)?;
         let roster = saved.as_ref().map(|saved| &saved.roster);
         let own = saved.as_ref().and_then(|saved| saved.own());
+
         match (self, own.zip(roster)) {
             // An earlier attempt has got this far.
             (Self::Join(token), Some((own, roster)))
@@ -355,6 +372,7 @@ impl Entry {
             }
             _ => {}
         }
+
         weave_daemon::check_options(options).map_err(failed)?;
         let key = SecretKey::generate();
         let host = Applicant {
@@ -365,6 +383,7 @@ impl Entry {
             host_key::save(directories, &Credentials::new(key.clone(), roster))
                 .map_err(|error| failed(error.context("cannot save this host's key")))
         };
+
         let Self::Join(token) = self else {
             let recovery = SecretKey::generate();
             let roster = Roster::create(&recovery, (key.public(), host));
@@ -372,9 +391,11 @@ impl Entry {
             print_recovery_key(&recovery);
             return Ok(Vec::new());
         };
+
         progress("Asking the host that issued the token...");
         let (roster, address) = block_on(redeem(token, &key, host, options))?;
         save(roster)?;
+
         // All addresses make one direct peer, so that the host finds the issuer from other places too.
         let mut addresses = token.addresses.clone();
         addresses.sort_by_key(|other| *other != address);
@@ -397,9 +418,12 @@ async fn redeem(
         range::check_host(options, stream.local_addr()?.ip())?;
         Ok((Issuer::meet(stream, token, key).await?, address.clone()))
     };
+
     let failed = |error| errors.borrow_mut().push(format!("  {error}\n"));
-    let addresses = token.addresses.iter();
-    let attempts = addresses.map(|address| Box::pin(meet(address).map_err(failed)));
+    let attempts = token
+        .addresses
+        .iter()
+        .map(|address| Box::pin(meet(address).map_err(failed)));
     let Ok(((issuer, address), _)) = select_ok(attempts).await else {
         bail!(
             "Cannot reach the host that issued the token, which stays valid:\n{}Check that weave runs there and that its firewall allows that TCP port. \
@@ -407,6 +431,7 @@ async fn redeem(
             errors.borrow().concat()
         );
     };
+
     let joined = issuer.join(token, key, host).await;
     let roster = joined.map_err(|error| failure!("Cannot join: {error}"))?;
     Ok((roster, address))

@@ -164,51 +164,61 @@ pub fn normalised(args: &[String]) -> Vec<String> {
         .position(|arg| arg == "--")
         .unwrap_or(args.len());
     let (options, rest) = args.split_at(end_of_options);
-    let unquoted = |text: &str| {
-        let inside = |quote: char| text.strip_prefix(quote)?.strip_suffix(quote);
-        inside('"')
-            .or_else(|| inside('\''))
-            .unwrap_or(text)
-            .to_owned()
-    };
-    let normalise = |arg: &String| {
-        let (name, value) = arg.split_once('=').unzip();
-        let name = name.unwrap_or(arg);
-        let is_old = ["-password", "-port", "-iprange", "-no-detect-tls"].contains(&name);
-        let dash = if is_old { "-" } else { "" };
-        match value {
-            Some(value) if name.starts_with('-') => format!("{dash}{name}={}", unquoted(value)),
-            _ => format!("{dash}{arg}"),
-        }
-    };
+
     options
         .iter()
-        .map(normalise)
+        .map(|arg| normalise_option(arg))
         .chain(rest.iter().cloned())
         .collect()
 }
 
-/// Error about a wrong flag, with the text of Weave Net's daemon and the exit status of its `weave` script.
-pub fn flag_error(error: &clap::Error, command: &str) -> Failure {
-    let context = |kind| match error.get(kind) {
+fn normalise_option(arg: &str) -> String {
+    let (name, value) = arg.split_once('=').unzip();
+    let name = name.unwrap_or(arg);
+    let is_old = ["-password", "-port", "-iprange", "-no-detect-tls"].contains(&name);
+    let dash = if is_old { "-" } else { "" };
+
+    match value {
+        Some(value) if name.starts_with('-') => format!("{dash}{name}={}", unquoted(value)),
+        _ => format!("{dash}{arg}"),
+    }
+}
+
+/// Removes one pair of double or single quotes from around `text`.
+fn unquoted(text: &str) -> &str {
+    ['"', '\'']
+        .into_iter()
+        .find_map(|quote| text.strip_prefix(quote)?.strip_suffix(quote))
+        .unwrap_or(text)
+}
+
+/// Returns a piece of the context of a clap error, or an empty string if it is missing.
+fn error_context(error: &clap::Error, kind: ContextKind) -> String {
+    match error.get(kind) {
         Some(ContextValue::String(text)) => text.clone(),
         _ => String::new(),
-    };
-    // `--port <PORT>` or `--no-discovery[=<NO_DISCOVERY>]`
-    let shown = context(ContextKind::InvalidArg);
+    }
+}
+
+/// Error about a wrong flag, with the text of Weave Net's daemon and the exit status of its `weave` script.
+pub fn flag_error(error: &clap::Error, command: &str) -> Failure {
+    // clap shows the flag as `--port <PORT>` or `--no-discovery[=<NO_DISCOVERY>]`.
+    let shown = error_context(error, ContextKind::InvalidArg);
     let flag = shown.split([' ', '[', '=']).next().unwrap_or_default();
-    let value = context(ContextKind::InvalidValue);
+    let value = error_context(error, ContextKind::InvalidValue);
     let source = error.source();
     let reason = source
         .map(ToString::to_string)
-        .or_else(|| choices_hint(error));
-    let reason = reason.unwrap_or_else(|| "invalid syntax".to_owned());
+        .or_else(|| choices_hint(error))
+        .unwrap_or_else(|| "invalid syntax".to_owned());
+
     // Weave Net has a text of its own for this flag (cli.md 6).
     if flag == "--trusted-subnets" && error.kind() == ErrorKind::ValueValidation {
         return super::options::fatal(format!(
             "Unable to parse trusted subnets: {reason}. Give {flag} as 10.0.1.0/24,10.0.2.0/24."
         ));
     }
+
     let text = match error.kind() {
         ErrorKind::UnknownArgument => format!("flag provided but not defined: {flag}"),
         ErrorKind::InvalidValue if value.is_empty() => format!("flag needs an argument: {flag}"),
@@ -225,6 +235,7 @@ pub fn flag_error(error: &clap::Error, command: &str) -> Failure {
             .unwrap_or_default()
             .to_owned(),
     };
+
     let hint = weave_client::suggestion(Some(error));
     let help =
         weave_client::output::wording("weave --help".to_owned(), format!("weave {command} --help"));

@@ -47,6 +47,7 @@ impl Layers {
 
     pub(super) fn resolve(&self) -> Result<Resolved, Failure> {
         let resolved = weave_config::resolve(&self.in_order()).map_err(Failure::error)?;
+
         // An option of a later version may protect the host, so it is not dropped silently.
         let known = serde_json::to_value(&resolved.config).map_err(Failure::error)?;
         let mut saved = self.cluster.entries.keys().chain(self.given.entries.keys());
@@ -55,6 +56,7 @@ impl Layers {
                 "The saved option {key} is unknown to this version of weave. Install the version that saved it, and run 'weave options unset {key}' before you go back."
             );
         }
+
         Ok(resolved)
     }
 
@@ -104,6 +106,7 @@ impl Layers {
                     entry.origin
                 );
             }
+
             if key == "nickname" && running.has_key && entry.value.is_string() {
                 bail!(
                     "{}: a host keeps the name with which it has joined, because an admin has signed that. To rename it, run 'weave reset', \
@@ -124,6 +127,7 @@ impl Layers {
                 );
             }
         }
+
         Ok(())
     }
 
@@ -154,11 +158,13 @@ impl Layers {
                 ));
             }
         }
+
         let directories = self.directories(&env.paths);
         let passwords = SavedPassword { directories }.load();
         if !env.password.is_empty() && passwords.is_none_or(|saved| saved.current != env.password) {
             note("WARNING: a restart ignores WEAVE_PASSWORD. See 'weave password --help'.");
         }
+
         Ok(())
     }
 
@@ -169,6 +175,7 @@ impl Layers {
             self.cluster
                 .set("ipalloc-default-subnet", &[given.text()], Origin::Cluster)?;
         }
+
         let config = self.config()?;
         if config.ipalloc_default_subnet.is_none()
             && let Ok(range) = Cidr::parse_subnet(&config.ipalloc_range)
@@ -180,15 +187,19 @@ impl Layers {
                 Origin::Cluster,
             )?;
         }
+
         Ok(())
     }
 
     /// Returns the settings that an invitation passes on.
     pub(crate) fn shared(&self) -> Result<Vec<Setting>, Failure> {
-        let entries = self.effective()?.entries.into_iter();
-        let chosen = entries.filter(|(_, entry)| entry.origin != Origin::Default);
-        let settings = chosen.filter_map(|(key, entry)| Setting::parse(&key, &entry.text()));
-        Ok(settings.collect())
+        Ok(self
+            .effective()?
+            .entries
+            .into_iter()
+            .filter(|(_, entry)| entry.origin != Origin::Default)
+            .filter_map(|(key, entry)| Setting::parse(&key, &entry.text()))
+            .collect())
     }
 }
 

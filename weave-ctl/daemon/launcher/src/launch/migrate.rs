@@ -1,4 +1,6 @@
 //! `weave migrate`: replaces Weave Net's container by a daemon with the same options and state (cli.md 4.20).
+//!
+//! [`Migration::plan`] reads the container's options and checks them without changing anything. [`Migration::run`] then swaps the daemons, and starts Weave Net again if weave fails to start.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -65,14 +67,15 @@ impl Migration {
                 "weave is already running. If Weave Net's container is left, remove it with 'docker rm -f {name}'."
             );
         }
+
         let docker = checked(&Layers::current(env)?, env)?.docker_api;
         let container: Container = block_on(async {
             let inspected = inspect_container(&docker, name).await;
             inspected.map_err(|why| failure!("cannot find Weave Net's container: {why}. {MANUAL}."))
         })?;
-        let settings = container.settings();
-        let settings =
-            settings.map_err(|why| failure!("cannot replace the container {name}: {why}."))?;
+        let settings = container
+            .settings()
+            .map_err(|why| failure!("cannot replace the container {name}: {why}."))?;
         let original = parse(&settings.args)?;
         let mut old = WeaveNet {
             docker,
@@ -100,6 +103,7 @@ impl Migration {
             args.password = container.password();
             args.mode.no_password |= args.password.is_none();
         }
+
         drop_defaults(&mut args.flags.layer, env)?;
         let warnings = std::mem::take(&mut args.flags.other.notes);
         for warning in settings.notes.iter().chain(&warnings) {
@@ -113,6 +117,7 @@ impl Migration {
             old.docker.clone_from(&options.docker_api);
         }
         check_host(&options, &old)?;
+
         let effective = layers.effective()?;
         Ok(Self {
             old,
@@ -130,6 +135,7 @@ impl Migration {
             None => "none, so anyone who reaches this host can join",
         };
         let mut text = format!("# Password: {password}\npeers = {:?}\n", self.options.peers);
+
         for (key, entry) in &self.effective.entries {
             let source = match &entry.origin {
                 _ if key == "peers" => continue,
@@ -139,6 +145,7 @@ impl Migration {
             };
             text += &format!("{key} = {}{source}\n", entry.value);
         }
+
         text
     }
 
@@ -153,9 +160,9 @@ impl Migration {
         if old.is_running {
             old.act(Action::Stop)?;
         }
+
         self.args.is_quiet = true;
-        let copied = data::copy_in(&old.state_file(), data_dir);
-        let copied = copied.map_err(|why| {
+        let copied = data::copy_in(&old.state_file(), data_dir).map_err(|why| {
             failure!(
                 "cannot copy Weave Net's data to {}: {why}",
                 data_dir.display()
@@ -166,6 +173,7 @@ impl Migration {
             if !old.is_running || failure.code == start::RUNNING {
                 return Err(failure);
             }
+
             failure.print();
             old.resume(data_dir, env)?;
             if block_on(within(TIMEOUT, old.restore_names(&names, env))).is_err() {
@@ -175,6 +183,7 @@ impl Migration {
             }
             bail!("weave did not start, so Weave Net runs again.");
         }
+
         clean_up(&old.docker, &old.container)
     }
 
@@ -187,11 +196,13 @@ impl Migration {
         if Lock::holder(&env.paths.run_dir).is_none() {
             return Ok(false);
         }
+
         let docker = stop::plugin_record(env).docker;
         let found = block_on(async { Ok(inspect_container::<Container>(&docker, name).await) })?;
         if !found.is_ok_and(|old| !old.is_running() && old.settings().is_ok()) {
             return Ok(false);
         }
+
         // Weave Net must remain if the daemon is about to fail.
         block_on(within(TIMEOUT, env.client().report()))?;
         clean_up(&docker, name).map(|()| true)
@@ -232,6 +243,7 @@ impl WeaveNet {
         let Some(address) = self.control_address() else {
             return Ok(Vec::new());
         };
+
         let client = Client::new(address, &env.paths.run_dir).without_waiting();
         let report = block_on(within(TIMEOUT, client.report())).map_err(|_| {
             failure!(
@@ -240,10 +252,12 @@ impl WeaveNet {
                 self.container
             )
         })?;
+
         let file = data_dir.join(data::names::FILE_NAME);
         let text = serde_json::to_vec(&report).map_err(Failure::error)?;
         replace_private(&file, &text)
             .map_err(|why| failure!("cannot write {}: {why}", file.display()))?;
+
         let mut names = report.dns.unwrap_or_default().entries;
         names.retain(|name| name.tombstone == 0 && name.origin == report.router.name);
         Ok(names)
@@ -254,10 +268,12 @@ impl WeaveNet {
         let Some(address) = self.control_address() else {
             return Ok(());
         };
+
         let client = Client::new(address, &env.paths.run_dir).without_waiting();
         while !start::daemon_responds(&client).await {
             tokio::time::sleep(POLL).await;
         }
+
         for name in names {
             let path = format!("/name/{}/{}", segment(&name.container_id), name.address);
             client
@@ -275,6 +291,7 @@ impl WeaveNet {
             .flags
             .value("no-fastdp")
             .is_some_and(|value| *value == true);
+
         let db_prefix = Some(self.db_prefix.as_str());
         block_on(stop::stop(Purpose::WeaveNet { db_prefix }, &env))?;
         self.act(Action::Start)
@@ -283,19 +300,25 @@ impl WeaveNet {
 
 pub(crate) fn parse(words: &[String]) -> Result<LaunchArgs, Failure> {
     let command = LaunchArgs::augment_args(clap::Command::new("launch").no_binary_name(true));
-    let matches = command.try_get_matches_from(normalised(words));
-    let args = matches.and_then(|matches| LaunchArgs::from_arg_matches(&matches));
-    args.map_err(|error| flag_error(&error, "migrate"))
+
+    command
+        .try_get_matches_from(normalised(words))
+        .and_then(|matches| LaunchArgs::from_arg_matches(&matches))
+        .map_err(|error| flag_error(&error, "migrate"))
 }
 
 /// Removes the defaults that Weave Net's script spells out. As flags, they would override the configuration file for good, and
 /// turn off what weave chooses by itself.
 fn drop_defaults(flags: &mut Layer, env: &Env) -> Outcome {
     let otherwise = Layers::current(env)?.effective()?;
-    let text = |key: &str| flags.entries.get(key).map(weave_config::Entry::text);
-    let docker_bridge = text("docker-bridge").unwrap_or_default();
+    let docker_bridge = flags
+        .entries
+        .get("docker-bridge")
+        .map(weave_config::Entry::text)
+        .unwrap_or_default();
     let docker_address = block_on(bridges::address(&docker_bridge, env)).ok();
     let resolv_conf = Path::new("/etc/resolv.conf").canonicalize().ok();
+
     flags.entries.retain(|key, entry| {
         let Some(default) = otherwise
             .entries
@@ -304,6 +327,7 @@ fn drop_defaults(flags: &mut Layer, env: &Env) -> Outcome {
         else {
             return true;
         };
+
         let given = entry.text();
         let is_implied = match key.as_str() {
             "plugin" | "proxy" => entry.value == true,
@@ -316,6 +340,7 @@ fn drop_defaults(flags: &mut Layer, env: &Env) -> Outcome {
         };
         !is_implied && entry.value != default.value
     });
+
     Ok(())
 }
 
@@ -323,6 +348,7 @@ fn drop_defaults(flags: &mut Layer, env: &Env) -> Outcome {
 fn check_host(options: &LaunchOptions, old: &WeaveNet) -> Outcome {
     proxy::check_tls(&options.proxy, &options.docker_api)?;
     block_on(check_bridge(&options.config.weave_bridge))?;
+
     let data_dir = &options.paths.data_dir;
     let was_interrupted = !old.is_running && data::has_data(data_dir);
     if data::is_superseded(data_dir).map_err(Failure::error)? && !was_interrupted {
@@ -331,11 +357,13 @@ fn check_host(options: &LaunchOptions, old: &WeaveNet) -> Outcome {
             data_dir.display()
         );
     }
+
     if old.control_address().is_none() && options.dns.is_some() {
         note(
             "WARNING: Weave Net can't be asked for its DNS names, so repeat any 'weave dns-add' afterwards.",
         );
     }
+
     Ok(())
 }
 
@@ -347,6 +375,7 @@ async fn check_bridge(name: &str) -> Outcome {
     if bridge.kind.as_deref() != Some("bridge") {
         bail!("--no-bridged-fastdp: there is no bridge that weave could adopt. {MANUAL}.");
     }
+
     let is_exposed = !nl.addresses(bridge.index).await?.is_empty();
     if is_exposed && weave_net_rules::restricts_exposure(nl.ns()).await {
         note(
@@ -354,5 +383,6 @@ async fn check_bridge(name: &str) -> Outcome {
              reach containers through them. To let them, put your rules into DOCKER-USER, and run 'weave-ctl expose' afterwards.",
         );
     }
+
     Ok(())
 }

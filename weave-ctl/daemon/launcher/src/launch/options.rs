@@ -1,4 +1,6 @@
 //! Validation of the configuration, in the order of cli.md 6.
+//!
+//! [`checked`] turns the layers of the configuration into the daemon's options. A mistake is reported as an [`Invalid`], which names the options involved so that the message can point at a line of the file.
 
 use std::sync::Arc;
 
@@ -41,16 +43,19 @@ pub(super) fn for_launch(
     if let Some(why) = &args.flags.other.refused {
         return Err(fatal(why));
     }
+
     let mut options = checked(layers, env)?;
     options.password = password::choose(args, &options, env)?;
     options.resume = mode.resume;
     options.peers.extend(mode.peers.iter().cloned());
     options.follows_secret = mode.follow_secret;
+
     if mode.kubernetes {
         let settings = Settings::from_env().map_err(fatal)?;
         options.policy.kubernetes = settings.policies;
         options.kubernetes = Some(settings);
     }
+
     Ok(options)
 }
 
@@ -115,17 +120,21 @@ pub(crate) fn checked(layers: &Layers, env: &Env) -> Result<LaunchOptions, Failu
     Ok(options)
 }
 
+fn invalid_advertised(why: String) -> Invalid {
+    invalid(
+        &["advertise-address"],
+        format!("--advertise-address: {why}"),
+    )
+}
+
 fn check_advertised(options: &LaunchOptions) -> Result<(), Invalid> {
-    let refuse = |why: String| {
-        invalid(
-            &["advertise-address"],
-            format!("--advertise-address: {why}"),
-        )
-    };
     let given = &options.config.advertise_address;
     if given.len() > MAX_ADVERTISED {
-        return Err(refuse(format!("give at most {MAX_ADVERTISED} addresses")));
+        return Err(invalid_advertised(format!(
+            "give at most {MAX_ADVERTISED} addresses"
+        )));
     }
+
     let mut ranges = Vec::new();
     if let Some(ipam) = &options.ipam {
         ranges.push(IpNetwork::from(ipam.range));
@@ -135,8 +144,9 @@ fn check_advertised(options: &LaunchOptions) -> Result<(), Invalid> {
                 .map(|range| IpNetwork::V6(range.prefix())),
         );
     }
+
     for text in given {
-        own_address::check_advertised(text, &ranges).map_err(refuse)?;
+        own_address::check_advertised(text, &ranges).map_err(invalid_advertised)?;
     }
     Ok(())
 }
@@ -149,11 +159,12 @@ fn derive(config: Config, effective: &Layer, env: &Env) -> Result<LaunchOptions,
         .transpose()
         .map_err(|error| invalid(&["name"], error))?;
     let log_level = level(&config.log_level)?;
+
     let docker_api = config
         .docker_api
         .clone()
-        .or_else(|| docker_address(&config, env));
-    let docker_api = docker_api.unwrap_or_else(|| weave_docker::DEFAULT_HOST.to_owned());
+        .or_else(|| docker_address(&config, env))
+        .unwrap_or_else(|| weave_docker::DEFAULT_HOST.to_owned());
     let proxy = proxy::checked(
         &config,
         &docker_api,
@@ -161,10 +172,12 @@ fn derive(config: Config, effective: &Layer, env: &Env) -> Result<LaunchOptions,
         &env.paths.run_dir,
         docker_daemons,
     )?;
+
     let mut paths = env.paths.clone();
     if let Some(dir) = &config.data_dir {
         paths.data_dir.clone_from(dir);
     }
+
     if let Some(error) = ParsedPeers::new(&config.peers, config.port).errors.first() {
         return Err(invalid(&["peers"], error));
     }
@@ -200,6 +213,7 @@ fn derive(config: Config, effective: &Layer, env: &Env) -> Result<LaunchOptions,
         file_error: None,
         config: Arc::new(config),
     };
+
     check_advertised(&options)?;
     match weave_daemon::unusable_values(&options).first() {
         Some((key, why)) => {
@@ -242,9 +256,12 @@ fn check_names(config: &Config) -> Result<(), Invalid> {
             return Err(invalid(&[key], reason));
         }
     }
+
     let bridge = &config.weave_bridge;
-    let is_allowed = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
-    if !(1..libc::IFNAMSIZ).contains(&bridge.len()) || !bridge.chars().all(is_allowed) {
+    let has_valid_characters = bridge
+        .chars()
+        .all(|c| c.is_ascii_alphanumeric() || "-_.".contains(c));
+    if !(1..libc::IFNAMSIZ).contains(&bridge.len()) || !has_valid_characters {
         return Err(invalid(
             &["weave-bridge"],
             format!(
@@ -252,6 +269,7 @@ fn check_names(config: &Config) -> Result<(), Invalid> {
             ),
         ));
     }
+
     Ok(())
 }
 
@@ -264,6 +282,7 @@ fn host_name() -> String {
 
 fn level(text: &str) -> Result<tracing::level_filters::LevelFilter, Invalid> {
     use tracing::level_filters::LevelFilter;
+
     Ok(match text.to_lowercase().as_str() {
         "trace" => LevelFilter::TRACE,
         "debug" => LevelFilter::DEBUG,
@@ -283,17 +302,20 @@ fn level(text: &str) -> Result<tracing::level_filters::LevelFilter, Invalid> {
     })
 }
 
+fn is_set(value: Option<&str>) -> bool {
+    value.is_some_and(|value| !value.is_empty())
+}
+
 fn ipam(config: &Config, effective: &Layer) -> Result<Option<IpamOptions>, Invalid> {
-    let set = |value: &Option<String>| value.as_ref().is_some_and(|v| !v.is_empty());
     let range = config.ipalloc_range.as_str();
     if range.is_empty() {
-        if set(&config.ipalloc_init) {
+        if is_set(config.ipalloc_init.as_deref()) {
             return Err(invalid(
                 &["ipalloc-init", "ipalloc-range"],
                 "--ipalloc-init specified without --ipalloc-range.",
             ));
         }
-        if set(&config.ipalloc_default_subnet) {
+        if is_set(config.ipalloc_default_subnet.as_deref()) {
             return Err(invalid(
                 &["ipalloc-default-subnet", "ipalloc-range"],
                 "--ipalloc-default-subnet specified without --ipalloc-range.",
@@ -301,6 +323,7 @@ fn ipam(config: &Config, effective: &Layer) -> Result<Option<IpamOptions>, Inval
         }
         return Ok(None);
     }
+
     let init =
         InitMode::parse(config.ipalloc_init.as_deref().unwrap_or_default()).map_err(|e| {
             invalid(
@@ -309,6 +332,7 @@ fn ipam(config: &Config, effective: &Layer) -> Result<Option<IpamOptions>, Inval
             )
         })?;
     let range = Cidr::parse_subnet(range).map_err(|error| invalid(&["ipalloc-range"], error))?;
+
     let default_subnet = match config.ipalloc_default_subnet.as_deref() {
         Some(subnet) if !subnet.is_empty() => Cidr::parse_subnet(subnet)
             .map_err(|error| invalid(&["ipalloc-default-subnet"], error))?,
@@ -322,6 +346,7 @@ fn ipam(config: &Config, effective: &Layer) -> Result<Option<IpamOptions>, Inval
             ),
         ));
     }
+
     Ok(Some(IpamOptions {
         range,
         range_is_default: effective

@@ -37,6 +37,7 @@ pub(super) fn choose(
             "--password and --password-file must come before the peers.",
         ));
     }
+
     let password = match (&args.password, args.password_file()) {
         (Some(_), Some(_)) => {
             return Err(fatal(
@@ -48,6 +49,7 @@ pub(super) fn choose(
         (None, None) if args.decides_on_password(env) => env.password.clone(),
         (None, None) => return configured(options),
     };
+
     // Arguments that are not UTF-8 contain this replacement character.
     if args.password.is_some()
         && password
@@ -65,6 +67,7 @@ pub(super) fn choose(
             "--no-password was given together with a password or WEAVE_PASSWORD: leave one of them out.",
         ));
     }
+
     Ok(Some(password).filter(|password| !password.is_empty()))
 }
 
@@ -73,6 +76,7 @@ fn configured(options: &LaunchOptions) -> Result<Option<Password>, Failure> {
     let Some(file) = &options.config.password_file else {
         return Ok(None);
     };
+
     if let Err(why) = check_lasting(file) {
         let problem = format!("cannot read the password from {}: {why}", file.display());
         if options.saved_password.evidence().is_none() {
@@ -81,6 +85,7 @@ fn configured(options: &LaunchOptions) -> Result<Option<Password>, Failure> {
         note(&format!("WARNING: {problem}. The saved password is used."));
         return Ok(None);
     }
+
     let password = read(file, "password")?;
     check(&password)?;
     Ok(Some(password))
@@ -96,6 +101,7 @@ pub(super) fn check_lasting(path: &Path) -> io::Result<()> {
     if is_descriptor || !file.is_file() || file.len() == 0 {
         return Err(io::Error::other("it is empty, or is not a regular file"));
     }
+
     weave_config::file::check_trusted(path)
 }
 
@@ -120,6 +126,7 @@ pub(super) fn keep(options: &mut LaunchOptions) -> Result<Option<&'static str>, 
         options.password = Some(passwords.current);
         return Ok(message);
     }
+
     let evidence = match saved.evidence() {
         Some(file) => Some(format!("{} exists", file.display())),
         None => block_on(async {
@@ -130,8 +137,13 @@ pub(super) fn keep(options: &mut LaunchOptions) -> Result<Option<&'static str>, 
             Ok(bridge.map(|bridge| format!("the bridge {} is marked", bridge.name)))
         })?,
     };
-    let lost = |evidence| format!("has had a password ({evidence}), but the saved copy is lost");
-    evidence.map_or(Ok(None), |evidence| Err(refusal(&lost(evidence))))
+
+    match evidence {
+        Some(evidence) => Err(refusal(&format!(
+            "has had a password ({evidence}), but the saved copy is lost"
+        ))),
+        None => Ok(None),
+    }
 }
 
 /// Like [`keep`], for a host that has a key or is about to get one. It needs no password, unless it gives the key up.
@@ -142,6 +154,7 @@ pub(super) fn keep_beside_key(
     let is_locked = credentials.is_none_or(Credentials::is_locked);
     let is_given = options.password.is_some();
     let kept = keep(options);
+
     match options.host_key {
         Some(false) if options.password.is_none() => {
             Err(refusal("gives up its key, and has no password"))
@@ -174,6 +187,7 @@ pub(crate) fn check(password: &Password) -> Result<Option<&'static str>, Failure
 pub(crate) fn read(path: &Path, what: &str) -> Result<Password, Failure> {
     let shown = path.display();
     let failed = |e: io::Error| fatal(format!("cannot read the {what} from {shown}: {e}"));
+
     let file = File::open(path).map_err(failed)?;
     let metadata = file.metadata().map_err(failed)?;
     let is_input = path == Path::new("/dev/stdin");
@@ -182,6 +196,7 @@ pub(crate) fn read(path: &Path, what: &str) -> Result<Password, Failure> {
             "WARNING: all users of this host can access {shown}: run 'chmod 600 {shown}'."
         ));
     }
+
     // The buffer never has to grow, which would leave a copy of the password in memory.
     let mut bytes = Zeroizing::new(Vec::with_capacity(2 * MAX_LENGTH));
     // One byte for the newline, and one more to detect a password that is too long.
@@ -190,6 +205,7 @@ pub(crate) fn read(path: &Path, what: &str) -> Result<Password, Failure> {
     if bytes.last() == Some(&b'\n') {
         bytes.pop();
     }
+
     if bytes.is_empty() {
         return Err(fatal(if is_input {
             format!("no {what} was given: standard input is empty.")
@@ -197,6 +213,7 @@ pub(crate) fn read(path: &Path, what: &str) -> Result<Password, Failure> {
             format!("the {what} file {shown} is empty: write the {what} into it.")
         }));
     }
+
     Ok(Password::new(std::mem::take(&mut bytes)))
 }
 

@@ -1,5 +1,7 @@
 //! Decides which configuration a launch uses: what it keeps of the last one, and what it takes from the file, the
 //! environment and the command line (control.md 8.3).
+//!
+//! [`configure`] produces a [`Configured`]. A daemon that `weave launch` starts receives the result as a [`Plan`].
 
 use std::path::Path;
 
@@ -53,6 +55,7 @@ pub(super) fn configure(
         args.mode = plan.mode;
         return Ok(Configured::from_plan(plan.layers, env));
     }
+
     let mut given = env.layer()?;
     given.entries.extend(args.flags.layer.entries.clone());
     given.entries.remove("token-file");
@@ -87,6 +90,7 @@ pub(super) fn configure(
         }
         Err(failure) => this.notes.push(format!("WARNING: {}", failure.text)),
     }
+
     this.layers = this.previous.clone().unwrap_or_default();
     let password_file = this.layers.given.entries.get(PASSWORD_FILE);
     if args.decides_on_password(env)
@@ -94,14 +98,16 @@ pub(super) fn configure(
     {
         this.layers.given.entries.remove(PASSWORD_FILE);
     }
+
     if !keeps_all {
         this.keep_only_sticky(&given);
     }
     this.add(given, manager);
-    // A member does not show the token to its issuer, so nobody would vouch for the settings in it.
+    // A host that is already a member never presents the token to its issuer, so the token's settings are unverified and are ignored.
     if !is_member && let Some(entry) = entry {
         this.layers.cluster = entry.settings()?;
     }
+
     if this.previous.is_none() {
         this.layers.file = file?;
         this.recover_ipv6_prefix()?;
@@ -120,15 +126,17 @@ pub(super) fn configure(
         }
         this.layers = current;
     }
+
     this.notes.extend(this.layers.overridden());
     Ok(this)
 }
 
 /// Returns whether a directory has the data file of weave or of Weave Net. A failed launch may leave other files.
 fn has_database(directory: &Path) -> bool {
-    let files = presence::our_files(directory);
-    let mut extensions = files.iter().filter_map(|file| file.extension());
-    extensions.any(|extension| extension == "redb" || extension == "db")
+    presence::our_files(directory)
+        .iter()
+        .filter_map(|file| file.extension())
+        .any(|extension| extension == "redb" || extension == "db")
 }
 
 impl Configured {
@@ -137,11 +145,12 @@ impl Configured {
             layers,
             ..Self::default()
         };
+
         // If anything but the file differs, the launch is still waiting for this daemon, and has saved nothing yet.
-        let saved = saved::read(&env.paths).ok().flatten();
-        let saved = saved.filter(|saved| {
+        let saved = saved::read(&env.paths).ok().flatten().filter(|saved| {
             saved.given == this.layers.given && saved.cluster == this.layers.cluster
         });
+
         // After a restart that has failed, the plan itself has the content that doesn't work.
         let has_failed = saved
             .as_ref()
@@ -156,11 +165,12 @@ impl Configured {
             }
             this.reload_file(env);
         }
+
         this.is_saved_elsewhere = saved.is_none_or(|saved| saved.file == this.layers.file);
         this
     }
 
-    /// Reads the file for a start that nobody attends. A mistake in it must not keep the network down.
+    /// Reads the file for an unattended start. A mistake in it must not keep the network down.
     fn reload_file(&mut self, env: &Env) {
         let error = match with_current_file(&self.layers, env) {
             Ok(layers) if layers.file == self.layers.file => return,
@@ -174,6 +184,7 @@ impl Configured {
             }
             Err(failure) => failure.text,
         };
+
         self.file_error = Some(format!(
             "the daemon uses the last valid content of its configuration file: {error}"
         ));
@@ -184,6 +195,7 @@ impl Configured {
         let Some(file) = self.replaced_file.clone() else {
             return;
         };
+
         let layers = Layers {
             file,
             failed_file: Some(self.layers.file.clone()),
@@ -197,6 +209,7 @@ impl Configured {
     fn keep_only_sticky(&mut self, given: &Layer) {
         let earlier = &mut self.layers.given;
         earlier.entries.retain(|key, _| given.value(key).is_none());
+
         let entries = earlier
             .entries
             .extract_if(.., |key, _| !STICKY.contains(&key.as_str()))
@@ -207,6 +220,7 @@ impl Configured {
                 "NOTE: without --resume, these options of the last launch are dropped: {dropped}"
             ));
         }
+
         let kept = earlier.describe();
         if !kept.is_empty() {
             self.notes.push(format!(
@@ -222,6 +236,7 @@ impl Configured {
             if key == PASSWORD_FILE && password::check_lasting(entry.text().as_ref()).is_err() {
                 continue;
             }
+
             let layer = match &manager {
                 Some(Origin::Systemd) => &mut self.layers.managed,
                 Some(_) if !STICKY.contains(&key.as_str()) => &mut self.layers.managed,
@@ -243,6 +258,7 @@ impl Configured {
                 .find_link(&config.weave_bridge)
                 .await?)
         });
+
         if config.ipalloc_range6.is_none()
             && let Ok(Some(bridge)) = bridge
             && let Some(range) = ipv6::stored_range(&bridge)
@@ -253,6 +269,7 @@ impl Configured {
                 Origin::Cluster,
             )?;
         }
+
         Ok(())
     }
 
@@ -273,6 +290,7 @@ impl Configured {
                 "{why}. Give them once more with --resume; if there were none, launch without --resume."
             )));
         }
+
         Ok(format!(
             "WARNING: {why}: only those given now apply, and are saved"
         ))
@@ -295,11 +313,13 @@ pub(crate) fn with_current_file(running: &Layers, env: &Env) -> Result<Layers, F
             env.config_file.display()
         );
     }
+
     let layers = Layers {
         file: file::load(&env.config_file)?,
         failed_file: None,
         ..running.clone()
     };
+
     checked(&layers, env)?;
     layers.check_change(running)?;
     Ok(layers)

@@ -1,5 +1,6 @@
 //! Options of Docker's network plugins (cli.md 5), and the wait for their network.
 
+use std::path::PathBuf;
 use std::time::Duration;
 
 use weave_client::output::progress;
@@ -21,22 +22,28 @@ pub(super) fn checked(config: &Config, docker_api: &str, env: &Env) -> Option<Pl
     if !v2 && !config.plugin.unwrap_or(!docker_api.is_empty()) {
         return None;
     }
-    let path = |given: &Option<String>, default: &str| match given.as_deref() {
-        Some("") => None,
-        Some(given) => Some(given.into()),
-        None => Some(env.plugin_dir.join(default)),
-    };
+
     let options = PluginOptions {
         asked: v2 || config.plugin == Some(true),
-        socket: path(&config.plugin_socket, SOCKET),
+        socket: socket_path(config.plugin_socket.as_deref(), SOCKET, env),
         mesh_socket: if v2 {
             None
         } else {
-            path(&config.plugin_mesh_socket, MESH_SOCKET)
+            socket_path(config.plugin_mesh_socket.as_deref(), MESH_SOCKET, env)
         },
         v2_multicast: v2.then_some(config.plugin_v2_multicast),
     };
+
     (options.socket.is_some() || options.mesh_socket.is_some()).then_some(options)
+}
+
+/// Returns the path of a plugin's socket. An empty option turns the socket off.
+fn socket_path(given: Option<&str>, default: &str, env: &Env) -> Option<PathBuf> {
+    match given {
+        Some("") => None,
+        Some(given) => Some(given.into()),
+        None => Some(env.plugin_dir.join(default)),
+    }
 }
 
 /// Waits until `docker run --net=weave` can follow the launch.

@@ -41,11 +41,11 @@ pub(super) fn checked(
         (None, _) if args.proxy_listen.is_empty() => Run::IfPossible,
         (None, _) => Run::Asked,
     };
+
     let mut texts = args.proxy_listen.clone();
     if texts.is_empty() {
-        let unix = || format!("unix://{}", run_dir.join(SOCKET).display());
         texts.push(match &*env.proxy_host() {
-            _ if env.client_is_local() => unix(),
+            _ if env.client_is_local() => format!("unix://{}", run_dir.join(SOCKET).display()),
             // If Docker is reachable only from this host, the proxy must not open it to the network.
             "127.0.0.1" | "localhost" | "[::1]" => {
                 DEFAULT_TCP_ADDRESS.replace("0.0.0.0", "127.0.0.1")
@@ -53,15 +53,11 @@ pub(super) fn checked(
             _ => DEFAULT_TCP_ADDRESS.to_owned(),
         });
     }
-    let place = |text: String| match text.parse() {
-        Ok(place) => Ok((text, place)),
-        Err(error @ weave_docker::proxy::InvalidListenAddress::Relative) => {
-            Err(invalid(&["proxy-listen"], error).without_prefix())
-        }
-        Err(error) => Err(invalid(&["proxy-listen"], error)),
-    };
-    let places: Vec<(String, ListenAddress)> =
-        texts.into_iter().map(place).collect::<Result<_, _>>()?;
+    let places: Vec<(String, ListenAddress)> = texts
+        .into_iter()
+        .map(parse_listen_address)
+        .collect::<Result<_, _>>()?;
+
     let hostname_match = args.hostname_match.clone();
     if let Err(error) = Regex::new(&hostname_match) {
         return Err(invalid(
@@ -69,11 +65,12 @@ pub(super) fn checked(
             format!("Could not start proxy: Incorrect hostname match '{hostname_match}': {error}"),
         ));
     }
+
     // A socket from a service manager may be a TCP socket.
-    let is_tcp = |(_, place): &(String, ListenAddress)| {
-        matches!(place, ListenAddress::Tcp(_) | ListenAddress::Inherited(_))
-    };
-    let (tls, notes) = if run != Run::Off && places.iter().any(is_tcp) {
+    let has_tcp = places
+        .iter()
+        .any(|(_, place)| matches!(place, ListenAddress::Tcp(_) | ListenAddress::Inherited(_)));
+    let (tls, notes) = if run != Run::Off && has_tcp {
         tls(&args.proxy_tls, env, daemons)
     } else {
         (tls_from_flags(&args.proxy_tls, env), Vec::new())
@@ -95,6 +92,17 @@ pub(super) fn checked(
     })
 }
 
+/// Parses a value of `-H`, and returns it together with its text.
+fn parse_listen_address(text: String) -> Result<(String, ListenAddress), Invalid> {
+    match text.parse() {
+        Ok(place) => Ok((text, place)),
+        Err(error @ weave_docker::proxy::InvalidListenAddress::Relative) => {
+            Err(invalid(&["proxy-listen"], error).without_prefix())
+        }
+        Err(error) => Err(invalid(&["proxy-listen"], error)),
+    }
+}
+
 /// Checks the certificates for the proxy's clients and for Docker before anything is changed.
 pub(crate) fn check_tls(options: &ProxyOptions, docker_api: &str) -> Result<(), Failure> {
     if options.run != Run::Off
@@ -107,6 +115,7 @@ pub(crate) fn check_tls(options: &ProxyOptions, docker_api: &str) -> Result<(), 
             ))
         })?;
     }
+
     if docker_api.is_empty() {
         return Ok(());
     }
@@ -137,47 +146,56 @@ pub(super) fn docker_address(args: &Config, env: &Env) -> Option<String> {
 
 /// Returns whether an address belongs to the proxy.
 fn is_proxy_address(args: &Config, host: &str, run_dir: &Path) -> bool {
-    let port = |address: &str| address.rsplit_once(':').map(|(_, port)| port.to_owned());
-    let given = args
+    let given: Vec<ListenAddress> = args
         .proxy_listen
         .iter()
-        .filter_map(|text| text.parse().ok());
-    let given: Vec<ListenAddress> = given.collect();
+        .filter_map(|text| text.parse().ok())
+        .collect();
+
     match host.parse() {
         Ok(ListenAddress::Unix(path)) => {
-            let real = |directory: &Path| {
-                directory
-                    .canonicalize()
-                    .unwrap_or_else(|_| directory.to_owned())
-            };
-            let socket = path.file_name().is_some_and(|name| name == SOCKET);
+            let has_socket_name = path.file_name().is_some_and(|name| name == SOCKET);
             let in_run_dir = path
                 .parent()
-                .is_some_and(|directory| real(directory) == real(run_dir));
-            socket && in_run_dir || given.contains(&ListenAddress::Unix(path))
+                .is_some_and(|directory| real_path(directory) == real_path(run_dir));
+            (has_socket_name && in_run_dir) || given.contains(&ListenAddress::Unix(path))
         }
         Ok(ListenAddress::Tcp(address)) if given.is_empty() => {
-            port(&address) == port(DEFAULT_TCP_ADDRESS)
+            port_of(&address) == port_of(DEFAULT_TCP_ADDRESS)
         }
-        Ok(ListenAddress::Tcp(address)) => given
-            .iter()
-            .any(|place| matches!(place, ListenAddress::Tcp(ours) if port(ours) == port(&address))),
+        Ok(ListenAddress::Tcp(address)) => given.iter().any(
+            |place| matches!(place, ListenAddress::Tcp(ours) if port_of(ours) == port_of(&address)),
+        ),
         _ => false,
+    }
+}
+
+fn port_of(address: &str) -> Option<&str> {
+    address.rsplit_once(':').map(|(_, port)| port)
+}
+
+/// Resolves symbolic links. A path that can't be resolved is returned as it is.
+fn real_path(path: &Path) -> PathBuf {
+    path.canonicalize().unwrap_or_else(|_| path.to_owned())
+}
+
+/// Returns the absolute path of the given file, or else of `name` in Docker's certificate directory.
+fn tls_file(given: Option<&Path>, name: &str, env: &DockerEnv) -> PathBuf {
+    match given {
+        Some(path) => absolute(path),
+        None => absolute(&env.cert_dir.join(name)),
     }
 }
 
 /// TLS settings from the flags.
 fn tls_from_flags(args: &ProxyTls, env: &DockerEnv) -> Option<TlsOptions> {
     let verify = args.tlsverify.unwrap_or(false);
-    let file = |given: &Option<PathBuf>, name| match given {
-        Some(path) => absolute(path),
-        None => absolute(&env.cert_dir.join(name)),
-    };
+
     (verify || args.tls.unwrap_or(false)).then(|| TlsOptions {
         verify,
-        ca: file(&args.tlscacert, tls::CA),
-        cert: file(&args.tlscert, tls::CERT),
-        key: file(&args.tlskey, tls::KEY),
+        ca: tls_file(args.tlscacert.as_deref(), tls::CA, env),
+        cert: tls_file(args.tlscert.as_deref(), tls::CERT, env),
+        key: tls_file(args.tlskey.as_deref(), tls::KEY, env),
     })
 }
 
@@ -189,13 +207,14 @@ fn tls(
     daemons: impl FnOnce() -> Vec<Vec<String>>,
 ) -> (Option<TlsOptions>, Vec<String>) {
     let files = [&args.tlscacert, &args.tlscert, &args.tlskey];
-    let files = files.iter().any(|file| file.is_some());
+    let has_files = files.iter().any(|file| file.is_some());
     let has_tls_flag = args.tls.is_some() || args.tlsverify.is_some();
-    if has_tls_flag || files || args.no_detect_tls {
+    if has_tls_flag || has_files || args.no_detect_tls {
         let note = "WARNING: certificates were given, but neither --tls nor --tlsverify: the proxy does not use TLS, and every client that reaches it has root access to this host.";
-        let notes = (files && !has_tls_flag).then(|| note.to_owned());
+        let notes = (has_files && !has_tls_flag).then(|| note.to_owned());
         return (tls_from_flags(args, env), notes.into_iter().collect());
     }
+
     match daemons().into_iter().next() {
         Some(words) => (tls_from_flags(&docker_tls_flags(&words), env), Vec::new()),
         None => {
@@ -211,6 +230,7 @@ fn tls(
 fn docker_tls_flags(words: &[String]) -> ProxyTls {
     let mut args = ProxyTls::default();
     let mut words = words.iter().map(String::as_str);
+
     while let Some(word) = words.next() {
         let (name, value) = word.split_once('=').unzip();
         let flag = Some(value.is_none_or(|value| boolean(value).unwrap_or(false)));
@@ -224,32 +244,37 @@ fn docker_tls_flags(words: &[String]) -> ProxyTls {
             _ => {}
         }
     }
+
     args
 }
 
 /// Command lines of all local Docker daemons, with the TLS options of their configuration files.
 pub(super) fn docker_daemons() -> Vec<Vec<String>> {
-    let processes = std::fs::read_dir("/proc").into_iter().flatten().flatten();
-    let words = |process: std::fs::DirEntry| {
-        let line = std::fs::read(process.path().join("cmdline")).ok()?;
-        let mut words = Vec::from_iter(
-            String::from_utf8_lossy(&line)
-                .split('\0')
-                .map(str::to_owned),
-        );
-        let program = Path::new(words.first()?).file_name()?.to_str()?;
-        let old = || words.iter().any(|word| word == "daemon" || word == "-d");
-        let is_daemon = program == "dockerd" || program == "docker" && old();
-        if !is_daemon {
-            return None;
-        }
-        words.extend(tls_options_from_config(
-            &words,
-            &process.path().join("root"),
-        ));
-        Some(words)
-    };
-    processes.filter_map(words).collect()
+    std::fs::read_dir("/proc")
+        .into_iter()
+        .flatten()
+        .flatten()
+        .filter_map(|process| docker_command_line(&process.path()))
+        .collect()
+}
+
+/// Returns the command line of the process with this directory in `/proc`, if it is a Docker daemon.
+fn docker_command_line(process: &Path) -> Option<Vec<String>> {
+    let line = std::fs::read(process.join("cmdline")).ok()?;
+    let mut words: Vec<String> = String::from_utf8_lossy(&line)
+        .split('\0')
+        .map(str::to_owned)
+        .collect();
+
+    let program = Path::new(words.first()?).file_name()?.to_str()?;
+    let is_old_daemon =
+        program == "docker" && words.iter().any(|word| word == "daemon" || word == "-d");
+    if program != "dockerd" && !is_old_daemon {
+        return None;
+    }
+
+    words.extend(tls_options_from_config(&words, &process.join("root")));
+    Some(words)
 }
 
 /// TLS options in the configuration file of a Docker daemon, as command-line options. `root` is the root of the
@@ -266,13 +291,15 @@ fn tls_options_from_config(words: &[String], root: &Path) -> Vec<String> {
     let path = given.or(after.next().map(String::as_str));
     let path = root.join(path.unwrap_or(CONFIGURATION).trim_start_matches('/'));
     let file: serde_json::Value = weave_types::file::read_json(&path).unwrap_or_default();
-    let option = |name: &str| match file.get(name)? {
-        serde_json::Value::String(value) => Some(format!("--{name}={value}")),
-        serde_json::Value::Bool(value) => Some(format!("--{name}={value}")),
-        _ => None,
-    };
-    let names = ["tls", "tlsverify", "tlscacert", "tlscert", "tlskey"];
-    names.into_iter().filter_map(option).collect()
+
+    ["tls", "tlsverify", "tlscacert", "tlscert", "tlskey"]
+        .into_iter()
+        .filter_map(|name| match file.get(name)? {
+            serde_json::Value::String(value) => Some(format!("--{name}={value}")),
+            serde_json::Value::Bool(value) => Some(format!("--{name}={value}")),
+            _ => None,
+        })
+        .collect()
 }
 
 #[cfg(test)]

@@ -20,7 +20,7 @@ pub(crate) enum Standing {
 }
 
 impl Standing {
-    /// Judges by the saved data, which may be those of Weave Net.
+    /// A host counts as a member if it has saved data, whether from weave or from Weave Net.
     pub(crate) fn of(paths: &Paths) -> Self {
         if presence::has_data(paths) {
             Self::Member
@@ -85,6 +85,7 @@ async fn find_conflict(
     entry: Option<&Entry>,
 ) -> Result<Option<Conflict>, Failure> {
     const PICK_ANOTHER: &str = "You must pick another range and set it on all hosts.";
+
     let Some(ipam) = &options.ipam else {
         return Ok(None);
     };
@@ -103,6 +104,7 @@ async fn find_conflict(
             "Unless this is deliberate, you must pick another --ipalloc-range6 and set it on all hosts.",
         );
     }
+
     let range = ipam.range;
     match overlap::check_network(&nl, range.into(), &ours).await {
         Err(overlap @ NetError::NetworkOverlap { .. }) if ipam.range_is_default => {
@@ -142,6 +144,7 @@ async fn find_conflict(
         }
         note(&format!("WARNING: {clash}."));
     }
+
     Ok(None)
 }
 
@@ -160,6 +163,7 @@ pub(super) fn check_host(options: &LaunchOptions, host: IpAddr) -> Result<(), Cl
         .as_ref()
         .map(|ipam| IpNetwork::from(ipam.range));
     let ipv6 = options.ipv6().map(|range| IpNetwork::V6(range.prefix()));
+
     match ipv4
         .into_iter()
         .chain(ipv6)

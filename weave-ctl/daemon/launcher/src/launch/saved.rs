@@ -28,13 +28,9 @@ pub(super) fn load(directories: &[PathBuf]) -> Result<Option<Layers>, Failure> {
     let paths = directories
         .iter()
         .map(|directory| directory.join(OPTIONS_FILE));
+
     for path in paths.filter(|path| path.exists()) {
-        let damaged = |_| {
-            io::Error::other(
-                "the file is damaged, or was written by a development build, whose data need 'weave reset'",
-            )
-        };
-        match fs::read(&path).and_then(|text| serde_json::from_slice(&text).map_err(damaged)) {
+        match fs::read(&path).and_then(|text| parse(&text)) {
             Ok(layers) => return Ok(Some(layers)),
             Err(error) => {
                 result = Err(failure!(
@@ -44,7 +40,16 @@ pub(super) fn load(directories: &[PathBuf]) -> Result<Option<Layers>, Failure> {
             }
         }
     }
+
     result
+}
+
+fn parse(text: &[u8]) -> io::Result<Layers> {
+    serde_json::from_slice(text).map_err(|_| {
+io::Error::other(
+"the file is damaged, or was written by a development build, whose data need 'weave reset'",
+)
+})
 }
 
 /// Returns the saved configuration; `None` if there is none.
@@ -55,6 +60,7 @@ pub(crate) fn read(paths: &Paths) -> Result<Option<Layers>, Failure> {
 /// Replaces all copies that can be written. Fails if one cannot.
 pub(crate) fn write(paths: &Paths, layers: &Layers) -> Result<(), Failure> {
     let text = serde_json::to_vec(layers).map_err(Failure::error)?;
+
     let mut result = Ok(());
     for directory in layers.directories(paths) {
         if let Err(error) = replace_private(&directory.join(OPTIONS_FILE), &text) {
@@ -85,10 +91,12 @@ pub(crate) fn forget(paths: &Paths) -> io::Result<()> {
         .flatten()
         .unwrap_or_default()
         .directories(paths);
+
     for directory in &directories {
         for name in [OPTIONS_FILE, file_names::CREDENTIALS] {
             crate::reset::remove(&directory.join(name))?;
         }
     }
+
     SavedPassword { directories }.forget()
 }

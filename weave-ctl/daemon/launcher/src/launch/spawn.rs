@@ -50,6 +50,7 @@ pub(super) fn start(
         if systemd::has_options() {
             restart::cancel(paths, AtBoot::Disable);
         }
+
         let mut command = daemon_command(options)?;
         command.arg(plan);
         command.env(DETACHED, ONCE);
@@ -58,6 +59,7 @@ pub(super) fn start(
         }
         return in_background(command, &options.paths, Parent::None);
     }
+
     let launch = format!("{:016x}", rand::random::<u64>());
     if systemctl::is_available() {
         let was_enabled = systemd::is_enabled();
@@ -73,6 +75,7 @@ pub(super) fn start(
             )),
         }
     }
+
     let (reader, writer) = io::pipe().map_err(|e| failed("start the daemon", &e))?;
     let mut command = this_program()?;
     command
@@ -80,6 +83,7 @@ pub(super) fn start(
         .args(restartable_args(options, plan, &paths.run_dir)?)
         .env(DETACHED, launch)
         .stdin(reader);
+
     in_background(
         command,
         &options.paths,
@@ -134,6 +138,7 @@ impl Starting {
             Parent::Supervisor { .. } => parent(holder)?,
             Parent::Systemd { .. } => return None,
         };
+
         (u32::try_from(ours).ok() == Some(self.process.id())).then_some(holder)
     }
 }
@@ -153,19 +158,21 @@ fn in_background(mut command: Command, paths: &Paths, parent: Parent) -> Result<
     let log_path = paths.log();
     fs::create_dir_all(&paths.run_dir)
         .map_err(|e| failed(&format!("create {}", paths.run_dir.display()), &e))?;
+
     // The previous log is kept, because it may explain a crash.
     let _ = fs::rename(&log_path, log_path.with_extension("log.old"));
     let (stdout, stderr) = supervisor::log(&log_path)
         .map_err(|e| failed(&format!("write {}", log_path.display()), &e))?;
     command.stdout(stdout).stderr(stderr);
     in_own_session(&mut command);
+
     let process = command
         .spawn()
         .map_err(|e| failed("start the daemon", &e))?;
     Ok(Starting { process, parent })
 }
 
-/// Puts a command out of the reach of Ctrl-C and of a terminal that is closed.
+/// Runs a command in a session of its own, so that neither Ctrl-C nor closing the terminal ends it.
 pub(crate) fn in_own_session(command: &mut Command) {
     // SAFETY: setsid may be called between fork and exec; the closure touches no memory of ours.
     unsafe {
@@ -184,6 +191,7 @@ fn this_program() -> Result<Command, Failure> {
         // The daemon changes its working directory.
         command.env(CERT_PATH_VARIABLE, absolute(Path::new(&directory)));
     }
+
     Ok(command)
 }
 
@@ -192,6 +200,7 @@ fn this_program() -> Result<Command, Failure> {
 pub(super) fn daemon_command(options: &LaunchOptions) -> Result<Command, Failure> {
     let mut command = this_program()?;
     command.arg("launch").arg("--foreground");
+
     if let Some(password) = &options.password {
         let pipe = password::pipe(password).map_err(|e| failed("hand over the password", &e))?;
         command
@@ -215,9 +224,11 @@ fn restartable_args(
         let directories = vec![directory.to_owned()];
         let saved = SavedPassword { directories }.save(&passwords);
         saved.map_err(|e| failed("save the password", &e))?;
+
         let file = directory.join(file_names::PASSWORD);
         all.extend(["--password-file".to_owned(), file.display().to_string()]);
     }
+
     all.push(plan.to_owned());
     Ok(all)
 }

@@ -1,5 +1,7 @@
 //! Start of the daemon: checks, launch in the background or in the foreground, and the wait until the daemon is
 //! ready.
+//!
+//! [`run`] is the common path of `launch`, `init`, `join` and a restart. It settles the options, the key and the password, and then either becomes the daemon or spawns one and reports the result.
 
 use std::fs::File;
 use std::io::{self, IsTerminal as _};
@@ -56,6 +58,7 @@ const MESSAGE_AFTER: Duration = Duration::from_secs(1);
 pub fn launch(args: LaunchArgs, env: &Env, given_words: &[String]) -> Outcome {
     let is_daemon = args.is_daemon(env);
     let launched = run(args, env, given_words, None, None);
+
     if launched.is_err() && !is_daemon {
         restart::after_failed_launch(&env.paths);
     }
@@ -66,6 +69,7 @@ pub fn launch(args: LaunchArgs, env: &Env, given_words: &[String]) -> Outcome {
     {
         weave_daemon::last_error::record(&env.paths.run_dir, &failure.text);
     }
+
     launched
 }
 
@@ -91,10 +95,12 @@ pub(super) fn run(
         return Err(fatal("a token is not a peer: run 'weave join' with it."));
     }
     crate::backup::check_not_interrupted(&env.paths)?;
+
     // `DETACHED` is set in the daemon that `launch` spawns. That process always stays in the foreground, so that no
     // combination of flags makes it spawn another daemon.
     let detached_value = std::env::var(DETACHED).ok();
     let detached = detached_value.is_some();
+
     let mut configured = plan::configure(&mut args, env, entry)?;
     let replaces = args.replace;
     let foreground = args.is_daemon(env) || detached;
@@ -102,12 +108,14 @@ pub(super) fn run(
     options.file_error.clone_from(&configured.file_error);
     options.launch = detached_value.filter(|value| value != ONCE);
     options.managed = foreground && (!detached || options.launch.is_some());
+
     need_root()?;
     // A launch saves the password and starts a supervisor before its daemon can notice another one. The daemon itself and the
     // launch of a restart must not wait, because the command that has started them holds the lock.
     if command_lock.is_none() && !foreground && !replaces {
         command_lock = Some(wait_for_other_commands(env)?);
     }
+
     // The daemon inherits the limit, so a restart must fail here, before the old daemon ends.
     weave_daemon::raise_file_limit().map_err(fatal)?;
     if !options.managed
@@ -120,6 +128,7 @@ pub(super) fn run(
             .notes
             .push(format!("{}\nweave starts anyway.", failure.text));
     }
+
     // Other users can see a password in the arguments or the environment, so the process replaces itself by one that
     // reads it from a pipe.
     if foreground && !detached && entry.is_none() && password::exposed(given_words) {
@@ -128,6 +137,7 @@ pub(super) fn run(
             .exec();
         bail!("cannot start the daemon: {error}");
     }
+
     let credentials = match host_key::load(&options.saved_password.directories) {
         Err(error) if options.host_key != Some(false) => return Err(fatal(format!("{error:#}"))),
         loaded => loaded.unwrap_or_default(),
@@ -137,6 +147,7 @@ pub(super) fn run(
     } else {
         Standing::of(&options.paths)
     };
+
     let is_keyed = entry.is_some() || credentials.is_some() || configured.layers.has_key;
     // If the saved options are lost but the data are not, the key may have been lost with the options.
     let history_is_known = configured.previous.is_some() || standing == Standing::Newcomer;
@@ -144,11 +155,13 @@ pub(super) fn run(
         let text = format!("host-key is set, but this host has no key yet. {FIRST_STEP}");
         return Err(Failure::new(service::NOT_CONFIGURED, text));
     }
+
     let has_key = is_keyed || options.host_key == Some(true);
     if has_key {
         options.host_key.get_or_insert(true);
     }
     configured.layers.has_key = options.host_key == Some(true);
+
     if !args.mode.no_password {
         let message = if has_key {
             password::keep_beside_key(&mut options, credentials.as_ref())?
@@ -159,35 +172,42 @@ pub(super) fn run(
             note(message);
         }
     }
+
     if !detached {
         if configured.previous.is_none() {
             check_first_launch(&args, &options, &mut configured, env)?;
         }
-        for line in [
-            &args.flags.other.notes,
-            &env.notes,
-            &configured.notes,
-            &options.proxy.notes,
-        ]
-        .into_iter()
-        .flatten()
-        {
-            note(line);
-        }
-        if let Some(warning) = options.password.as_ref().and_then(password::weakness) {
-            note(warning);
-        }
+        print_notes(&args, &options, &configured, env);
     }
+
     wait_for_previous_daemon(&options.paths.run_dir);
     if !foreground {
         return run_in_background(args, options, &configured, env, standing, entry);
     }
+
     if let Some(entry) = entry {
         block_on(range::check(&options, standing, Some(entry)))?;
         let peers = entry.enter(&options)?;
         options.peers.extend(peers);
     }
     run_in_foreground(options, &configured, env, command_lock)
+}
+
+/// Prints the notes that reading the configuration has produced, and a warning if the password is weak.
+fn print_notes(args: &LaunchArgs, options: &LaunchOptions, configured: &Configured, env: &Env) {
+    let sources = [
+        &args.flags.other.notes,
+        &env.notes,
+        &configured.notes,
+        &options.proxy.notes,
+    ];
+    for line in sources.into_iter().flatten() {
+        note(line);
+    }
+
+    if let Some(warning) = options.password.as_ref().and_then(password::weakness) {
+        note(warning);
+    }
 }
 
 /// Checks a launch that has found no saved configuration, which may have been lost.
@@ -199,6 +219,7 @@ fn check_first_launch(
 ) -> Outcome {
     let data_dir = &options.paths.data_dir;
     weave_daemon::check_options(options).map_err(fatal)?;
+
     let is_protected = options.host_key == Some(true) || options.password.is_some();
     if options.config.token_file.is_some() && !is_protected && !args.mode.no_password {
         return Err(Failure::new(
@@ -206,9 +227,11 @@ fn check_first_launch(
             "token-file is set, but this host has not joined yet: run 'weave join'.",
         ));
     }
+
     if !options.resume {
         return Ok(());
     }
+
     // A user may resume the open cluster of Weave Net, which saved no options.
     let may_be_open = args.mode.no_password
         || args.manager().is_some()
@@ -218,6 +241,7 @@ fn check_first_launch(
     if !is_protected && !may_be_open {
         return Err(service::not_configured());
     }
+
     if !args.is_daemon(env) && data_dir.join(store::FILE_NAME).exists() {
         configured.notes.push(configured.check_unrecorded_resume()?);
     }
@@ -236,6 +260,7 @@ fn run_in_background(
     let replaces = args.replace;
     let once = options.config.no_restart;
     let client = Client::new(&options.config.http_addr, &options.paths.run_dir).without_waiting();
+
     block_on(async {
         if !replaces {
             check_no_daemon(&options, &client).await?;
@@ -247,8 +272,8 @@ fn run_in_background(
 
     let absent = absent_addresses(&options)
         .into_iter()
-        .map(|absent| absent.to_string());
-    let absent = absent.chain(absent_resolv_conf(&options));
+        .map(|absent| absent.to_string())
+        .chain(absent_resolv_conf(&options));
     for line in absent {
         note(&format!("WARNING: {line}"));
     }
@@ -263,6 +288,7 @@ fn run_in_background(
         // The token is used up, so the cluster's settings must outlast a start that fails.
         configured.save(env);
     }
+
     let plan = format!(
         "--plan={}",
         serde_json::to_string(&plan).map_err(Failure::error)?
@@ -284,8 +310,7 @@ fn run_in_background(
     }
 
     saved::retry_file(&env.paths);
-    let start = || spawn::start(&options, &plan, &env.paths, verb);
-    let mut starting = start()?;
+    let mut starting = spawn::start(&options, &plan, &env.paths, verb)?;
     let ready = block_on(wait_until_ready(&mut starting, &options, &client));
     if ready.as_ref().is_err_and(|failure| failure.code != RUNNING) {
         configured.record_failure(env);
@@ -296,13 +321,14 @@ fn run_in_background(
             ));
         }
     }
+
     match ready.as_ref().map_err(|failure| failure.code) {
         Ok(()) | Err(RUNNING) => {}
         Err(_) if !replaces => starting.give_up(&env.paths),
         // The host was in a cluster, so the start is repeated as after a crash. systemd does that by itself, and the
         // supervisor does as soon as nobody waits for it.
         Err(_) if once || restarts_service => {}
-        Err(_) => drop(start()),
+        Err(_) => drop(spawn::start(&options, &plan, &env.paths, verb)),
     }
     if ready.is_err() && entry.is_some() {
         note("This host now has its key. Fix the cause below, and run the same command again.");
@@ -320,6 +346,7 @@ fn run_in_background(
         }
         warn_no_fast_path(&options, &client).await;
         warn_blocking_chains(&options).await;
+
         if args.is_quiet {
             return Ok(());
         }
@@ -330,6 +357,7 @@ fn run_in_background(
             }
             warn_unresolved(&client, &options.peers).await;
         }
+
         out(&format!("{}\n", daemon.unwrap_or_default()));
         Ok(())
     })
@@ -350,6 +378,7 @@ async fn check_no_daemon(options: &LaunchOptions, client: &Client) -> Outcome {
     if !options.config.http_addr.is_empty() && daemon_responds(client).await {
         bail!("Weave Net is already running");
     }
+
     Ok(())
 }
 
@@ -387,12 +416,14 @@ fn run_in_foreground(
         LockError::Held(_) => already_running(),
         LockError::File { .. } => Failure::error(e),
     })?;
+
     if !configured.is_saved_elsewhere {
         // A refused range must not be saved: the next launch would keep it.
         weave_daemon::check_options(&options).map_err(fatal)?;
         configured.save(env);
     }
     drop(command_lock);
+
     if std::env::var_os(DETACHED).is_some() {
         // All paths are absolute by now, and the daemon must not keep a file system busy.
         let _ = std::env::set_current_dir("/");
@@ -400,6 +431,7 @@ fn run_in_foreground(
     let result = weave_daemon::run(options);
     // The lock must last until the process ends, because a thread may still have the database or a port open.
     std::mem::forget(lock);
+
     if result.is_err() {
         configured.record_failure(env);
     }
@@ -414,6 +446,7 @@ async fn warn_of_lost_data(options: &LaunchOptions) -> Outcome {
     {
         return Ok(());
     }
+
     let history = data_loss::history(&options.paths, &Netlink::current().await?).await?;
     if matches!(history, History::HasRun) {
         note(&format!(
@@ -431,14 +464,12 @@ async fn check_bridge(options: &LaunchOptions) -> Outcome {
     let Some(before) = before.filter(|before| *before != options.config.weave_bridge) else {
         return Ok(());
     };
-    if Netlink::current()
-        .await?
-        .find_link(&before)
-        .await?
-        .is_none()
-    {
+
+    let old_bridge = Netlink::current().await?.find_link(&before).await?;
+    if old_bridge.is_none() {
         return Ok(());
     }
+
     Err(failure!(
         "The containers of this host are attached to the bridge {before}, which the last launch used. Launch with --weave-bridge {before}, or run 'weave reset' first."
     ))
@@ -451,6 +482,7 @@ async fn wait_until_ready(
 ) -> Outcome {
     let started = Instant::now();
     let mut printed = !io::stderr().is_terminal();
+
     loop {
         if let Some(result) = starting.try_result(options) {
             return result;
@@ -458,6 +490,7 @@ async fn wait_until_ready(
         if is_ready(starting, options, client).await {
             return Ok(());
         }
+
         if !printed && started.elapsed() > MESSAGE_AFTER {
             printed = true;
             note("Waiting for the weave daemon to become ready...");
@@ -471,6 +504,7 @@ async fn warn_no_fast_path(options: &LaunchOptions, client: &Client) {
     if options.config.no_fastdp || options.config.http_addr.is_empty() {
         return;
     }
+
     let report = client.report().await;
     if let Some(fastdp) = report.ok().and_then(|report| report.fast_datapath)
         && !fastdp.program.loaded
@@ -490,6 +524,7 @@ async fn warn_blocking_chains(options: &LaunchOptions) {
     let Ok(nl) = Netlink::current().await else {
         return;
     };
+
     let links = nl.links().await.unwrap_or_default();
     let mut traffic = options.traffic();
     traffic.set_dns_bridges(&links, &options.config.docker_bridge);
@@ -499,11 +534,13 @@ async fn warn_blocking_chains(options: &LaunchOptions) {
 }
 
 async fn is_ready(starting: &Starting, options: &LaunchOptions, client: &Client) -> bool {
-    // Without a control API that can be reached, the lock is the only sign.
-    let has_no_api = || {
-        let mut absent = absent_addresses(options).into_iter();
-        options.config.http_addr.is_empty() || absent.any(|absent| absent.flag == "--http-addr")
-    };
+    // If the control API can't be reached, the lock is the only sign that the daemon is ready.
     starting.daemon(&options.paths.run_dir).is_some()
-        && (has_no_api() || daemon_responds(client).await)
+        && (has_no_api(options) || daemon_responds(client).await)
+}
+
+/// Returns whether the control API is turned off, or set to an address that this host doesn't have.
+fn has_no_api(options: &LaunchOptions) -> bool {
+    let mut absent = absent_addresses(options).into_iter();
+    options.config.http_addr.is_empty() || absent.any(|absent| absent.flag == "--http-addr")
 }

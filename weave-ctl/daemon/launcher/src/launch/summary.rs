@@ -11,11 +11,11 @@ use weave_doctor::joining::describe;
 
 use crate::{Failure, Outcome, note, out};
 
-/// Time limit for the connections to settle after the latest host has appeared. A younger connection would seem to be blocked.
+/// How long connections get to settle after the latest host has appeared. Reporting sooner would show a new connection as blocked.
 const LIMIT: Duration = Duration::from_secs(8);
 /// Time limit of the whole wait, as hosts may keep appearing.
 const TOTAL_LIMIT: Duration = Duration::from_secs(30);
-/// Time for which a result must stand: peers report further hosts only after a second.
+/// How long a result must stay unchanged, because peers take a second to report further hosts.
 const STEADY: Duration = Duration::from_millis(1500);
 const POLL: Duration = Duration::from_millis(100);
 

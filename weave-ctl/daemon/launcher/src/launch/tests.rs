@@ -40,6 +40,7 @@ fn args(text: &str) -> Result<LaunchArgs, Failure> {
 fn options_with(text: &str, vars: &[(&str, &str)]) -> Result<LaunchOptions, Failure> {
     let args = args(text)?;
     let env = env(vars);
+
     let mut layers = layers::Layers {
         given: env.layer()?,
         ..Default::default()
@@ -48,6 +49,7 @@ fn options_with(text: &str, vars: &[(&str, &str)]) -> Result<LaunchOptions, Fail
         .given
         .entries
         .extend(args.flags.layer.entries.clone());
+
     options::for_launch(&args, &layers, &env)
 }
 
@@ -58,6 +60,7 @@ fn options(text: &str) -> LaunchOptions {
 #[test]
 fn defaults() {
     let o = options("");
+
     assert_eq!(
         (o.name, o.config.port, o.config.conn_limit),
         (None, 6783, 200)
@@ -85,6 +88,7 @@ fn defaults() {
         ("127.0.0.1:6784", "127.0.0.1:6782", "")
     );
     assert!(o.peers.is_empty() && !o.nickname.is_empty());
+
     let ipam = o.ipam.unwrap_or_else(|| panic!("on by default"));
     assert_eq!(
         (ipam.range.to_string().as_str(), ipam.range_is_default),
@@ -94,6 +98,7 @@ fn defaults() {
         (ipam.default_subnet, ipam.init),
         (ipam.range, InitMode::Consensus(None))
     );
+
     assert_eq!(o.paths.data_dir, Path::new("/var/lib/weave"));
 }
 
@@ -105,6 +110,7 @@ fn values() {
          --http-addr /run/x.sock --status-addr= --metrics-addr :9 --log-level warning --docker-api= \
          --weave-bridge w --data-dir /d --min-protocol-version 2 a b:1 --no-discovery=false",
     );
+
     assert_eq!(
         o.name.map(|n| n.to_string()).as_deref(),
         Some("00:00:00:00:00:01")
@@ -140,6 +146,7 @@ fn values() {
         ["a", "b:1", "--no-discovery=false"],
         "options end at the first peer"
     );
+
     let ipam = o.ipam.unwrap_or_else(|| panic!("on"));
     assert_eq!(
         (ipam.range.to_string().as_str(), ipam.range_is_default),
@@ -303,6 +310,7 @@ fn dns_options() {
         default.resolv_conf.as_deref(),
         Some(Path::new("/etc/resolv.conf"))
     );
+
     let given = dns(
         "--dns-domain Corp.example --dns-ttl 30 --dns-listen-address=:5353 --dns-fallback-timeout 1m30s \
          --resolv-conf=",
@@ -316,6 +324,7 @@ fn dns_options() {
         (given.fallback_timeout.as_secs(), given.resolv_conf),
         (90, None)
     );
+
     let file = |text: &str| {
         let options = options(text);
         let used = options.dns.as_ref().and_then(|dns| dns.resolv_conf.clone());
@@ -325,11 +334,13 @@ fn dns_options() {
         file("--resolv-conf /dev/null"),
         (Some("/dev/null".into()), None)
     );
+
     // A path inside the container of Weave Net 2.
     let copied = "/var/run/weave/etc/no-such-resolv.conf";
     let (used, printed) = file(&format!("--resolv-conf {copied}"));
     assert_eq!(used, Some("/etc/resolv.conf".into()));
     assert!(printed.is_some_and(|printed| printed.contains(copied)));
+
     assert_eq!(options("--docker-bridge br0").config.docker_bridge, "br0");
     assert!(options("--no-dns").dns.is_none() && options("--no-dns=false").dns.is_some());
 }
@@ -366,11 +377,13 @@ fn passwords() {
         let expected = Some(expected.as_bytes()).filter(|e| !e.is_empty());
         assert_eq!(bytes, expected, "{text} {variable}");
     }
+
     assert!(refusal("--password x --password-file y").contains("both given"));
     assert!(refusal("--password \u{fffd}x").contains("UTF-8"));
     assert!(
         refusal(&format!("--password {}", "x".repeat(4096))).contains("longer than 4095 bytes")
     );
+
     for text in ["host2 --password geheim", "host2 -password=geheim"] {
         let printed = refusal(text);
         assert!(
@@ -400,6 +413,7 @@ fn password_files() {
         write(empty);
         assert!(refusal(&option).contains(" is empty: "));
     }
+
     for (content, expected) in [
         (b"geheim".as_slice(), b"geheim".as_slice()),
         (b"geheim\n", b"geheim"),
@@ -411,6 +425,7 @@ fn password_files() {
         let given = password(&option, "variable");
         assert_eq!(given.as_ref().map(Password::as_bytes), Some(expected));
     }
+
     write(&[b'x'; 10_000]);
     assert!(refusal(&option).contains("longer than 4095 bytes"));
 }
@@ -420,6 +435,7 @@ fn nothing_prints_a_password() {
     let args = args("--password geheim").unwrap_or_else(|e| panic!("{e:?}"));
     let env = env(&[("WEAVE_PASSWORD", "geheim")]);
     let options = options_with("--password geheim", &[]);
+
     for printed in [
         format!("{args:?}"),
         format!("{env:?}"),
@@ -446,11 +462,13 @@ fn trusted_subnets_and_no_fastdp() {
         texts(options("--trusted-subnets 10.0.1.2/24,192.0.2.0/25")),
         ["10.0.1.0/24", "192.0.2.0/25"]
     );
+
     assert_eq!(
         refusal("--trusted-subnets 10.0.0.0/8,10.0.0.0"),
         "FATA: Unable to parse trusted subnets: invalid CIDR address: 10.0.0.0. Give --trusted-subnets as \
          10.0.1.0/24,10.0.2.0/24."
     );
+
     let behind: Vec<String> = options("--peers-behind 172.17.0.2/32,fd00::1/64")
         .config
         .peers_behind
@@ -461,6 +479,7 @@ fn trusted_subnets_and_no_fastdp() {
         refusal("--peers-behind 172.17.0.2")
             .contains("--peers-behind: invalid CIDR address: 172.17.0.2")
     );
+
     for (text, variable, expected) in [
         ("", "", false),
         ("--no-fastdp", "", true),
@@ -489,6 +508,7 @@ fn flags_without_a_counterpart() {
             "{failure:?}"
         );
     }
+
     let notes = |text: &str| {
         args(text)
             .map(|a| a.flags.other.notes)
@@ -516,6 +536,7 @@ fn environment() {
         ("WEAVE_BPF_DIR", "/b"),
         ("DOCKER_HOST", "tcp://x"),
     ];
+
     let o = options_with("", &vars).unwrap_or_else(|e| panic!("{e:?}"));
     assert_eq!(
         (
@@ -530,6 +551,7 @@ fn environment() {
     let paths = [&o.paths.data_dir, &o.paths.run_dir, &o.paths.bpf_dir]
         .map(|p| p.to_string_lossy().into_owned());
     assert_eq!(paths, ["/d", "/r", "/b"]);
+
     let o = options_with("--port 1 --mtu auto --data-dir /e", &vars)
         .unwrap_or_else(|e| panic!("{e:?}"));
     assert_eq!(
@@ -549,6 +571,7 @@ fn environment() {
 fn an_invalid_value_in_the_file_is_reported_with_its_line() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("config.toml");
+
     for mistake in [
         "name = 'zz'",
         "advertise-address = ['a b']",
@@ -571,6 +594,7 @@ fn an_invalid_value_in_the_file_is_reported_with_its_line() {
             file: weave_config::file::read(&path).unwrap(),
             ..Default::default()
         };
+
         let text = checked(&layers, &env(&[])).unwrap_err().text;
         assert!(
             text.contains("config.toml:2: ") && !text.contains("FATA"),

@@ -38,6 +38,7 @@ const LOCK: &str = "weave-restart.lock";
 pub fn restart(env: &Env) -> Outcome {
     let lock = lock(env)?;
     let running = Running::find(env)?;
+
     if let Some(layers) = saved::read(&env.paths)? {
         let wanted = with_current_file(&layers, env)
             .map_err(|failure| failure!("{}\nThe daemon keeps running unchanged.", failure.text))?;
@@ -48,6 +49,7 @@ pub fn restart(env: &Env) -> Outcome {
         }
         wanted.warn_of_ignored_variables(env)?;
     }
+
     running.replace(env, &lock)?;
     if saved::read(&env.paths)?.is_some_and(|layers| layers.failed_file.is_some()) {
         bail!(
@@ -61,19 +63,24 @@ pub fn restart(env: &Env) -> Outcome {
 /// Waits until no other command starts or restarts the daemon. Others wait until the returned file is closed.
 pub(crate) fn lock(env: &Env) -> Result<fs::File, Failure> {
     need_root()?;
+
     let path = env.paths.run_dir.join(LOCK);
     let mut options = fs::File::options();
     let file = options.create(true).append(true).mode(0o600).open(&path);
-    let failed = |error: io::Error| match error.kind() {
-        io::ErrorKind::NotFound => Failure::error(NOT_RUNNING),
-        _ => failure!("cannot lock {}: {error}", path.display()),
-    };
-    let file = file.map_err(failed)?;
+    let file = file.map_err(|error| lock_failure(&path, &error))?;
+
     if file.try_lock().is_err() {
         note("Waiting for another weave command to finish...");
-        file.lock().map_err(failed)?;
+        file.lock().map_err(|error| lock_failure(&path, &error))?;
     }
     Ok(file)
+}
+
+fn lock_failure(path: &std::path::Path, error: &io::Error) -> Failure {
+    match error.kind() {
+        io::ErrorKind::NotFound => Failure::error(NOT_RUNNING),
+        _ => failure!("cannot lock {}: {error}", path.display()),
+    }
 }
 
 /// Running daemon, by the way in which it was started.
@@ -93,11 +100,11 @@ impl Running {
         let pid =
             stop::own_daemon(&env.paths.run_dir)?.ok_or_else(|| Failure::error(NOT_RUNNING))?;
         let environment = fs::read(format!("/proc/{pid}/environ")).unwrap_or_default();
-        let variable = |text: &[u8]| {
-            let mut parts = text.splitn(2, |byte| *byte == b'=').map(OsStr::from_bytes);
-            Some((parts.next()?.to_owned(), parts.next()?.to_owned()))
-        };
-        let environment = Vec::from_iter(environment.split(|byte| *byte == 0).filter_map(variable));
+        let environment: Vec<_> = environment
+            .split(|byte| *byte == 0)
+            .filter_map(parse_variable)
+            .collect();
+
         if environment.iter().any(|(name, _)| name == DETACHED) {
             // The new daemon inherits the limit of this process.
             weave_daemon::raise_file_limit()
@@ -109,6 +116,7 @@ impl Running {
                 )),
             };
         }
+
         if systemd::runs(pid) {
             Ok(Self::Service)
         } else {
@@ -130,6 +138,7 @@ impl Running {
                     EndedBy::Signal
                 };
                 block_on(stop::before_restart(env, ended_by))?;
+
                 saved::retry_file(&env.paths);
                 systemd::restart().map_err(|_| {
                     let (_, log) = systemd::failure(LOG_LINES);
@@ -143,19 +152,28 @@ impl Running {
     }
 }
 
+/// Splits an entry of `/proc/PID/environ` into its name and its value.
+fn parse_variable(text: &[u8]) -> Option<(OsString, OsString)> {
+    let mut parts = text.splitn(2, |byte| *byte == b'=').map(OsStr::from_bytes);
+    Some((parts.next()?.to_owned(), parts.next()?.to_owned()))
+}
+
+/// Returns whether the new daemon inherits this variable from the old one.
+fn is_kept(name: &OsString) -> bool {
+    // These variables are among the saved options, which may have been changed since.
+    let is_option = weave_config::VARIABLES
+        .iter()
+        .any(|(variable, _)| name == variable);
+    name != DETACHED && !is_option && !OF_PARENT.iter().any(|other| name == other)
+}
+
+fn cannot_start(error: io::Error) -> Failure {
+    failure!("cannot start the daemon: {error}")
+}
+
 /// Runs `weave launch --resume` in the environment of the old daemon, which may differ from that of this shell.
 fn resume(environment: &[(OsString, OsString)], lock: &fs::File) -> Outcome {
-    // These variables are among the saved options, which may have been changed since.
-    let is_option = |name: &OsString| {
-        weave_config::VARIABLES
-            .iter()
-            .any(|(variable, _)| name == variable)
-    };
-    let is_kept = |name: &OsString| {
-        name != DETACHED && !is_option(name) && !OF_PARENT.iter().any(|other| name == other)
-    };
-    let failed = |error: io::Error| failure!("cannot start the daemon: {error}");
-    let program = std::env::current_exe().map_err(failed)?;
+    let program = std::env::current_exe().map_err(cannot_start)?;
     let mut launch = Command::new(program);
     launch.args(["--local", "launch", "--resume", "--replace"]);
     launch.env_clear();
@@ -165,13 +183,15 @@ fn resume(environment: &[(OsString, OsString)], lock: &fs::File) -> Outcome {
             .filter(|(name, _)| is_kept(name))
             .cloned(),
     );
+
     // An interruption between the end of the old daemon and the start of the new one would leave none.
     in_own_session(&mut launch);
     // The launch outlives an interruption and saves the options at its end, so it has to hold the lock too.
     launch
-        .stdin(lock.try_clone().map_err(failed)?)
+        .stdin(lock.try_clone().map_err(cannot_start)?)
         .stdout(Stdio::null());
-    if !launch.status().map_err(failed)?.success() {
+
+    if !launch.status().map_err(cannot_start)?.success() {
         bail!("The restart has failed.");
     }
     Ok(())

@@ -30,6 +30,7 @@ pub(super) fn cancel(paths: &Paths, at_boot: AtBoot) -> bool {
     let supervised = supervisor::is_running(&paths.run_dir);
     supervisor::end(&paths.run_dir);
     let was_restarting = systemd::stop(at_boot);
+
     if standby::is_needed_by_docker(paths) {
         systemd::keep_standby();
         standby::expect_no_daemon(paths);
@@ -42,6 +43,7 @@ pub(super) fn cancel(paths: &Paths, at_boot: AtBoot) -> bool {
             end_standby(&paths.run_dir);
         }
     }
+
     was_restarting || supervised
 }
 

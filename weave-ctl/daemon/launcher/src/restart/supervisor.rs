@@ -59,18 +59,21 @@ pub(super) fn end(run_dir: &Path) {
 /// `launch` waits for the daemon; a daemon that ends during this time is not restarted.
 pub(crate) fn run(args: &[String], paths: &Paths) -> Outcome {
     SUPERVISOR.set_process_name();
-    let failed = |error: io::Error| failure!("{COMMAND}: {error}");
+
     // An interrupted launch may just have started another supervisor: this daemon will then find the lock held.
     if !is_running(&paths.run_dir) {
-        let noted = SUPERVISOR.write_pid_file(&paths.run_dir, std::process::id());
-        noted.map_err(failed)?;
+        SUPERVISOR
+            .write_pid_file(&paths.run_dir, std::process::id())
+            .map_err(failed)?;
     }
+
     let launched = Arc::new(AtomicBool::new(false));
     let launched_flag = launched.clone();
     std::thread::spawn(move || {
         let _ = io::stdin().read_to_end(&mut Vec::new());
         launched_flag.store(true, Ordering::Release);
     });
+
     // Paths in the arguments are relative to the directory of `launch`. The supervisor itself must not keep a file
     // system busy.
     let directory = std::env::current_dir().unwrap_or_else(|_| "/".into());
@@ -84,6 +87,7 @@ pub(crate) fn run(args: &[String], paths: &Paths) -> Outcome {
         );
         supervised.await.map_err(failed)
     });
+
     if SUPERVISOR.pid(&paths.run_dir).map(i32::unsigned_abs) == Some(std::process::id()) {
         let _ = fs::remove_file(paths.run_dir.join(SUPERVISOR.pid_file));
     }
@@ -91,6 +95,10 @@ pub(crate) fn run(args: &[String], paths: &Paths) -> Outcome {
         0 => Ok(()),
         code => Err(Failure::silent(code)),
     }
+}
+
+fn failed(error: io::Error) -> Failure {
+    failure!("{COMMAND}: {error}")
 }
 
 /// Runs the daemon and restarts it after each crash. Returns the exit status once the daemon ends without an error,
@@ -104,6 +112,7 @@ async fn supervise(
     let mut terminated = signal(SignalKind::terminate())?;
     // An upgrade replaces the file, after which the kernel reports this path as deleted.
     let program = std::env::current_exe()?;
+
     let mut failures = 0;
     loop {
         let started = Instant::now();
@@ -123,14 +132,19 @@ async fn supervise(
             },
             Err(error) => Err(error),
         };
-        let code = ended.as_ref().ok().and_then(ExitStatus::code);
-        let code = code.and_then(|code| u8::try_from(code).ok());
+
+        let code = ended
+            .as_ref()
+            .ok()
+            .and_then(ExitStatus::code)
+            .and_then(|code| u8::try_from(code).ok());
         if stopping || matches!(code, Some(0 | RUNNING)) {
             return Ok(code.unwrap_or(0));
         }
         if !launched.load(Ordering::Acquire) {
             return ended.map(|_| code.unwrap_or(1));
         }
+
         let was_stable = started.elapsed() >= STABLE_AFTER;
         failures = if was_stable { 1 } else { failures + 1 };
         let backoff = backoff(failures);
@@ -139,6 +153,7 @@ async fn supervise(
             &paths.log(),
             &format!("the daemon has ended unexpectedly ({why}); it restarts in {backoff:?}"),
         );
+
         tokio::select! {
             () = tokio::time::sleep(backoff) => {}
             _ = terminated.recv() => return Ok(0),
@@ -146,8 +161,8 @@ async fn supervise(
     }
 }
 
-/// Completes when the daemon has sent no heartbeat for the watchdog's timeout. That is counted in intervals, so that
-/// time in which the whole host stood still counts only once.
+/// Completes when the daemon has sent no heartbeat for the watchdog's timeout. The time is counted in intervals, so that
+/// a pause of the whole host counts as only one interval.
 async fn wait_for_silence(heartbeats: &mut UnixStream) {
     let mut silence = Duration::ZERO;
     let mut received = [0; 64];
@@ -169,6 +184,7 @@ fn start(
     let (stdout, stderr) = log(log_path)?;
     let mut daemon = Command::new(program);
     daemon.args(words);
+
     let (heartbeats, sender) = UnixStream::pair()?;
     daemon.env(watchdog::SUPERVISOR_VARIABLE, "1");
     daemon
@@ -178,6 +194,7 @@ fn start(
     if directory.exists() {
         daemon.current_dir(directory);
     }
+
     Ok((daemon.spawn()?, heartbeats))
 }
 

@@ -1,5 +1,7 @@
 //! Integration with systemd: `weave launch` installs the daemon as a service that restarts after a crash and at boot,
 //! with the options of that launch; `weave stop` reverts this.
+//!
+//! The options of a launch go into a drop-in, so an installed unit stays untouched. On a host without the units, they are written from the templates in `contrib/systemd`.
 
 use std::fs;
 use std::io::{self, IsTerminal as _};
@@ -72,6 +74,7 @@ fn systemctl_or_fail(args: &[&str]) -> io::Result<()> {
     if output.status.success() {
         return Ok(());
     }
+
     let why = String::from_utf8_lossy(&output.stderr)
         .trim_end()
         .to_owned();
@@ -119,38 +122,52 @@ pub(crate) fn start(
     paths: &Paths,
     verb: Verb,
 ) -> io::Result<Child> {
-    let restarts = verb == Verb::Restart;
     let program = std::env::current_exe()?;
     let words = std::iter::once(program.display().to_string()).chain(words.iter().cloned());
     let directory = std::env::current_dir().unwrap_or_else(|_| "/".into());
     let text = options(words, variables(launch), &directory, paths);
+
     let installed = match property("LoadState").as_str() {
         "loaded" => !is_generated(SERVICE),
         "not-found" => false,
         state => return Err(io::Error::other(format!("{SERVICE} is {state}"))),
     };
-    let started = (|| {
-        if !installed {
-            write_units()?;
-        }
-        write_unit_file(&drop_in(SERVICE), &text)?;
-        write_unit_file(&drop_in(STANDBY), &standby_options(&program, paths))?;
-        // `weave logs` would take the file of an earlier daemon for the log of this one.
-        let _ = fs::rename(paths.log(), paths.log().with_extension("log.old"));
-        if restarts {
-            systemctl_or_fail(&["daemon-reload"])?;
-        } else {
-            // `enable` reloads systemd. With `--no-reload`, systemctl would warn about every unit of the host until the next reload.
-            systemctl_or_fail(&["enable", SERVICE])?;
-            keep_standby();
-        }
-        let mut start = systemctl_command(&[if restarts { "restart" } else { "start" }, SERVICE]);
-        start.stdout(Stdio::null()).stderr(Stdio::null()).spawn()
-    })();
-    if started.is_err() && !restarts {
+
+    let started = install_and_start(&program, &text, paths, installed, verb);
+    if started.is_err() && verb == Verb::Start {
         remove_files(&[SERVICE, STANDBY, SOCKET]);
     }
     started
+}
+
+/// Writes the drop-ins, and the units unless they are `installed`. Then spawns `systemctl` to start the service.
+fn install_and_start(
+    program: &Path,
+    service_options: &str,
+    paths: &Paths,
+    installed: bool,
+    verb: Verb,
+) -> io::Result<Child> {
+    if !installed {
+        write_units()?;
+    }
+    write_unit_file(&drop_in(SERVICE), service_options)?;
+    write_unit_file(&drop_in(STANDBY), &standby_options(program, paths))?;
+
+    // `weave logs` would take the file of an earlier daemon for the log of this one.
+    let _ = fs::rename(paths.log(), paths.log().with_extension("log.old"));
+
+    let restarts = verb == Verb::Restart;
+    if restarts {
+        systemctl_or_fail(&["daemon-reload"])?;
+    } else {
+        // `enable` reloads systemd. With `--no-reload`, systemctl would warn about every unit of the host until the next reload.
+        systemctl_or_fail(&["enable", SERVICE])?;
+        keep_standby();
+    }
+
+    let mut start = systemctl_command(&[if restarts { "restart" } else { "start" }, SERVICE]);
+    start.stdout(Stdio::null()).stderr(Stdio::null()).spawn()
 }
 
 fn write_units() -> io::Result<()> {
@@ -184,6 +201,7 @@ fn standby_options(program: &Path, paths: &Paths) -> String {
             quoted(&format!("{name}={}", path.display()))
         );
     }
+
     let words = [
         program.display().to_string(),
         weave_daemon::standby::COMMAND.to_owned(),
@@ -191,11 +209,12 @@ fn standby_options(program: &Path, paths: &Paths) -> String {
     text + &command_lines(words.into_iter(), paths)
 }
 
+/// Returns whether the daemon inherits this environment variable from `launch`.
+fn is_passed(name: &str) -> bool {
+    !EXCLUDED_VARIABLES.contains(&name) && (name.starts_with("WEAVE_") || VARIABLES.contains(&name))
+}
+
 fn variables(launch: &str) -> Vec<(String, String)> {
-    let is_passed = |name: &str| {
-        !EXCLUDED_VARIABLES.contains(&name)
-            && (name.starts_with("WEAVE_") || VARIABLES.contains(&name))
-    };
     let mut variables: Vec<(String, String)> = std::env::vars_os()
         .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)))
         .filter(|(name, _)| is_passed(name))
@@ -223,10 +242,12 @@ fn options(
         };
         text += &format!("Environment={}\n", quoted(&format!("{name}={value}")));
     }
+
     let directory = directory.display().to_string().replace('%', "%%");
     // This setting cannot be quoted, and another user may have named the directory.
     let directory = directory.replace(['\n', '\r', '\\'], "?");
     text += &format!("WorkingDirectory=-{directory}\n");
+
     text + &command_lines(words, paths)
 }
 
@@ -254,7 +275,6 @@ fn quoted(word: &str) -> String {
         match c {
             '"' | '\\' => quoted.extend(['\\', c]),
             '%' => quoted.push_str("%%"),
-
             '\n' => quoted.push_str("\\n"),
             '\r' => quoted.push_str("\\r"),
             c => quoted.push(c),
@@ -287,11 +307,13 @@ pub(super) fn stop_standby() {
     if !is_available() {
         return;
     }
+
     for unit in [SOCKET, STANDBY] {
         if let Err(error) = stop_unit(unit) {
             note(&format!("WARNING: cannot stop {unit}: {error}"));
         }
     }
+
     // The units may be missing.
     let _ = systemctl(&["disable", SOCKET]);
     remove_files(&[STANDBY, SOCKET]);
@@ -310,6 +332,7 @@ pub(crate) fn has_options() -> bool {
 /// Stops a unit. A restart by systemd at the same time may cancel the stop, so the call is repeated.
 fn stop_unit(unit: &str) -> io::Result<()> {
     const ATTEMPTS: usize = 10;
+
     let mut result = Ok(());
     for _ in 0..ATTEMPTS {
         result = systemctl_or_fail(&["stop", unit]);
@@ -322,6 +345,7 @@ fn stop_unit(unit: &str) -> io::Result<()> {
             return Ok(());
         }
     }
+
     result.and_then(|()| Err(io::Error::other("systemd keeps starting it")))
 }
 
@@ -331,9 +355,11 @@ pub(super) fn stop(at_boot: AtBoot) -> bool {
     if !is_available() || property("LoadState") != "loaded" {
         return false;
     }
+
     let restarting = is_restarting();
     let disables = at_boot == AtBoot::Disable && is_enabled();
     let ours = has_options();
+
     let mut ended = stop_unit(SERVICE);
     if ended.is_ok() && disables {
         ended = systemctl_or_fail(&["disable", SERVICE]);
@@ -341,6 +367,7 @@ pub(super) fn stop(at_boot: AtBoot) -> bool {
     if let Err(error) = ended {
         note(&format!("WARNING: weave may be started again: {error}"));
     }
+
     remove_files(&[SERVICE]);
     if disables && !ours && io::stderr().is_terminal() {
         note(
@@ -364,6 +391,7 @@ fn remove_files(units: &[&str]) {
             has_changed |= fs::remove_file(Path::new(UNIT_DIR).join(unit)).is_ok();
         }
     }
+
     if has_changed {
         let _ = systemctl(&["daemon-reload"]);
     }

@@ -139,11 +139,10 @@ impl LiveCluster {
 
     /// Returns the pods of the DaemonSet, whether they run Weave Net or weave.
     pub(super) fn daemon_pods(&self) -> impl Iterator<Item = &Pod> {
-        let in_namespace = self
-            .pods
+        self.pods
             .iter()
-            .filter(|pod| pod.metadata.namespace == NAMESPACE);
-        in_namespace.filter(|pod| pod.belongs_to(DAEMON_SET) && !pod.spec.node_name.is_empty())
+            .filter(|pod| pod.metadata.namespace == NAMESPACE)
+            .filter(|pod| pod.belongs_to(DAEMON_SET) && !pod.spec.node_name.is_empty())
     }
 
     /// Returns the names of the nodes that still run Weave Net, in the order in which they move. A node whose pod is not
@@ -224,9 +223,9 @@ fn selects_ipvs(config_map: &Value) -> bool {
 
 /// Returns whether a pod is a kube-proxy with the option for IPVS.
 fn has_ipvs_option(pod: &Pod) -> bool {
-    let containers = pod.spec.containers.iter();
-    let mut words =
-        containers.flat_map(|container| container.command.iter().chain(&container.args));
-
-    words.any(|word| word.contains("--proxy-mode=ipvs"))
+    pod.spec
+        .containers
+        .iter()
+        .flat_map(|container| container.command.iter().chain(&container.args))
+        .any(|word| word.contains("--proxy-mode=ipvs"))
 }

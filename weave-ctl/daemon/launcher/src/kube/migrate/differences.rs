@@ -31,8 +31,10 @@ fn of_policies(cluster: &LiveCluster) -> Vec<String> {
     let mut differences = Vec::new();
 
     let with_egress_rules = names_of_pods(cluster, |pod| {
-        let mut policies = cluster.policies.iter();
-        policies.any(|policy| policy.isolates(pod, Direction::Egress))
+        cluster
+            .policies
+            .iter()
+            .any(|policy| policy.isolates(pod, Direction::Egress))
     });
     if let Some(pods) = with_egress_rules {
         differences.push(format!(
@@ -101,11 +103,11 @@ fn of_options(daemon: &Container) -> Result<Vec<String>, Failure> {
         return Err(refusal(why));
     }
 
-    let notes = found
+    let mut differences: Vec<String> = found
         .notes
         .iter()
-        .map(|note| note.trim_start_matches("WARNING: "));
-    let mut differences: Vec<String> = notes.map(str::to_owned).collect();
+        .map(|note| note.trim_start_matches("WARNING: ").to_owned())
+        .collect();
 
     let has_password_option = options
         .iter()
@@ -219,11 +221,12 @@ fn of_daemon_set(cluster: &LiveCluster, daemon: &Container) -> Vec<String> {
 
 /// Lists the selected pods among those that run in the pod network; `None` if there are none.
 fn names_of_pods(cluster: &LiveCluster, is_selected: impl Fn(&Pod) -> bool) -> Option<String> {
-    let selected = cluster
+    let names: Vec<String> = cluster
         .pods
         .iter()
-        .filter(|pod| pod.address().is_some() && is_selected(pod));
-    let names: Vec<String> = selected.map(|pod| pod.metadata.full_name()).collect();
+        .filter(|pod| pod.address().is_some() && is_selected(pod))
+        .map(|pod| pod.metadata.full_name())
+        .collect();
 
     (!names.is_empty()).then(|| list(names))
 }
@@ -233,8 +236,12 @@ fn names_of_policies(
     cluster: &LiveCluster,
     is_selected: impl Fn(&NetworkPolicy) -> bool,
 ) -> Option<String> {
-    let selected = cluster.policies.iter().filter(|policy| is_selected(policy));
-    let names: Vec<String> = selected.map(|policy| policy.metadata.full_name()).collect();
+    let names: Vec<String> = cluster
+        .policies
+        .iter()
+        .filter(|policy| is_selected(policy))
+        .map(|policy| policy.metadata.full_name())
+        .collect();
 
     (!names.is_empty()).then(|| list(names))
 }
@@ -244,12 +251,12 @@ fn items(list: &Value) -> impl Iterator<Item = &Value> {
 }
 
 fn admits_address_block(policy: &NetworkPolicy) -> bool {
-    let mut peers = policy
+    policy
         .spec
         .ingress
         .iter()
-        .flat_map(|rule| items(&rule["from"]));
-    peers.any(|peer| !peer["ipBlock"].is_null())
+        .flat_map(|rule| items(&rule["from"]))
+        .any(|peer| !peer["ipBlock"].is_null())
 }
 
 fn has_port_range(policy: &NetworkPolicy) -> bool {

@@ -208,6 +208,7 @@ fn merge(live: &DaemonSet, standard: &DaemonSet) -> Result<DaemonSet, Failure> {
     for (name, value) in labels {
         template.metadata.labels.entry(name).or_insert(value);
     }
+
     // Prometheus would otherwise look for a declared port, and weave's container has none.
     if template
         .metadata
@@ -262,10 +263,11 @@ fn merge_pod(live: &DaemonSet, standard: &DaemonSet) -> Result<PodSpec, Failure>
 }
 
 fn is_mounted(volume: &Volume, pod: &PodSpec) -> bool {
-    let containers = pod.init_containers.iter().chain(&pod.containers);
-    let mut mounts = containers.flat_map(|container| &container.volume_mounts);
-
-    mounts.any(|mount| mount.name == volume.name)
+    pod.init_containers
+        .iter()
+        .chain(&pod.containers)
+        .flat_map(|container| &container.volume_mounts)
+        .any(|mount| mount.name == volume.name)
 }
 
 /// Returns weave's container with the settings of Weave Net's three.
@@ -403,11 +405,11 @@ impl NodeDirectories {
 
 /// Returns the path on the node that a container sees at `inside`; `None` if that is not in a `hostPath` volume.
 fn path_on_node(pod: &PodSpec, container: &Container, inside: &Path) -> Option<PathBuf> {
-    let around = container
+    let mount = container
         .volume_mounts
         .iter()
-        .filter(|mount| inside.starts_with(&mount.mount_path));
-    let mount = around.max_by_key(|mount| mount.mount_path.len())?;
+        .filter(|mount| inside.starts_with(&mount.mount_path))
+        .max_by_key(|mount| mount.mount_path.len())?;
     let volume = pod
         .volumes
         .iter()

@@ -313,8 +313,7 @@ fn check_for_failures(pods: &[Pod]) -> Outcome {
 
 /// Returns why a container of the pod cannot start: the end of its log if it has crashed, or else the kubelet's message.
 fn failure_of(pod: &Pod) -> Option<&str> {
-    let mut statuses = pod.status.container_statuses.iter();
-    let failed = statuses.find(|status| {
+    let failed = pod.status.container_statuses.iter().find(|status| {
         FAILURES
             .iter()
             .any(|reason| status["state"]["waiting"]["reason"] == *reason)
