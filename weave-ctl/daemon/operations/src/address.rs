@@ -21,6 +21,7 @@ pub fn leading(args: &[String]) -> Result<(Requested, &[String]), Failure> {
     if addresses.is_empty() {
         return Ok((vec![Wanted::Any(None)], rest));
     }
+
     let addresses: Result<Vec<Wanted>, Failure> = addresses
         .iter()
         .map(|text| text.parse().map_err(Failure::error))
@@ -31,17 +32,20 @@ pub fn leading(args: &[String]) -> Result<(Requested, &[String]), Failure> {
 /// Returns whether the text has the form of an address argument: four groups of one to three digits, `/`, one or two
 /// digits, or an IPv6 address, `/` and up to three digits, optionally after `ip:` or `net:`; or `net:default`, or `network:NAME`.
 fn is_address(text: &str) -> bool {
-    let digits = |t: &str, max_len: usize| {
-        (1..=max_len).contains(&t.len()) && t.bytes().all(|b| b.is_ascii_digit())
+    text == "net:default" || text.starts_with("network:") || looks_like_cidr(without_kind(text))
+}
+
+fn looks_like_cidr(text: &str) -> bool {
+    let Some((addr, len)) = text.split_once('/') else {
+        return false;
     };
-    let cidr = without_kind(text);
-    text == "net:default"
-        || text.starts_with("network:")
-        || cidr.split_once('/').is_some_and(|(addr, len)| {
-            let ipv4 =
-                addr.split('.').count() == 4 && addr.split('.').all(|group| digits(group, 3));
-            digits(len, 2) && ipv4 || digits(len, 3) && addr.parse::<Ipv6Addr>().is_ok()
-        })
+
+    let is_ipv4 = addr.split('.').count() == 4 && addr.split('.').all(|group| is_number(group, 3));
+    (is_number(len, 2) && is_ipv4) || (is_number(len, 3) && addr.parse::<Ipv6Addr>().is_ok())
+}
+
+fn is_number(text: &str, max_digits: usize) -> bool {
+    (1..=max_digits).contains(&text.len()) && text.bytes().all(|b| b.is_ascii_digit())
 }
 
 /// Returns an address argument without `ip:` or `net:`.
@@ -54,15 +58,10 @@ fn without_kind(text: &str) -> &str {
 
 /// Returns the reason to refuse superfluous arguments. It names an address that lacks its prefix length.
 pub fn unexpected_arguments(rest: &[String], default_reason: &str) -> String {
-    let with_prefix_length = |text: &String| {
-        let length = match without_kind(text).parse().ok()? {
-            IpAddr::V4(_) => 12,
-            IpAddr::V6(_) => 64,
-        };
-        Some(format!("{text}/{length}"))
-    };
-    let bare = |text| Some((text, with_prefix_length(text)?));
-    match rest.iter().find_map(bare) {
+    match rest
+        .iter()
+        .find_map(|text| Some((text, with_prefix_length(text)?)))
+    {
         Some((text, example)) => {
             format!("'{text}' has no prefix length: write {example}, for example\n\n")
         }
@@ -70,10 +69,21 @@ pub fn unexpected_arguments(rest: &[String], default_reason: &str) -> String {
     }
 }
 
+/// Appends an example prefix length to a bare IP address. Returns `None` for any other text.
+fn with_prefix_length(text: &str) -> Option<String> {
+    let length = match without_kind(text).parse().ok()? {
+        IpAddr::V4(_) => 12,
+        IpAddr::V6(_) => 64,
+    };
+    Some(format!("{text}/{length}"))
+}
+
 /// Line with the addresses as commands print them, without prefix lengths.
 pub fn line<T: Copy + Into<IpNetwork>>(addresses: &[T]) -> String {
-    let ip = |address: &T| (*address).into().ip().to_string();
-    let texts: Vec<String> = addresses.iter().map(ip).collect();
+    let texts: Vec<String> = addresses
+        .iter()
+        .map(|address: &T| (*address).into().ip().to_string())
+        .collect();
     format!("{}\n", texts.join(" "))
 }
 

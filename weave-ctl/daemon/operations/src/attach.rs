@@ -63,6 +63,7 @@ pub async fn attach(
     if running.opened.ns.id() == nl.ns().id() {
         return Err(NetError::HostNamespace.into());
     }
+
     let mut record = running.record().await?;
     let limits = settings
         .rate
@@ -84,11 +85,13 @@ pub async fn attach(
     }
     record.chosen.sources = settings.allow_source;
     record.interface.mtu = mtu(env)?;
+
     if !settings.rewrite_hosts && !settings.add_hosts.is_empty() {
         note("WARNING: --add-host has no effect without --rewrite-hosts");
     }
     expose::warn_of_overlaps(&wanted, &nl, &env.bridge).await;
     warn_of_exit(&wanted, &running.opened.ns, env).await;
+
     let client = env.client();
     let request = Attach {
         record,
@@ -103,22 +106,28 @@ pub async fn attach(
         .map(report)
 }
 
-/// Warns if a container that joins an internal network has an exit of its own.
+/// Warns if a container that joins an internal network keeps a default route of its own.
 async fn warn_of_exit(wanted: &[Wanted], ns: &Netns, env: &Env) {
-    let names = Vec::from_iter(wanted.iter().filter_map(|one| match one {
-        Wanted::Network(name) => Some(name.as_str()),
-        Wanted::Exact(_) | Wanted::Any(_) => None,
-    }));
+    let names: Vec<_> = wanted
+        .iter()
+        .filter_map(|address| match address {
+            Wanted::Network(name) => Some(name.as_str()),
+            Wanted::Exact(_) | Wanted::Any(_) => None,
+        })
+        .collect();
     let has_default = async { routes::has_default(&Netlink::open(ns).await?).await };
     if names.is_empty() || !has_default.await.unwrap_or_default() {
         return;
     }
-    // The request to attach reports a daemon that doesn't answer.
+
+    // If the daemon doesn't answer, the attach request that follows will report it.
     let Ok(report) = env.client().report().await else {
         return;
     };
     let mut networks = report.networks.iter();
-    if let Some(network) = networks.find(|one| one.internal && names.contains(&one.name.as_str())) {
+    if let Some(network) =
+        networks.find(|network| network.internal && names.contains(&network.name.as_str()))
+    {
         note(&format!(
             "WARNING: the network {} is internal, but the container keeps its default route. To leave it no exit, \
              start it with '--network none'",
@@ -153,6 +162,7 @@ pub async fn detach(text: &str, wanted: Vec<Wanted>, env: &Env) -> Result<Vec<Ip
     let found = container::find(text, env).await?;
     let target = container::target(&found, text).await?;
     let changed = env.client().send(&Detach { target, wanted }).await?;
+
     match found.err() {
         _ if !changed.addresses.is_empty() => {}
         Some(NetError::NoNamespace { .. } | NetError::NoProcess(_)) => note(&format!(
@@ -161,5 +171,6 @@ pub async fn detach(text: &str, wanted: Vec<Wanted>, env: &Env) -> Result<Vec<Ip
         Some(error) => return Err(error.into()),
         None => {}
     }
+
     Ok(report(changed))
 }

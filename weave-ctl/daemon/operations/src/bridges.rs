@@ -16,12 +16,14 @@ pub async fn address(name: &str, env: &Env) -> Result<Ipv4Addr, Failure> {
     let nl = Netlink::current().await?;
     let link = nl.link(name).await?;
     let addresses = nl.addresses(link.index).await?;
+
     let Some(first) = addresses.first() else {
         if name == env.bridge {
             bail!("bridge \"{name}\" has no IP address: run 'weave expose' to give it one");
         }
         bail!("bridge \"{name}\" has no IP address");
     };
+
     Ok(first.addr.into())
 }
 

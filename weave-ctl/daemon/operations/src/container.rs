@@ -24,6 +24,26 @@ pub(super) struct Running {
 }
 
 impl Running {
+    /// Opens the namespace of the Docker container that the user has called `text`.
+    fn of_docker(found: DockerContainer, text: &str) -> Result<Self, NetError> {
+        Ok(Self {
+            opened: found.open(text)?,
+            docker: Some(found),
+        })
+    }
+
+    /// Opens the namespace at `path`, which begins with `netns:` or `pid:`. Messages will call the container `text`.
+    fn by_path(path: &str, text: &str) -> Option<Self> {
+        let opened = Container {
+            display: text.to_owned(),
+            ..container::resolve(path)?.ok()?
+        };
+        Some(Self {
+            opened,
+            docker: None,
+        })
+    }
+
     /// Returns the record for the container's first interface.
     pub async fn record(&self) -> Result<Record, Error> {
         match &self.docker {
@@ -32,7 +52,7 @@ impl Running {
         }
     }
 
-    /// Returns the container as the daemon's requests name it. Of its labels only `weave.egress` matters, so the others need not
+    /// Returns the container as the target of a request to the daemon. Of its labels only `weave.egress` matters, so the others need not
     /// be valid.
     pub async fn target(&self) -> Result<Target, Error> {
         let mut record = Record::of_namespace(&self.opened).await?;
@@ -64,13 +84,13 @@ pub async fn all_records(client: &Client, limit: std::time::Duration) -> Vec<Rec
     all.ok().and_then(Result::ok).unwrap_or_default()
 }
 
-/// Returns a container that does not run as the daemon's requests name it.
+/// Returns the request target for a container that is not running.
 fn named(text: &str) -> Target {
     let namespace = text.strip_prefix("netns:").map(container::netns_id_text);
     Target::Named(namespace.unwrap_or_else(|| text.to_owned()))
 }
 
-/// Returns the result of [`find`] as the daemon's requests name it.
+/// Converts the result of [`find`] into the target of a request to the daemon.
 pub(super) async fn target(found: &Result<Running, NetError>, text: &str) -> Result<Target, Error> {
     match found {
         Ok(running) => running.target().await,
@@ -89,27 +109,13 @@ pub(super) async fn find(text: &str, env: &Env) -> Result<Result<Running, NetErr
             docker: None,
         }));
     }
-    let of_docker = |found: DockerContainer| {
-        Ok(Running {
-            opened: found.open(text)?,
-            docker: Some(found),
-        })
-    };
+
     let guess = match weave_docker::container::resolve(text).await {
-        Ok(found) if found.has_name_or_id(text) => return Ok(of_docker(found)),
+        Ok(found) if found.has_name_or_id(text) => return Ok(Running::of_docker(found, text)),
         // Docker accepts any beginning of an ID, so a name like `db` may match another container by chance.
         guess => guess,
     };
-    let by_path = |path: String| {
-        let opened = Container {
-            display: text.to_owned(),
-            ..container::resolve(&path)?.ok()?
-        };
-        Some(Running {
-            opened,
-            docker: None,
-        })
-    };
+
     let client = env.client();
     let records = match client
         .try_send(&Find {
@@ -121,22 +127,28 @@ pub(super) async fn find(text: &str, env: &Env) -> Result<Result<Running, NetErr
         Ok(Err(error)) if error.code == ErrorCode::Rejected => return Err(Failure::error(error)),
         _ => Vec::new(),
     };
+
     for known in records.into_iter().map(|record| record.container) {
         if let Ok(found) = weave_docker::container::resolve(&known.id).await
             && found.id == known.id
         {
-            return Ok(of_docker(found));
+            return Ok(Running::of_docker(found, text));
         }
         if let Some(namespace) = known.namespace
             && namespace.open().await.is_some()
-            && let Some(running) = by_path(format!("netns:{}", namespace.path))
+            && let Some(running) = Running::by_path(&format!("netns:{}", namespace.path), text)
         {
             return Ok(Ok(running));
         }
     }
-    let process = podman::process_of(text).await;
-    let of_podman = process.and_then(|pid| by_path(format!("pid:{pid}")));
-    Ok(of_podman.map_or_else(|| guess.and_then(of_docker), Ok))
+
+    if let Some(pid) = podman::process_of(text).await
+        && let Some(running) = Running::by_path(&format!("pid:{pid}"), text)
+    {
+        return Ok(Ok(running));
+    }
+
+    Ok(guess.and_then(|found| Running::of_docker(found, text)))
 }
 
 /// Returns the records of a running container; none if it does not run, or without a daemon.
@@ -144,13 +156,21 @@ pub(super) async fn find(text: &str, env: &Env) -> Result<Result<Running, NetErr
 /// # Errors
 /// If the name is ambiguous, or the container's namespace can't be read.
 pub async fn records(text: &str, env: &Env) -> Result<Vec<Record>, Failure> {
-    let is_meant =
-        |docker: &DockerContainer| docker.has_name_or_id(text) || docker.is_service(text);
     match find(text, env).await? {
-        Ok(running) if running.docker.as_ref().is_none_or(is_meant) => {
+        Ok(running)
+            if running
+                .docker
+                .as_ref()
+                .is_none_or(|docker| is_meant(docker, text)) =>
+        {
             let records = records_of(&env.client(), &running.target().await?).await;
             Ok(records.unwrap_or_default())
         }
         _ => Ok(Vec::new()),
     }
+}
+
+/// Returns whether `text` names this container, rather than matching the start of its ID by chance.
+fn is_meant(docker: &DockerContainer, text: &str) -> bool {
+    docker.has_name_or_id(text) || docker.is_service(text)
 }

@@ -48,6 +48,7 @@ pub async fn add(args: NameArgs<'_>, env: &Env) -> Result<Option<String>, Failur
         weave_types::usable::destination(*address).map_err(Failure::error)?;
     }
     need_root()?;
+
     let client = env.client();
     let text = args.container.unwrap_or_default();
     let running = match args.container {
@@ -55,13 +56,15 @@ pub async fn add(args: NameArgs<'_>, env: &Env) -> Result<Option<String>, Failur
         None => Ok(None),
     };
     let running = running.map_err(|error| container_error(text, error))?;
-    let docker = running.as_ref().and_then(|one| one.docker.as_ref());
+    let docker = running.as_ref().and_then(|running| running.docker.as_ref());
+
     let Some(name) = args.name.map(str::to_owned).or_else(|| docker?.fqdn()) else {
         bail!("{text} has no host name with a domain: give a name with -h");
     };
     let Some(name) = names::qualify(&name, env).await? else {
         return Ok(None);
     };
+
     if let Some(running) = &running {
         let target = running.target().await?;
         let records = container::records_of(&client, &target).await?;
@@ -78,7 +81,10 @@ pub async fn add(args: NameArgs<'_>, env: &Env) -> Result<Option<String>, Failur
             bail!("{text} is not attached: run 'weave attach {text}' first, or give addresses");
         }
     }
-    let owner = running.as_ref().map_or(EXTERN, |one| &one.opened.id);
+
+    let owner = running
+        .as_ref()
+        .map_or(EXTERN, |running| &running.opened.id);
     let names = if docker.is_some() {
         Names::for_docker(env, owner)
     } else {
@@ -87,6 +93,7 @@ pub async fn add(args: NameArgs<'_>, env: &Env) -> Result<Option<String>, Failur
     for address in &args.addresses {
         names.add(*address, &name).await?;
     }
+
     Ok(Some(name))
 }
 
@@ -96,6 +103,7 @@ pub async fn add(args: NameArgs<'_>, env: &Env) -> Result<Option<String>, Failur
 /// If the container is unknown, or the daemon refuses.
 pub async fn remove(args: NameArgs<'_>, env: &Env) -> Outcome {
     need_root()?;
+
     // A name that cannot be registered may have been imported from Weave Net.
     let mut name = args.name.map(str::to_owned);
     if let Some(given) = args.name
@@ -103,12 +111,17 @@ pub async fn remove(args: NameArgs<'_>, env: &Env) -> Outcome {
     {
         name = Some(full);
     }
-    let mut owners = BTreeSet::from_iter(args.container.is_none().then(|| EXTERN.to_owned()));
+
+    let mut owners = BTreeSet::new();
+    if args.container.is_none() {
+        owners.insert(EXTERN.to_owned());
+    }
     if let Some(text) = args.container {
         let found = container::find(text, env).await?;
         let client = env.client();
         let target = container::target(&found, text).await?;
         let records = container::records_of(&client, &target).await?;
+
         let request = Name {
             target,
             addresses: args.addresses.clone(),
@@ -116,6 +129,7 @@ pub async fn remove(args: NameArgs<'_>, env: &Env) -> Outcome {
             is_removal: true,
         };
         let is_known = client.send(&request).await?.is_known;
+
         let recorded = records.into_iter().map(|record| record.owner);
         owners.extend(recorded.filter(|owner| !owner.is_empty()));
         match found {
@@ -127,8 +141,13 @@ pub async fn remove(args: NameArgs<'_>, env: &Env) -> Outcome {
             Err(_) => {}
         }
     }
-    let addresses = args.addresses.iter().copied().map(Some);
-    let addresses = addresses.chain(args.addresses.is_empty().then_some(None));
+
+    let addresses = args
+        .addresses
+        .iter()
+        .copied()
+        .map(Some)
+        .chain(args.addresses.is_empty().then_some(None));
     for names in owners.iter().map(|owner| Names::for_owner(env, owner)) {
         for address in addresses.clone() {
             names.remove(address, name.as_deref()).await?;

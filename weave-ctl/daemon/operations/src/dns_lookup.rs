@@ -13,12 +13,10 @@ const PORT: u16 = 53;
 
 /// Parses an address with an optional port.
 fn endpoint(text: &str) -> Option<SocketAddr> {
-    let address = || {
-        text.parse::<IpAddr>()
-            .ok()
-            .map(|ip| SocketAddr::new(ip, PORT))
-    };
-    text.parse().ok().or_else(address)
+    match text.parse::<IpAddr>() {
+        Ok(ip) => Some(SocketAddr::new(ip, PORT)),
+        Err(_) => text.parse().ok(),
+    }
 }
 
 /// Address of WeaveDNS for containers. If WeaveDNS listens at all addresses, this is the first address of the bridge,
@@ -27,6 +25,7 @@ pub async fn reachable(address: &str, env: &Env) -> Option<String> {
     if !address.parse().is_ok_and(|a: IpAddr| a.is_unspecified()) {
         return Some(address.to_owned());
     }
+
     let nl = Netlink::current().await.ok()?;
     let (_, exposed) = bridge::exposed(&nl, &env.bridge).await.ok()?;
     exposed
@@ -42,6 +41,7 @@ pub(crate) async fn server(env: &Env) -> Result<SocketAddr, Failure> {
     };
     let mut server = endpoint(server.trim())
         .ok_or_else(|| failure!("\"{server}\" is not the address of a DNS server"))?;
+
     if server.ip().is_unspecified() {
         // The bridge's address is preferred, because another DNS server may listen at the loopback address.
         let exposed = reachable("0.0.0.0", env)
@@ -60,9 +60,10 @@ pub(crate) async fn server(env: &Env) -> Result<SocketAddr, Failure> {
 pub async fn lookup(name: &str, env: &Env) -> Result<Vec<IpAddr>, Failure> {
     let server = server(env).await?;
     let name: Hostname = name.parse().map_err(Failure::error)?;
-    let addresses = client::lookup(server, &name).await;
-    let addresses = addresses.map_err(|e| failure!("no answer from WeaveDNS at {server}: {e}"))?;
-    Ok(addresses)
+
+    client::lookup(server, &name)
+        .await
+        .map_err(|e| failure!("no answer from WeaveDNS at {server}: {e}"))
 }
 
 #[cfg(test)]

@@ -125,6 +125,7 @@ pub(super) async fn add(
     if wanted.is_empty() {
         return Ok(Vec::new());
     }
+
     let request = AddHostAddresses {
         wanted: wanted.to_vec(),
         purpose: match access {
@@ -135,6 +136,7 @@ pub(super) async fn add(
         name: naming.name.map(str::to_owned),
         with_dns: naming.with_dns,
     };
+
     let client = env.client();
     let added = client
         .waiting_for_addresses(None, client.send(&request))
@@ -149,18 +151,23 @@ pub(super) async fn add(
 pub async fn hide(wanted: Vec<Wanted>, env: &Env) -> Result<Vec<IpNetwork>, Failure> {
     need_root()?;
     let client = env.client();
+
     // The reports only improve messages.
     let before = client.report().await.unwrap_or_default();
     for address in &wanted {
-        // What Weave Net has accepted can be removed.
+        // An address that the host already has is not validated, because Weave Net may have accepted one that weave would refuse.
         if let Wanted::Exact(cidr) = address
-            && !before.host_addresses.iter().any(|one| one.is(cidr.ip()))
+            && !before
+                .host_addresses
+                .iter()
+                .any(|existing| existing.is(cidr.ip()))
         {
             address.check().map_err(Failure::error)?;
             let bridge = Netlink::current().await?.find_link(&env.bridge).await?;
             bridge.ok_or(NetError::NotAttached)?;
         }
     }
+
     let addrs = client
         .send(&RemoveHostAddresses {
             wanted,
@@ -168,30 +175,31 @@ pub async fn hide(wanted: Vec<Wanted>, env: &Env) -> Result<Vec<IpNetwork>, Fail
         })
         .await?
         .addresses;
+
     let left = client.report().await.unwrap_or_default().host_addresses;
-    for one in before
+    for removed in before
         .host_addresses
         .iter()
-        .filter(|one| addrs.iter().any(|cidr| one.is(cidr.ip())))
+        .filter(|removed| addrs.iter().any(|cidr| removed.is(cidr.ip())))
     {
-        let address = &one.address;
-        let has = |purpose: Use| one.has_use(purpose.name());
+        let address = &removed.address;
         if left.iter().any(|other| other.address == *address) {
             note(&format!(
                 "{address} stays for this host's services or containers: see 'weave status'."
             ));
         } else {
-            if has(Use::Service) && !before.services.is_empty() {
+            if removed.has_use(Use::Service.name()) && !before.services.is_empty() {
                 note(&format!(
                     "WARNING: services that used {address} are down until you repeat their commands."
                 ));
             }
-            if has(Use::Gateway) {
+            if removed.has_use(Use::Gateway.name()) {
                 note(&format!(
                     "WARNING: containers with the gateway {address} reach no other network, and those of podman no nameserver, until they are restarted."
                 ));
             }
         }
     }
+
     Ok(addrs)
 }

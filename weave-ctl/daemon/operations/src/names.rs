@@ -63,11 +63,11 @@ impl Names {
 /// # Errors
 /// If the name is invalid, or outside the domain, where WeaveDNS would never answer for it.
 pub(super) async fn qualify(name: &str, env: &Env) -> Result<Option<String>, Failure> {
-    let invalid = |error: InvalidHostname| Failure::error(error.to_string());
-    name.parse::<Hostname>().map_err(invalid)?;
+    name.parse::<Hostname>().map_err(invalid_name)?;
     let Some(domain) = env.client().call_optional("GET", "/domain").await? else {
         return Ok(None);
     };
+
     let name = name.trim_end_matches('.');
     let domain = domain.trim().trim_matches('.');
     let full = if strip_domain(name, domain).is_some() || name.eq_ignore_ascii_case(domain) {
@@ -77,8 +77,13 @@ pub(super) async fn qualify(name: &str, env: &Env) -> Result<Option<String>, Fai
     } else {
         format!("{name}.{domain}.")
     };
-    full.parse::<Hostname>().map_err(invalid)?;
+
+    full.parse::<Hostname>().map_err(invalid_name)?;
     Ok(Some(full))
+}
+
+fn invalid_name(error: InvalidHostname) -> Failure {
+    Failure::error(error.to_string())
 }
 
 /// Prints why a name was not changed, for commands that have done their main work and need no daemon for it.

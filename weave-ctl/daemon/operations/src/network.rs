@@ -30,6 +30,7 @@ async fn look_up(name: &NetworkName, env: &Env) -> Result<InDocker, Failure> {
         }
         _ => return Ok(InDocker::Unavailable),
     };
+
     // A host without Docker has nothing to warn of.
     if plugin
         .docker
@@ -38,6 +39,7 @@ async fn look_up(name: &NetworkName, env: &Env) -> Result<InDocker, Failure> {
     {
         return Ok(InDocker::Unavailable);
     }
+
     Ok(match named::find(&plugin, name.as_str()).await {
         Ok(None) => InDocker::Missing(plugin),
         Ok(Some(existing)) => match existing.mismatch(&plugin) {
@@ -65,6 +67,7 @@ pub async fn create(request: &CreateNetwork, env: &Env) -> Result<NetworkInfo, F
             "Docker already has a network {name}, which {why}. Choose another name, or run 'docker network rm {name}' first."
         );
     }
+
     let created = env.client().send(request).await?;
     let network = &created.network;
     if network.state != NetworkState::Active {
@@ -73,6 +76,7 @@ pub async fn create(request: &CreateNetwork, env: &Env) -> Result<NetworkInfo, F
             network.state
         );
     }
+
     if let InDocker::Ours(_, existing) = &in_docker
         && let Some(subnet) = existing.other_subnet(network)
     {
@@ -86,6 +90,7 @@ pub async fn create(request: &CreateNetwork, env: &Env) -> Result<NetworkInfo, F
              --driver weavemesh --ipam-driver weavemesh --subnet SUBNET {name}'."
         );
     }
+
     if let InDocker::Missing(plugin) = &in_docker
         && let Err(error) = named::create(plugin, &created).await
     {
@@ -97,6 +102,7 @@ pub async fn create(request: &CreateNetwork, env: &Env) -> Result<NetworkInfo, F
             );
         }
     }
+
     Ok(created.network)
 }
 
@@ -112,14 +118,16 @@ pub async fn remove(name: NetworkName, env: &Env) -> Outcome {
     if !is_known && !matches!(in_docker, InDocker::Ours(..)) {
         bail!("No network is called {name}. See 'weave network ls'.");
     }
+
     match in_docker {
         InDocker::Unavailable | InDocker::Missing(_) => {}
         InDocker::Foreign(why) => note(&format!(
             "NOTE: Docker's network {name} stays, because it {why}."
         )),
         InDocker::Ours(plugin, existing) => {
-            let users = existing.remove_if_unused(&plugin).await;
-            let users = users
+            let users = existing
+                .remove_if_unused(&plugin)
+                .await
                 .map_err(|error| failure!("Cannot remove Docker's network {name}: {error}"))?;
             if !users.is_empty() {
                 let names = users.join(" ");
@@ -135,7 +143,7 @@ pub async fn remove(name: NetworkName, env: &Env) -> Outcome {
         return Ok(());
     };
 
-    // A network that only Docker has held has ended with Docker's.
+    // A network that only Docker's network kept alive has disappeared with it, so the refusal is no error.
     let networks = client.send(&ListNetworks).await?.networks;
     if networks.iter().any(|network| network.name == name.as_str()) {
         return Err(refusal);

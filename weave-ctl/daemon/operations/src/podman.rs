@@ -11,7 +11,7 @@ use tokio::process::Command;
 const RUN_DIR: &str = "/run/libpod";
 /// Time limit of [`process_of`].
 const TIME_LIMIT: Duration = Duration::from_secs(10);
-/// Shortest beginning of an ID that counts. podman accepts any, so a name like `db` may match by chance.
+/// Minimum length of an ID prefix. podman accepts any, so a name like `db` may match by chance.
 const SHORT_ID: usize = 4;
 
 /// Container as podman describes it.
@@ -34,6 +34,7 @@ pub(crate) async fn process_of(name: &str) -> Option<u32> {
     if !Path::new(RUN_DIR).exists() {
         return None;
     }
+
     let mut command = Command::new("podman");
     command
         .args(["container", "inspect", "--", name])
@@ -43,6 +44,7 @@ pub(crate) async fn process_of(name: &str) -> Option<u32> {
         .await
         .ok()?
         .ok()?;
+
     let [found]: [Container; 1] = serde_json::from_slice(&output.stdout).ok()?;
     let is_meant = found.name == name || name.len() >= SHORT_ID;
     (is_meant && found.state.pid != 0).then_some(found.state.pid)

@@ -27,29 +27,14 @@ const NAMES_TIMEOUT: Duration = Duration::from_secs(2);
 /// If the user is not root, there is no bridge, or a name is ambiguous.
 pub async fn list(mut wanted: Vec<String>, env: &Env) -> Result<Vec<Entry>, Failure> {
     need_root()?;
+
     let nl = Netlink::current().await?;
     let name = &env.bridge;
-    let no_bridge = || {
-        Failure::error(wording(
-            NetError::NotAttached.to_string(),
-            NOT_RUNNING.to_owned(),
-        ))
-    };
     let bridge = nl.find_link(name).await?.ok_or_else(no_bridge)?;
     let exposed = expose::addresses(&nl, &bridge).await?;
     let links = nl.links().await?;
     let records = records(env).await;
-    let row = |id: &str, mac: Mac, addresses| {
-        let known = records.get(&mac).map(|record| &record.container);
-        let named = known.filter(|known| !known.id.starts_with(&known.name));
-        Entry::Attached(Row {
-            id: id.to_owned(),
-            name: named.map(|known| known.name.clone()),
-            mac: mac_text(mac),
-            addresses,
-            limits: limits(&links, mac).map(|limits| limits.to_string()),
-        })
-    };
+
     let mut rows = Vec::new();
     if wanted.is_empty() {
         wanted = [EXPOSE, ALL].map(str::to_owned).to_vec();
@@ -57,43 +42,83 @@ pub async fn list(mut wanted: Vec<String>, env: &Env) -> Result<Vec<Entry>, Fail
 
     for text in &wanted {
         if text == EXPOSE {
-            rows.push(row(EXPOSE, bridge.mac.unwrap_or_default(), exposed.clone()));
+            rows.push(row(
+                EXPOSE,
+                bridge.mac.unwrap_or_default(),
+                exposed.clone(),
+                &records,
+                &links,
+            ));
             continue;
         }
+
         if text == ALL {
             let all = attached::list_attached(&nl, name).await?;
             for found in all {
-                // A runtime's namespace has a name that means nothing to its user.
-                let is_named = |record: &&Record| {
-                    found.display.contains(':')
-                        && record.runtime == Runtime::Cni
-                        && !record.container.id.starts_with(&record.container.name)
-                };
-                let record = records.get(&found.mac);
-                let name = record.filter(is_named).map(|record| &record.container.name);
-                rows.push(row(
-                    name.unwrap_or(&found.display),
-                    found.mac,
-                    found.addresses(),
-                ));
+                // The namespace of a CNI runtime has a name that means nothing to the user, so the container's name is shown instead.
+                let name = records
+                    .get(&found.mac)
+                    .filter(|record| {
+                        found.display.contains(':')
+                            && record.runtime == Runtime::Cni
+                            && !record.container.id.starts_with(&record.container.name)
+                    })
+                    .map(|record| &record.container.name);
+                let id = name.unwrap_or(&found.display);
+                rows.push(row(id, found.mac, found.addresses(), &records, &links));
             }
             continue;
         }
+
         let mut own = Vec::new();
         if let Ok(Running { opened, .. }) = container::find(text, env).await? {
             let interfaces = attached::attached(&nl, name, &opened.ns).await?;
-            own.extend(
-                interfaces
-                    .iter()
-                    .map(|one| row(&opened.display, one.mac, one.addresses())),
-            );
+            own.extend(interfaces.iter().map(|interface| {
+                row(
+                    &opened.display,
+                    interface.mac,
+                    interface.addresses(),
+                    &records,
+                    &links,
+                )
+            }));
         }
         if own.is_empty() {
             rows.push(Entry::NotAttached(text.clone()));
         }
         rows.extend(own);
     }
+
     Ok(rows)
+}
+
+fn no_bridge() -> Failure {
+    Failure::error(wording(
+        NetError::NotAttached.to_string(),
+        NOT_RUNNING.to_owned(),
+    ))
+}
+
+/// Describes an interface, with the container's name from `records` and the bandwidth limits from `links`.
+fn row(
+    id: &str,
+    mac: Mac,
+    addresses: Vec<IpNetwork>,
+    records: &BTreeMap<Mac, Record>,
+    links: &[Link],
+) -> Entry {
+    let named = records
+        .get(&mac)
+        .map(|record| &record.container)
+        .filter(|known| !known.id.starts_with(&known.name));
+
+    Entry::Attached(Row {
+        id: id.to_owned(),
+        name: named.map(|known| known.name.clone()),
+        mac: mac_text(mac),
+        addresses,
+        limits: limits(links, mac).map(|limits| limits.to_string()),
+    })
 }
 
 /// Interface of a container or of the host.
@@ -130,8 +155,9 @@ pub enum Entry {
 async fn records(env: &Env) -> BTreeMap<Mac, Record> {
     let client = env.client().without_waiting();
     let all = container::all_records(&client, NAMES_TIMEOUT).await;
-    let by_mac = |record: Record| Some((record.interface.mac?, record));
-    all.into_iter().filter_map(by_mac).collect()
+    all.into_iter()
+        .filter_map(|record| Some((record.interface.mac?, record)))
+        .collect()
 }
 
 /// Returns the bandwidth limits of the container interface with this Ethernet address, if it has any.

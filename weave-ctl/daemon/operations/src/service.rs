@@ -81,17 +81,13 @@ pub async fn remove(port: &str, env: &Env) -> Outcome {
 /// Gives up the addresses that this host has for services: all if no service is left, and otherwise those that it did
 /// not have for them in the report `before`.
 async fn release_addresses(before: Option<&Report>, env: &Env) -> Outcome {
-    let for_services = |report: &Report| {
-        let addresses = report.host_addresses.iter();
-        let addresses = addresses.filter(|one| one.has_use(Use::Service.name()));
-        Vec::from_iter(addresses.filter_map(|one| one.address.parse::<IpNetwork>().ok()))
-    };
     let now = env.client().report().await?;
-    let mut unused = for_services(&now);
+    let mut unused = service_addresses(&now);
     if !now.services.is_empty() {
-        let needed = for_services(before.unwrap_or(&now));
+        let needed = service_addresses(before.unwrap_or(&now));
         unused.retain(|address| !needed.contains(address));
     }
+
     let request = RemoveHostAddresses {
         wanted: unused.into_iter().map(Wanted::Exact).collect(),
         purpose: Some(AddressUse::Service),
@@ -99,11 +95,21 @@ async fn release_addresses(before: Option<&Report>, env: &Env) -> Outcome {
     env.client().send(&request).await.map(drop)
 }
 
+/// Returns the addresses that this host has for its services.
+fn service_addresses(report: &Report) -> Vec<IpNetwork> {
+    report
+        .host_addresses
+        .iter()
+        .filter(|entry| entry.has_use(Use::Service.name()))
+        .filter_map(|entry| entry.address.parse().ok())
+        .collect()
+}
+
 fn is_on_named_network(report: &Report, ip: IpAddr) -> bool {
     report
         .networks
         .iter()
-        .any(|one| IpNetwork::from(one.subnet).contains(ip))
+        .any(|network| IpNetwork::from(network.subnet).contains(ip))
 }
 
 fn parse<T: std::str::FromStr<Err: std::fmt::Display>>(text: &str) -> Result<T, Failure> {
@@ -130,18 +136,20 @@ async fn change(
     env: &Env,
 ) -> Result<Report, Failure> {
     let listen: Listen = parse(port)?;
-    let targets = servers.iter().map(|text| parse(text));
-    let targets: Vec<Target> = targets.collect::<Result<_, _>>()?;
+    let targets: Vec<Target> = servers
+        .iter()
+        .map(|text| parse(text))
+        .collect::<Result<_, _>>()?;
     need_root()?;
+
     let client = env.client();
     // This fails with the usual message if the daemon is not running.
     let before = client.report().await?;
     let access = expose::Access::ServicesOnly;
     let sent = async {
-        // The addresses that the host has for other reasons must outlast these reasons. But they must not keep a
-        // named network in existence that the service has nothing to do with.
-        for one in &before.host_addresses {
-            let address: IpNetwork = parse(&one.address)?;
+        // Claim the host's existing addresses for services too, so that they stay when their other uses end. Addresses on named networks are left out: they would keep alive a network that the service has nothing to do with.
+        for entry in &before.host_addresses {
+            let address: IpNetwork = parse(&entry.address)?;
             if !is_on_named_network(&before, address.ip()) {
                 expose::add(
                     &[Wanted::Exact(address)],
@@ -152,11 +160,13 @@ async fn change(
                 .await?;
             }
         }
+
         let missing = missing_subnets(&targets, &before, env).await?;
         let added = expose::add(&missing, access, expose::Naming::default(), env).await?;
         client.send(request).await.map(|_| added)
     };
     let sent: Result<_, Failure> = sent.await;
+
     if sent.is_err() {
         // The first error is reported.
         let _ = release_addresses(Some(&before), env).await;
@@ -166,6 +176,7 @@ async fn change(
             "This host now has the address {address} on the weave network, for its services only."
         ));
     }
+
     let report = client.report().await?;
     for service in &report.services {
         if parse(&service.listen).is_ok_and(|other| listen.shares_port(&other)) {
@@ -174,6 +185,7 @@ async fn change(
             }
         }
     }
+
     Ok(report)
 }
 
@@ -190,17 +202,19 @@ async fn missing_subnets(
     let (_, exposed) = bridge::exposed(&nl, name).await?;
     let mut present: Vec<Cidr> = exposed.iter().map(|cidr| cidr.network()).collect();
     present.retain(|subnet| !is_on_named_network(report, subnet.ip()));
+
     let mut missing = Vec::new();
     for target in targets {
         let records = crate::container::records(&target.host, env).await?;
-        let addresses = Vec::from_iter(records.iter().flat_map(Record::networks));
-        let subnets = Vec::from_iter(ipv4(&addresses).map(Cidr::network));
+        let addresses: Vec<_> = records.iter().flat_map(Record::networks).collect();
+        let subnets: Vec<_> = ipv4(&addresses).map(Cidr::network).collect();
         let is_reached = subnets.iter().any(|subnet| present.contains(subnet));
         if !is_reached && let Some(first) = subnets.first() {
             present.push(*first);
             missing.push(Wanted::Any(Some(*first)));
         }
     }
+
     missing.extend(present.is_empty().then_some(Wanted::Any(None)));
     Ok(missing)
 }
@@ -214,14 +228,16 @@ async fn register_host_name(report: &Report, env: &Env) -> Result<String, Failur
             .next()
             .map_or_else(String::new, |ip| ip.to_string()));
     };
+
     let label = report
         .router
         .nick_name
         .split('.')
         .next()
-        .unwrap_or_default();
-    let label = label.replace(|c: char| !c.is_ascii_alphanumeric() && c != '_', "-");
+        .unwrap_or_default()
+        .replace(|c: char| !c.is_ascii_alphanumeric() && c != '_', "-");
     let name = format!("{label}.{}", dns.domain.trim_end_matches('.'));
+
     for address in addresses {
         crate::names::warn(
             Names::for_owner(env, OWNER)
@@ -229,5 +245,6 @@ async fn register_host_name(report: &Report, env: &Env) -> Result<String, Failur
                 .await,
         );
     }
+
     Ok(name)
 }
