@@ -102,20 +102,26 @@ impl Installed {
             // The daemon is stopping, and may not know the networks. The rules must stay as they are.
             return std::future::pending().await;
         }
+
         self.links = self.nl.links().await?;
-        let named = |(index, ip): (u32, IpAddr)| {
-            let link = self.links.iter().find(|link| link.index == index)?;
-            Some((link.name.clone(), ip))
-        };
         let mut addresses = underlay::addresses(&self.nl).await?;
-        // A service that listened there would be an exit.
+        // A service that listened on an internal network would give its containers a way out.
         addresses.retain(|(_, ip)| !self.is_internal(*ip));
+
         Ok(HostState {
             bridge: self.bridge.clone(),
-            addresses: addresses.into_iter().filter_map(named).collect(),
+            addresses: addresses
+                .into_iter()
+                .filter_map(|(index, ip)| Some((self.link_name(index)?, ip)))
+                .collect(),
             external: mesh_ports::external_devices(&self.nl, &self.links, &self.bridge).await,
             forwarding: service::forwarding(self.nl.ns()).await,
         })
+    }
+
+    fn link_name(&self, index: u32) -> Option<String> {
+        let link = self.links.iter().find(|link| link.index == index)?;
+        Some(link.name.clone())
     }
 
     /// Returns the plans of the services, after adding the routes that they need in containers.
@@ -130,6 +136,7 @@ impl Installed {
         if services.is_empty() {
             return Ok(plans);
         }
+
         let host = &self.read_host().await?;
         for (service, findings) in services {
             let mut routes = BTreeMap::new();
@@ -144,6 +151,7 @@ impl Installed {
             };
             plans.push(planner.plan());
         }
+
         Ok(plans)
     }
 
@@ -152,6 +160,7 @@ impl Installed {
         if frontends.iter().any(|(address, _)| *address == target) {
             return Route::Unusable("the target is the service itself".to_owned());
         }
+
         let path = underlay::path_to(&self.nl, target.ip()).await;
         self.sources
             .extend(path.iter().map(|path| (target.ip(), path.source)));
@@ -167,6 +176,7 @@ impl Installed {
                 "this host has no address on its network: run 'weave expose --for-services --network {name}'"
             ));
         }
+
         match path {
             Ok(path) if path.local => Route::Local,
             Ok(path) if self.leads_to(&path, target.ip()) => {
@@ -194,11 +204,12 @@ impl Installed {
 
     /// Routes the replies of a container on this host through the bridge. Returns the protocols for which that worked.
     async fn route_replies(&mut self, service: &Service, target: SocketAddr) -> Vec<Protocol> {
-        let addresses = |link: &Link| Some(Identity::from_alias(link.alias.as_deref()?)?.addrs);
-        let has_target =
-            |link: &&Link| addresses(link).is_some_and(|all| all.contains(&target.ip()));
-        let port = self.links.iter().find(has_target);
+        let port = self
+            .links
+            .iter()
+            .find(|link| has_address(link, target.ip()));
         let mut routed = Vec::new();
+
         // An internal network drops replies to addresses outside its subnet.
         if service.kind == Kind::Import || service.masquerade || self.is_internal(target.ip()) {
             return routed;
@@ -206,6 +217,7 @@ impl Installed {
         let Some(port) = port else {
             return routed;
         };
+
         for protocol in service.listen.protocols() {
             let ReplyRoute { is_routed, .. } =
                 match self.reply_routes.entry((port.index, target, protocol)) {
@@ -223,6 +235,7 @@ impl Installed {
                 };
             routed.extend(is_routed.then_some(protocol));
         }
+
         routed
     }
 
@@ -234,6 +247,7 @@ impl Installed {
         keep_rules: bool,
     ) -> Result<(), NetError> {
         let forwards = self.update_relays(plans).await;
+
         let mut forwarded = Vec::new();
         for (&(frontend, protocol), choice) in plans.iter().flat_map(|plan| &plan.frontends) {
             forwarded.extend(choice.targets.iter().map(|target| Forwarded {
@@ -244,11 +258,13 @@ impl Installed {
             }));
         }
         self.forwarded.send_replace(forwarded);
+
         let frontends: BTreeSet<Frontend> = self.relays.keys().copied().collect();
         self.traffic_rules.admit_services(frontends).await;
         if keep_rules {
             return Ok(());
         }
+
         let ns = self.nl.ns();
         let had_rules = self.table.is_installed() || !self.forwards.is_empty();
         let script = (!plans.is_empty()).then(|| rules::script(&forwards));
@@ -256,14 +272,16 @@ impl Installed {
             service::clear(&self.nl).await?;
         }
         let is_written = self.table.set(ns, script).await?;
-        if !is_written || self.forwards.is_empty() && forwards.is_empty() {
+        if !is_written || (self.forwards.is_empty() && forwards.is_empty()) {
             return Ok(());
         }
+
         let old = std::mem::replace(&mut self.forwards, forwards.clone());
         if let Err(error) = conntrack::delete(ns, move |flow| is_stale(flow, &old, &forwards)).await
         {
             tracing::warn!(%error, "UDP clients of services may stay with their previous targets");
         }
+
         Ok(())
     }
 
@@ -272,6 +290,7 @@ impl Installed {
     async fn update_relays(&mut self, plans: &mut [Plan]) -> Vec<Forward> {
         let mut running = std::mem::take(&mut self.relays);
         let mut forwards = Vec::new();
+
         for plan in plans {
             for (frontend, choice) in &plan.frontends {
                 let relay = match running.remove(frontend) {
@@ -282,15 +301,18 @@ impl Installed {
                     }
                     None => Relay::start(*frontend, &self.policy),
                 };
+
                 let (address, protocol) = frontend;
-                let explain = |error| format!("cannot listen at {address}/{protocol}: {error}");
                 let relay = match relay {
                     Ok(relay) => relay,
                     Err(error) => {
-                        plan.status.errors.push(explain(error));
+                        plan.status
+                            .errors
+                            .push(format!("cannot listen at {address}/{protocol}: {error}"));
                         continue;
                     }
                 };
+
                 relay.targets.send_replace(choice.targets.clone());
                 forwards.push(Forward {
                     frontend: *frontend,
@@ -304,8 +326,17 @@ impl Installed {
                 self.relays.insert(*frontend, relay);
             }
         }
+
         forwards
     }
+}
+
+/// Returns whether a port of the bridge leads to the container with this address.
+fn has_address(link: &Link, ip: IpAddr) -> bool {
+    link.alias
+        .as_deref()
+        .and_then(Identity::from_alias)
+        .is_some_and(|identity| identity.addrs.contains(&ip))
 }
 
 /// Returns whether a flow must end after the rules have changed from `old` to `new`: all flows of a removed service, and
@@ -314,6 +345,7 @@ fn is_stale(flow: Flow, old: &[Forward], new: &[Forward]) -> bool {
     let Some(forward) = new.iter().find(|forward| forward.frontend == flow.frontend) else {
         return old.iter().any(|forward| forward.frontend == flow.frontend);
     };
+
     let mut destinations = forward.destinations.iter();
     let is_valid = destinations.any(|to| {
         to.address == flow.destination && (to.keeps_client || flow.seen_as.ip() != flow.client.ip())

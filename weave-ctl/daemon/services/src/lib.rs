@@ -86,6 +86,7 @@ impl Services {
             status: watch::Sender::default(),
             grace: None,
         };
+
         let services = Self {
             changes,
             status: worker.status.subscribe(),
@@ -143,6 +144,7 @@ impl Worker {
             .adopt()
             .await
             .then(|| Instant::now() + START_GRACE);
+
         loop {
             // The status shows the error, and the next turn tries again.
             let _ = self.refresh().await;
@@ -172,16 +174,23 @@ impl Worker {
             .read_host()
             .await
             .map_err(RequestError::internal)?;
-        let mut list = Vec::from_iter(self.services.iter().map(|watched| watched.service.clone()));
+        let mut list: Vec<_> = self
+            .services
+            .iter()
+            .map(|watched| watched.service.clone())
+            .collect();
         requests::apply(&mut list, change, &host, self.host.config().options.port)?;
+
         let new: Vec<Arc<WatchedService>> = list
             .iter()
             .map(|service| self.watch(service.clone()))
             .collect();
+
         // The old targets serve the clients until the new ones are known.
         let looked_up =
             futures_util::future::join_all(new.iter().map(|watched| watched.first_findings()));
         let _ = tokio::time::timeout(LOOKUP_TIMEOUT, looked_up).await;
+
         let old = std::mem::replace(&mut self.services, new);
         self.grace = None;
         let mut done = self.refresh().await.map_err(RequestError::internal);
@@ -192,11 +201,13 @@ impl Worker {
                 .await;
             done = saved.map_err(|error| RequestError::NotSaved(error.to_string()));
         }
+
         if done.is_err() {
             self.services = old;
             // The first error is reported.
             let _ = self.refresh().await;
         }
+
         done
     }
 
@@ -211,24 +222,27 @@ impl Worker {
 
     /// Brings kernel, relays and status in line with the services and with what is known about their targets.
     async fn refresh(&mut self) -> Result<(), NetError> {
-        let services = Vec::from_iter(
-            self.services
-                .iter()
-                .map(|one| (&one.service, one.findings())),
-        );
+        let services: Vec<_> = self
+            .services
+            .iter()
+            .map(|watched| (&watched.service, watched.findings()))
+            .collect();
         let is_incomplete = services
             .iter()
             .any(|(_, found)| found.addresses().is_empty());
         self.grace = self
             .grace
             .filter(|end| is_incomplete && Instant::now() < *end);
+
         let mut plans = self.installed.plan(&services).await?;
         let applied = self.installed.apply(&mut plans, self.grace.is_some()).await;
+
         let mut status: Vec<ServiceStatus> = plans.into_iter().map(|plan| plan.status).collect();
         for service in &mut status {
             let error = applied.as_ref().err();
             service.errors.extend(error.map(ToString::to_string));
         }
+
         let before = self.status.send_replace(status.clone());
         let known: Vec<String> = before.iter().flat_map(ServiceStatus::problems).collect();
         for problem in status.iter().flat_map(ServiceStatus::problems) {
@@ -236,6 +250,7 @@ impl Worker {
                 tracing::info!(%problem, "a service has a problem");
             }
         }
+
         applied
     }
 }

@@ -1,4 +1,6 @@
 //! Decides where the connections of a service go, and describes the result for the status. No I/O.
+//!
+//! A [`Planner`] combines a service with the host's state and with what is known about its targets. The resulting [`Plan`] lists the targets of each frontend, and whether the kernel or the relay forwards to them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -31,20 +33,25 @@ pub(super) struct HostState {
 impl HostState {
     /// Returns the frontends of a service: each address and protocol at which it listens now.
     pub(super) fn frontends(&self, listen: &Listen) -> BTreeSet<Frontend> {
-        let listens = |(interface, ip): &&(String, IpAddr)| match &listen.place {
-            ListenScope::Bridge => *interface == self.bridge,
-            ListenScope::Everywhere => *interface != self.bridge,
+        self.addresses
+            .iter()
+            .filter(|(interface, ip)| self.is_in_scope(&listen.place, interface, *ip))
+            .map(|(_, ip)| SocketAddr::new(*ip, listen.port))
+            .flat_map(|address| listen.protocols().map(move |protocol| (address, protocol)))
+            .collect()
+    }
+
+    /// Returns whether a service with this scope listens at an address of the given interface.
+    fn is_in_scope(&self, scope: &ListenScope, interface: &str, ip: IpAddr) -> bool {
+        match scope {
+            ListenScope::Bridge => interface == self.bridge,
+            ListenScope::Everywhere => interface != self.bridge,
             ListenScope::Interface(name) => interface == name,
             ListenScope::Address(any) if any.is_unspecified() => {
-                *interface != self.bridge && any.is_ipv4() == ip.is_ipv4()
+                interface != self.bridge && any.is_ipv4() == ip.is_ipv4()
             }
-            ListenScope::Address(address) => address == ip,
-        };
-        let addresses = self.addresses.iter().filter(listens);
-        let addresses = addresses.map(|(_, ip)| SocketAddr::new(*ip, listen.port));
-        let frontends = addresses
-            .flat_map(|address| listen.protocols().map(move |protocol| (address, protocol)));
-        frontends.collect()
+            ListenScope::Address(address) => *address == ip,
+        }
     }
 
     /// Returns the interfaces whose clients the kernel forwards.
@@ -60,8 +67,12 @@ impl HostState {
         let ListenScope::Interface(named) = &service.listen.place else {
             return BTreeSet::new();
         };
-        let is_shut = |name: &&String| *name != named && *name != "lo";
-        self.external.iter().filter(is_shut).cloned().collect()
+
+        self.external
+            .iter()
+            .filter(|name| *name != named && *name != "lo")
+            .cloned()
+            .collect()
     }
 }
 
@@ -111,12 +122,15 @@ impl Planner<'_> {
         let Self { service, host, .. } = self;
         let mut frontends = BTreeMap::new();
         let mut notes = BTreeSet::new();
+
         for frontend in host.frontends(&service.listen) {
             let targets = self.choose(frontend);
-            let in_kernel = targets
+            let mut in_kernel = targets
                 .iter()
-                .map(|target| self.destination(frontend, *target));
-            let mut in_kernel = in_kernel.collect::<Option<Vec<_>>>().unwrap_or_default();
+                .map(|target| self.destination(frontend, *target))
+                .collect::<Option<Vec<_>>>()
+                .unwrap_or_default();
+
             let family = usize::from(frontend.0.is_ipv6());
             if !in_kernel.is_empty() && !host.forwarding[family] {
                 in_kernel.clear();
@@ -127,6 +141,7 @@ impl Planner<'_> {
             }
             frontends.insert(frontend, Choice { targets, in_kernel });
         }
+
         let no_address = match service.kind {
             Kind::Import => {
                 "this host has no address on the weave network: run 'weave expose --for-services', \
@@ -142,9 +157,14 @@ impl Planner<'_> {
             },
             listen: service.listen.to_string(),
             targets: self.describe_targets(&frontends),
-            errors: Vec::from_iter(frontends.is_empty().then(|| no_address.to_owned())),
+            errors: frontends
+                .is_empty()
+                .then(|| no_address.to_owned())
+                .into_iter()
+                .collect(),
             notes: notes.into_iter().collect(),
         };
+
         Plan {
             interfaces: host.interfaces(service),
             is_public: service.kind != Kind::Import,
@@ -156,21 +176,26 @@ impl Planner<'_> {
 
     /// Returns the targets of a frontend: preferably those that are up, and among them those of the same address family.
     /// If all are down, all are tried, so that the first one to return serves its clients before the next probe.
-    fn choose(&self, (address, protocol): Frontend) -> Vec<SocketAddr> {
-        let is_usable = |(_, route): &(_, &Route)| !matches!(route, Route::Unusable(_));
+    fn choose(&self, frontend: Frontend) -> Vec<SocketAddr> {
         let usable = self
             .routes
             .iter()
-            .filter(is_usable)
+            .filter(|(_, route)| !matches!(route, Route::Unusable(_)))
             .map(|(target, _)| *target);
-        let rank = |target: SocketAddr| {
-            let is_down = self.failure(target, protocol).is_some();
-            (is_down, target.is_ipv4() != address.is_ipv4())
-        };
-        let best = usable.clone().map(rank).min();
+        let best = usable
+            .clone()
+            .map(|target| self.rank(frontend, target))
+            .min();
+
         usable
-            .filter(|target| Some(rank(*target)) == best)
+            .filter(|target| Some(self.rank(frontend, *target)) == best)
             .collect()
+    }
+
+    /// Returns the sort key of a target; lower is better.
+    fn rank(&self, (address, protocol): Frontend, target: SocketAddr) -> (bool, bool) {
+        let is_down = self.failure(target, protocol).is_some();
+        (is_down, target.is_ipv4() != address.is_ipv4())
     }
 
     fn failure(&self, target: SocketAddr, protocol: Protocol) -> Option<String> {
@@ -199,12 +224,13 @@ impl Planner<'_> {
             Route::External => false,
             Route::Local | Route::Unusable(_) => return None,
         };
-        (frontend.is_ipv4() == address.is_ipv4() && !frontend.ip().is_loopback()).then_some(
-            Destination {
-                address,
-                keeps_client,
-            },
-        )
+
+        let is_translatable =
+            frontend.is_ipv4() == address.is_ipv4() && !frontend.ip().is_loopback();
+        is_translatable.then_some(Destination {
+            address,
+            keeps_client,
+        })
     }
 
     fn describe_targets(&self, frontends: &BTreeMap<Frontend, Choice>) -> Vec<TargetStatus> {
@@ -222,14 +248,15 @@ impl Planner<'_> {
                     continue;
                 }
             };
-            let is_up = |ipv4| {
-                let mut family = addresses.iter().filter(|address| address.is_ipv4() == ipv4);
-                family.any(|address| self.down(*address).is_none())
-            };
-            // Many servers listen on one address family only, which is no fault.
-            let is_shown =
-                |address: &&SocketAddr| is_up(address.is_ipv4()) || !is_up(address.is_ipv6());
-            for address in addresses.iter().filter(is_shown) {
+
+            for address in addresses {
+                // Many servers listen on one address family only, which is no fault, so the other family is not shown.
+                if !self.is_family_up(addresses, address.is_ipv4())
+                    && self.is_family_up(addresses, address.is_ipv6())
+                {
+                    continue;
+                }
+
                 let kept = Destination {
                     address: *address,
                     keeps_client: true,
@@ -248,7 +275,16 @@ impl Planner<'_> {
                 });
             }
         }
+
         all
+    }
+
+    /// Returns whether any IPv4 address, or else any IPv6 address, of a target is up.
+    fn is_family_up(&self, addresses: &BTreeSet<SocketAddr>, is_ipv4: bool) -> bool {
+        addresses
+            .iter()
+            .filter(|address| address.is_ipv4() == is_ipv4)
+            .any(|address| self.down(*address).is_none())
     }
 
     /// Returns why an address is down; `None` if it is up. If only one of the two protocols fails, the text names it.
@@ -257,6 +293,7 @@ impl Planner<'_> {
         let mut failures =
             protocols.map(|protocol| Some((protocol, self.failure(address, protocol)?)));
         let (protocol, why) = failures.clone().flatten().next()?;
+
         if failures.all(|failure| failure.is_some()) {
             Some(why)
         } else {

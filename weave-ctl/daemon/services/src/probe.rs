@@ -53,11 +53,13 @@ async fn tcp(address: SocketAddr) -> io::Result<()> {
 /// Sends an empty datagram. Only an ICMP error is a failure, because UDP servers need not answer.
 async fn udp(address: SocketAddr) -> io::Result<()> {
     let socket = connect_udp(address).await?;
+
     // Without this option the socket reports closed ports, but no unreachable hosts.
     match address {
         SocketAddr::V4(_) => sockopt::set(&socket, libc::IPPROTO_IP, libc::IP_RECVERR, 1),
         SocketAddr::V6(_) => sockopt::set(&socket, libc::IPPROTO_IPV6, libc::IPV6_RECVERR, 1),
     }?;
+
     socket.send(&[]).await?;
     let received = timeout(TIME_LIMIT, socket.recv(&mut [0])).await;
     received.unwrap_or(Ok(0)).map(drop)

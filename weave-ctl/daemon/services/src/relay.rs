@@ -58,6 +58,7 @@ impl Relay {
     pub(super) fn start((frontend, protocol): Frontend, policy: &Enforced) -> io::Result<Self> {
         let targets = watch::Sender::default();
         let mut task = JoinSet::new();
+
         for port in (FIRST_PORT + frontend.port() % PORTS..=u16::MAX)
             .filter(|port| *port != frontend.port())
         {
@@ -81,6 +82,7 @@ impl Relay {
                 }
             }
         }
+
         Err(ErrorKind::AddrInUse.into())
     }
 }
@@ -113,13 +115,15 @@ struct Balancer {
 }
 
 impl Balancer {
-    /// Returns a place for a new session; `None` if there is no target, or if network policy denies the next one. The
+    /// Admits a new session to the next target; `None` if there is no target, or if network policy denies the next one. The
     /// kernel does not try another target either.
     async fn admit(&mut self, client: IpAddr) -> Option<Session> {
         let world = self.policy.wait_for(Option::is_some).await.ok()?.clone()?;
+
         self.count = self.count.wrapping_add(1);
         let targets = self.targets.borrow();
         let target = *targets.get(self.count.checked_rem(targets.len())?)?;
+
         let protocol = self.protocol as u8;
         let number = target.port();
         let port = Port { protocol, number };
@@ -128,6 +132,7 @@ impl Balancer {
             tracing::debug!(%client, %server, %port, "network policy denies a connection through a service");
             return None;
         }
+
         let (entry, evicted) = oneshot::channel();
         Some(Session {
             id: sessions().add((self.frontend_port, client), entry),
@@ -157,7 +162,7 @@ struct Session {
 }
 
 impl Session {
-    /// Waits until the session has lost its place, or network policy forbids it.
+    /// Waits until the session is evicted from the session table, or network policy forbids it.
     async fn revoked(&mut self) {
         let allows = |world: &World| world.allows(self.client, self.target.ip(), self.port);
         let is_forbidden = |world: &Option<Arc<World>>| !world.as_deref().is_some_and(allows);
@@ -195,6 +200,7 @@ pub(super) async fn connect_udp(target: SocketAddr) -> io::Result<UdpSocket> {
         SocketAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
         SocketAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
     };
+
     let socket = UdpSocket::bind((any, 0)).await?;
     trust(&socket)?;
     socket.connect(target).await?;
@@ -208,6 +214,7 @@ async fn serve_tcp(listener: TcpListener, mut balancer: Balancer) {
             sleep(ERROR_DELAY).await;
             continue;
         };
+
         while tasks.try_join_next().is_some() {}
         let session = balancer.admit(from.ip()).await;
         tasks.spawn(async move {
@@ -232,6 +239,7 @@ async fn copy(client: &mut TcpStream, target: SocketAddr) -> io::Result<()> {
         stream.set_nodelay(true)?;
         sockopt::set(stream, libc::SOL_SOCKET, libc::SO_KEEPALIVE, 1)?;
     }
+
     tokio::io::copy_bidirectional(client, &mut server)
         .await
         .map(drop)
@@ -283,6 +291,7 @@ async fn serve_udp(listener: Arc<UdpSocket>, mut balancer: Balancer) {
     let mut clients = HashMap::<SocketAddr, UdpClient>::new();
     let mut tasks = JoinSet::new();
     let mut datagram = Vec::with_capacity(MAX_DATAGRAM);
+
     loop {
         datagram.clear();
         let received = tokio::select! {
@@ -299,6 +308,7 @@ async fn serve_udp(listener: Arc<UdpSocket>, mut balancer: Balancer) {
             sleep(ERROR_DELAY).await;
             continue;
         };
+
         let mut known = clients
             .remove(&client)
             .filter(|known| balancer.targets.borrow().contains(&known.target));
@@ -326,6 +336,7 @@ async fn serve_udp(listener: Arc<UdpSocket>, mut balancer: Balancer) {
                 replies,
             });
         }
+
         if let Some(known) = known {
             known.used.notify_one();
             // UDP may lose datagrams.

@@ -34,6 +34,7 @@ pub(super) fn apply(
                 (_, ListenScope::Bridge) => service.listen.place = ListenScope::Everywhere,
                 _ => {}
             }
+
             if list.contains(&service) {
                 return Ok(());
             }
@@ -42,6 +43,7 @@ pub(super) fn apply(
                     "a host can have at most {MAX_SERVICES} services"
                 )));
             }
+
             check_port(service.listen.port, mesh_port)?;
             check_targets(&service.targets, mesh_port)?;
             check_free(list, &service.listen, host)?;
@@ -59,26 +61,31 @@ pub(super) fn apply(
             list.retain(|service| service.listen != listen);
         }
     }
+
     Ok(())
 }
 
 /// Finds the service that the user means. Address and protocol may be omitted if only one service matches.
 fn find(list: &[Service], wanted: &Listen) -> Result<Listen, RequestError> {
     // `ListenScope::Bridge` in `wanted` means that the user gave no address.
-    let is_match = |listen: &&Listen| {
-        listen.port == wanted.port
-            && [&listen.place, &ListenScope::Bridge].contains(&&wanted.place)
-            && [listen.protocol, None].contains(&wanted.protocol)
-    };
-    let found = Vec::from_iter(list.iter().map(|service| &service.listen).filter(is_match));
+    let found: Vec<_> = list
+        .iter()
+        .map(|service| &service.listen)
+        .filter(|listen| {
+            listen.port == wanted.port
+                && [&listen.place, &ListenScope::Bridge].contains(&&wanted.place)
+                && [listen.protocol, None].contains(&wanted.protocol)
+        })
+        .collect();
+
     match found[..] {
         _ if found.contains(&wanted) => Ok(wanted.clone()),
         [only] => Ok(only.clone()),
         [] => Err(BadRequest(format!(
             "this host has no service {wanted}; see 'weave service list'"
         ))),
-        [one, other, ..] => Err(BadRequest(format!(
-            "{wanted} matches several services; name one, such as {one} or {other}"
+        [first, other, ..] => Err(BadRequest(format!(
+            "{wanted} matches several services; name one, such as {first} or {other}"
         ))),
     }
 }
@@ -99,6 +106,7 @@ fn check_targets(targets: &[Target], mesh_port: u16) -> Result<(), RequestError>
             "a service needs 1 to {MAX_TARGETS} targets"
         )));
     }
+
     targets
         .iter()
         .try_for_each(|target| check_port(target.port, mesh_port))
@@ -113,6 +121,7 @@ fn check_free(list: &[Service], listen: &Listen, host: &HostState) -> Result<(),
             "this host has no address for {listen}; see 'ip address'"
         )));
     }
+
     let others = list.iter().map(|service| &service.listen);
     for other in others.filter(|other| other.shares_port(listen)) {
         if other.place == listen.place || !host.frontends(other).is_disjoint(&frontends) {
@@ -121,6 +130,7 @@ fn check_free(list: &[Service], listen: &Listen, host: &HostState) -> Result<(),
             )));
         }
     }
+
     for (address, protocol) in frontends {
         let error = match protocol {
             Protocol::Tcp => TcpListener::bind(address).err(),
@@ -132,5 +142,6 @@ fn check_free(list: &[Service], listen: &Listen, host: &HostState) -> Result<(),
             )));
         }
     }
+
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! Shares of the connections that the daemon relays. No I/O.
+//! Table of the connections that the daemon relays, with fair eviction when it is full. No I/O.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -6,9 +6,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 /// Port of a service, and address of one of its clients.
 pub(super) type Client = (u16, IpAddr);
 
-/// Sessions by client. When the table is full, the oldest session goes from the service with the most, there from the
-/// network with the most, and there from the address with the most. So nobody can shut others out, although one machine
-/// can have any number of IPv6 addresses.
+/// Sessions by client. When the table is full, a session is evicted: the busiest service is chosen, then its busiest client network, then the busiest address in that network, which loses its oldest session. So no client can shut others out, even with any number of IPv6 addresses.
 pub(super) struct Sessions<T> {
     capacity: usize,
     /// Number of sessions so far, which is the latest ID.
@@ -24,6 +22,7 @@ fn groups((port, address): Client) -> [Client; 3] {
         IpAddr::V4(ip) => Ipv4Addr::from_bits(ip.to_bits() >> 8 << 8).into(),
         IpAddr::V6(ip) => Ipv6Addr::from_bits(ip.to_bits() >> 64 << 64).into(),
     };
+
     [
         (port, Ipv4Addr::UNSPECIFIED.into()),
         (port, network),
@@ -48,11 +47,13 @@ impl<T> Sessions<T> {
         {
             self.remove(client, id);
         }
+
         self.count += 1;
         self.by_client.insert((client, self.count), session);
         for (sizes, group) in self.sizes.iter_mut().zip(groups(client)) {
             *sizes.entry(group).or_default() += 1;
         }
+
         self.count
     }
 
@@ -65,6 +66,7 @@ impl<T> Sessions<T> {
                 .take_while(|(key, _)| groups(**key)[level - 1] == largest);
             largest = *members.max_by_key(|(_, size)| **size)?.0;
         }
+
         self.by_client
             .range((largest, 0)..)
             .next()
@@ -76,6 +78,7 @@ impl<T> Sessions<T> {
         if self.by_client.remove(&(client, id)).is_none() {
             return;
         }
+
         for (sizes, group) in self.sizes.iter_mut().zip(groups(client)) {
             match sizes.get_mut(&group) {
                 Some(size) if *size > 1 => *size -= 1,

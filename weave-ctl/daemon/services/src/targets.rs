@@ -1,4 +1,6 @@
 //! Follows the targets of a service: their addresses, and whether servers answer there.
+//!
+//! A [`WatchedService`] runs one lookup task per target and one task for probes. They use the shared [`Resolver`], and publish their results as [`Findings`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -10,7 +12,7 @@ use tokio::sync::{Notify, watch};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use weave_endpoints::Endpoints;
-use weave_linux::service::{Kind, Service, Target};
+use weave_linux::service::{Kind, Protocol, Service, Target};
 use weave_linux::{NetError, container, ps};
 use weave_names::zone::{Ambiguous, Answer};
 use weave_node_handle::NodeHandle;
@@ -65,6 +67,7 @@ impl WatchedService {
         if service.check {
             tasks.spawn(resolver.check(service.clone(), findings.clone()));
         }
+
         Self {
             service,
             findings,
@@ -79,11 +82,13 @@ impl WatchedService {
     /// Waits until all targets were looked up, and briefly for their probes.
     pub(super) async fn first_findings(&self) {
         let mut findings = self.findings.subscribe();
-        let is_looked_up = |found: &Findings| found.lookups.len() == self.service.targets.len();
-        let _ = findings.wait_for(is_looked_up).await;
-        let is_probed =
-            |found: &Findings| !self.service.check || found.health.len() == found.addresses().len();
-        let _ = timeout(FIRST_PROBES_TIMEOUT, findings.wait_for(is_probed)).await;
+        let _ = findings
+            .wait_for(|found| found.lookups.len() == self.service.targets.len())
+            .await;
+
+        let probed = findings
+            .wait_for(|found| !self.service.check || found.health.len() == found.addresses().len());
+        let _ = timeout(FIRST_PROBES_TIMEOUT, probed).await;
     }
 }
 
@@ -122,19 +127,11 @@ impl Resolver {
         position: usize,
         findings: watch::Sender<Findings>,
     ) {
-        let publish = |found: Result<Vec<IpAddr>, String>| {
-            let with_port = |ip| SocketAddr::new(ip, target.port);
-            let lookup: Lookup =
-                found.map(|ips| ips.into_iter().take(MAX_ADDRESSES).map(with_port).collect());
-            if findings.send_if_modified(|all| {
-                all.lookups.insert(position, lookup.clone()) != Some(lookup)
-            }) {
-                self.found.notify_one();
-            }
-        };
+        let publish = |found| self.publish(found, target.port, position, &findings);
         if let Ok(ip) = target.host.parse() {
             return publish(Ok(vec![ip]));
         }
+
         let mut zone_changed = self.node.zone_changes();
         let mut fallback = Err(String::new());
         let mut due = Instant::now();
@@ -159,8 +156,31 @@ impl Resolver {
                 fallback = Err(String::new());
                 due = Instant::now();
             }
+
             sleep(PAUSE).await;
             let _ = timeout(INTERVAL, zone_changed.changed()).await;
+        }
+    }
+
+    /// Records the addresses of the target at `position`, and wakes the worker if they have changed.
+    fn publish(
+        &self,
+        found: Result<Vec<IpAddr>, String>,
+        port: u16,
+        position: usize,
+        findings: &watch::Sender<Findings>,
+    ) {
+        let lookup: Lookup = found.map(|ips| {
+            ips.into_iter()
+                .take(MAX_ADDRESSES)
+                .map(|ip| SocketAddr::new(ip, port))
+                .collect()
+        });
+
+        let has_changed = findings
+            .send_if_modified(|all| all.lookups.insert(position, lookup.clone()) != Some(lookup));
+        if has_changed {
+            self.found.notify_one();
         }
     }
 
@@ -173,9 +193,11 @@ impl Resolver {
             // The daemon is stopping, and the rules must stay as they are.
             return std::future::pending().await;
         }
+
         while self.node.zone().expects(host, domain) {
             sleep(PAUSE).await;
         }
+
         let found = self.node.zone().lookup(host, domain);
         // With host keys, no other host decides what a name such as `localhost` means here.
         if kind == Kind::Import && strip_domain(host, domain).is_none() && self.has_host_keys() {
@@ -203,11 +225,13 @@ impl Resolver {
         // An export must not resolve to a machine in the host's search domain while its container is stopped.
         let is_external =
             !is_ours && !host.contains(':') && (kind == Kind::Import || host.contains('.'));
+
         let mut unknown =
             "no such name in WeaveDNS, and no such attached container on this host".to_owned();
         if self.has_host_keys() && !is_ours {
             unknown += "; for a container on a host with a scope, write NAME.PROJECT with the domain of WeaveDNS";
         }
+
         match container_ips {
             Ok(ips) if !ips.is_empty() => Ok(Ok(ips)),
             _ if is_external => {
@@ -225,6 +249,7 @@ impl Resolver {
         let Some(found) = container::resolve(name).transpose()? else {
             return Ok(self.endpoints.addresses_of(name));
         };
+
         let interfaces = ps::attached(
             self.host.netlink(),
             &self.host.config().options.weave_bridge,
@@ -241,10 +266,7 @@ impl Resolver {
         let protocol = service.listen.protocol;
         let mut probes = FuturesUnordered::new();
         let mut running = BTreeSet::new();
-        let probe = |address, delay| async move {
-            sleep(delay).await;
-            (address, probe::health(address, protocol).await)
-        };
+
         loop {
             let addresses = changes.borrow_and_update().addresses();
             findings.send_if_modified(|all| {
@@ -255,7 +277,7 @@ impl Resolver {
             });
             for address in &addresses {
                 if running.insert(*address) {
-                    probes.push(probe(*address, Duration::ZERO));
+                    probes.push(probe_after(*address, protocol, Duration::ZERO));
                 }
             }
 
@@ -267,12 +289,22 @@ impl Resolver {
                 running.remove(&address);
                 continue;
             }
-            probes.push(probe(address, INTERVAL));
-            if findings
-                .send_if_modified(|all| all.health.insert(address, health.clone()) != Some(health))
-            {
+
+            probes.push(probe_after(address, protocol, INTERVAL));
+            let has_changed = findings
+                .send_if_modified(|all| all.health.insert(address, health.clone()) != Some(health));
+            if has_changed {
                 self.found.notify_one();
             }
         }
     }
+}
+
+async fn probe_after(
+    address: SocketAddr,
+    protocol: Option<Protocol>,
+    delay: Duration,
+) -> (SocketAddr, Health) {
+    sleep(delay).await;
+    (address, probe::health(address, protocol).await)
 }
