@@ -1,4 +1,6 @@
 //! Answers to DNS queries from the local zone; decides which queries go to upstream servers (control.md 2.4).
+//!
+//! A [`ResponseBuilder`] writes the response straight into a buffer, without I/O. Its [`Verdict`] tells the server whether the query is answered, must be forwarded, or must wait.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -184,6 +186,7 @@ impl<R: Rng> ResponseBuilder<R> {
         self.unchecked.clear();
         self.chosen.clear();
         self.bypasses_docker = false;
+
         let verdict = match client.access {
             // For a client without full access, `Forward` is turned into a refusal below.
             Access::Denied => Verdict::Forward,
@@ -194,6 +197,7 @@ impl<R: Rng> ResponseBuilder<R> {
         if verdict != Verdict::Forward || client.access == Access::Full {
             return verdict;
         }
+
         match Query::read(request) {
             // The networks of the clients are not known yet either.
             Ok(_) if matches!(zone.gaps, Gaps::Everything) => Verdict::Hold,
@@ -225,11 +229,13 @@ impl<R: Rng> ResponseBuilder<R> {
             put_head(out, query.header, None, rcode::FORMERR);
             return Verdict::Malformed;
         };
+
         let mut buffer = [0; MAX_NAME];
         for (to, from) in buffer.iter_mut().zip(question.name) {
             *to = from.to_ascii_lowercase();
         }
         let name = buffer.get(..question.name.len()).unwrap_or_default();
+
         if ends_with(name, REVERSE) || ends_with(name, REVERSE_IPV6) {
             return self.answer_reverse(&query, question, name, zone, client.asker, out);
         }
@@ -239,6 +245,7 @@ impl<R: Rng> ResponseBuilder<R> {
             Source::Undecided => return Verdict::Hold,
             Source::OtherServer => {}
         }
+
         if query.header.flags & wire::OPCODE != 0 {
             put_head(out, query.header, Some(question), rcode::NOTIMP);
             return Verdict::Malformed;
@@ -259,6 +266,7 @@ impl<R: Rng> ResponseBuilder<R> {
             beside_docker,
             rival: OutsideRival::None,
         };
+
         let rules = self.rules.as_deref();
         if wanted.is_outside() && rules.is_some_and(|rules| rules.has(&wire::text(name))) {
             wanted.rival = OutsideRival::InRule;
@@ -307,6 +315,7 @@ impl<R: Rng> ResponseBuilder<R> {
         if self.chosen.is_empty() || query.header.counts[0] != 1 {
             return put_nxdomain(query, question, out);
         }
+
         put_head(out, query.header, Some(question), rcode::OK);
         let mut flags = wire::AA;
         let (length, has_type): (_, fn(&Answer) -> bool) = match question.kind {
@@ -315,6 +324,7 @@ impl<R: Rng> ResponseBuilder<R> {
             _ => (0, |_| false),
         };
         self.choose(client, has_type);
+
         let room = client.limit(query).saturating_sub(out.len());
         let fit = (room / (RECORD_HEAD + length))
             .max(1)
@@ -322,6 +332,7 @@ impl<R: Rng> ResponseBuilder<R> {
         if fit < self.chosen.len() {
             flags |= wire::TC;
         }
+
         for answer in self.chosen.iter().take(fit) {
             match (question.kind, answer.addr, answer.ipv6) {
                 (wire::A, Some(addr), _) => {
@@ -331,6 +342,7 @@ impl<R: Rng> ResponseBuilder<R> {
                 _ => {}
             }
         }
+
         finish_header(out, flags, fit);
         Verdict::Local
     }
@@ -365,12 +377,14 @@ impl<R: Rng> ResponseBuilder<R> {
         let Some(address) = address else {
             return put_nxdomain(query, question, out);
         };
+
         let hostname = match zone.name_of(address, asker, &self.local.domain) {
             Ok(hostname) => hostname,
             Err(Outcome::Undecided) => return Verdict::Hold,
             Err(Outcome::NoExit) => return put_no_exit(query, out),
             Err(_) => return Verdict::Forward,
         };
+
         put_head(out, query.header, Some(question), rcode::OK);
         put_record(out, wire::PTR, self.local.ttl, &hostname);
         finish_header(out, wire::AA, 1);
@@ -426,20 +440,23 @@ fn ipv6_address(labels: &[u8]) -> Option<Ipv6Addr> {
     if labels.len() != 32 || !rest.is_empty() {
         return None;
     }
+
     let mut address = 0;
     for [length, digit] in labels.iter().rev() {
         if *length != 1 {
             return None;
         }
         let digit = char::from(*digit).to_digit(16)?;
-        address = address << 4 | u128::from(digit);
+        address = (address << 4) | u128::from(digit);
     }
+
     Some(address.into())
 }
 
 fn ipv4_address(name: &[u8]) -> Option<Ipv4Addr> {
     let mut octets = [0; 4];
     let mut rest = name.strip_suffix(REVERSE)?;
+
     for octet in octets.iter_mut().rev() {
         let (length, tail) = rest.split_first()?;
         let (digits, tail) = tail.split_at_checked(usize::from(*length))?;
@@ -450,6 +467,7 @@ fn ipv4_address(name: &[u8]) -> Option<Ipv4Addr> {
         *octet = std::str::from_utf8(digits).ok()?.parse().ok()?;
         rest = tail;
     }
+
     rest.is_empty().then(|| octets.into())
 }
 
@@ -482,6 +500,7 @@ fn finish_header(out: &mut [u8], flags: u16, answers: usize) {
 fn put_record(out: &mut Vec<u8>, kind: u16, ttl: u32, data: &[u8]) {
     /// Compression pointer to the question's name.
     const OWNER: [u8; 2] = [0xc0, wire::HEADER as u8];
+
     out.extend(OWNER);
     out.extend(kind.to_be_bytes());
     out.extend(wire::IN.to_be_bytes());

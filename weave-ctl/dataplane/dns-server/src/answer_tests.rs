@@ -82,14 +82,13 @@ fn respond_to(request: &Message, client: Client) -> (Verdict, Message) {
 }
 
 fn addresses(message: &Message) -> Vec<Ipv4Addr> {
-    let address = |data: &RData| match data {
-        RData::A(a) => a.0,
-        other => panic!("{other:?}"),
-    };
     message
         .answers
         .iter()
-        .map(|record| address(&record.data))
+        .map(|record| match &record.data {
+            RData::A(a) => a.0,
+            other => panic!("{other:?}"),
+        })
         .collect()
 }
 
@@ -111,6 +110,7 @@ fn ipv6_addresses_of_names() {
         "fd00:1::5".parse().unwrap(),
         Some(("Six.weave.local.", NameScope::Plain, Tags::default())),
     );
+
     let mut out = Vec::new();
     let mut resolve = |name: &str, kind| {
         let request = query(name, kind).to_vec().unwrap();
@@ -127,9 +127,11 @@ fn ipv6_addresses_of_names() {
         found.sort();
         Some((message.metadata.response_code, found.join(" ")))
     };
+
     use RecordType as T;
     use ResponseCode as R;
     let reverse = |digits: &str| format!("{digits}{}1.0.0.0.0.0.d.f.ip6.arpa.", "0.".repeat(20));
+
     for (name, kind, expected) in [
         ("both.weave.local.", T::A, Some((R::NoError, "10.32.0.7"))),
         (
@@ -161,6 +163,7 @@ fn unknown_names_are_forwarded_beside_docker() {
     let local = LocalDomain::new("Weave.local", 1).unwrap().beside_docker();
     let mut builder = ResponseBuilder::new(local, StdRng::seed_from_u64(1));
     let longest = ["a"; 125].join(".");
+
     for (name, verdict) in [
         ("seven.", Verdict::Local),
         ("A.Sub.", Verdict::Local),
@@ -185,6 +188,35 @@ fn unknown_names_are_forwarded_beside_docker() {
     }
 }
 
+/// Parses an entry of the form `SCOPE LAST_BYTE`, in the notation of the test below.
+fn scoped_answer(entry: &str) -> Answer {
+    let (scope, last) = entry.split_once(' ').unwrap();
+
+    Answer {
+        scope: if scope == "old" {
+            NameScope::WeaveNet
+        } else {
+            NameScope::of(scope.trim_end_matches('!'))
+        },
+        local: scope.ends_with('!'),
+        ..answer_with([10, 32, 0, last.parse().unwrap()])
+    }
+}
+
+/// Returns a container of a project, with a name and an address on one Docker network.
+fn member(project: &str, network: &str, name: &str, last: u8) -> Container {
+    Container {
+        scope: NameScope::of(project),
+        networks: vec![Membership {
+            network: network.to_owned(),
+            names: vec![name.to_owned()],
+            addresses: vec![[172, 18, 0, last].into()],
+            ..Membership::default()
+        }],
+        ..Container::default()
+    }
+}
+
 /// The last byte of an address is its number here. `old` stands for Weave Net, and `!` for a container of this host.
 #[test]
 fn each_asker_gets_the_names_of_one_scope() {
@@ -202,39 +234,19 @@ fn each_asker_gets_the_names_of_one_scope() {
         ("www.example.com", "evil! 14"),
         ("cache", "blog! 15"),
     ] {
-        let answer = |entry: &str| {
-            let (scope, last) = entry.split_once(' ').unwrap();
-            Answer {
-                scope: if scope == "old" {
-                    NameScope::WeaveNet
-                } else {
-                    NameScope::of(scope.trim_end_matches('!'))
-                },
-                local: scope.ends_with('!'),
-                ..answer_with([10, 32, 0, last.parse().unwrap()])
-            }
-        };
         zone.set(
             &format!("{name}.weave.local."),
-            entries.split(", ").map(answer).collect(),
+            entries.split(", ").map(scoped_answer).collect(),
         );
     }
-    let member = |project: &str, network: &str, name: &str, last: u8| Container {
-        scope: NameScope::of(project),
-        networks: vec![Membership {
-            network: network.to_owned(),
-            names: vec![name.to_owned()],
-            addresses: vec![[172, 18, 0, last].into()],
-            ..Membership::default()
-        }],
-        ..Container::default()
-    };
+
     for (number, project) in (100..).zip(["shop", "blog", "wiki", "evil", "default"]) {
         zone.containers
             .set(project, Some(member(project, project, "client", number)));
     }
     zone.containers
         .set("private", Some(member("shop", "shop", "Cache", 99)));
+
     let local = LocalDomain::new("weave.local", 1).unwrap().beside_docker();
     let mut builder = ResponseBuilder::new(local, StdRng::seed_from_u64(1));
     let mut ask = |zone: &Zone, asker: &str, name: &str| {
@@ -257,11 +269,16 @@ fn each_asker_gets_the_names_of_one_scope() {
             Verdict::Forward => "Docker".to_owned(),
             _ => {
                 let found = addresses(&Message::from_vec(&out).unwrap());
-                let found = BTreeSet::from_iter(found.iter().map(|ip| ip.octets()[3]));
-                Vec::from_iter(found.iter().map(u8::to_string)).join(" ")
+                let found: BTreeSet<_> = found.iter().map(|ip| ip.octets()[3]).collect();
+                found
+                    .iter()
+                    .map(u8::to_string)
+                    .collect::<Vec<_>>()
+                    .join(" ")
             }
         }
     };
+
     for (asker, name, expected) in [
         ("shop", "db", "1 2"),
         ("blog", "DB.weave.local", "3"),
@@ -292,6 +309,7 @@ fn each_asker_gets_the_names_of_one_scope() {
     ] {
         assert_eq!(ask(&zone, asker, name), expected, "{asker} asks for {name}");
     }
+
     zone.containers.set("private", None);
     assert_eq!(
         ask(&zone, "shop", "cache"),
@@ -370,6 +388,7 @@ fn names_and_types() {
     ] {
         let asked = query(name, kind);
         let (got, message) = respond_to(&asked, UDP);
+
         let context = format!("{name} {kind}");
         assert_eq!(
             (got, message.metadata.response_code),
@@ -377,6 +396,7 @@ fn names_and_types() {
             "{context}"
         );
         assert_eq!(message.answers.len(), count, "{context}");
+
         let meta = message.metadata;
         assert_eq!(
             (meta.id, meta.message_type),
@@ -393,6 +413,7 @@ fn names_and_types() {
             asked.queries[0].name.to_ascii(),
             "letter case is preserved: {context}"
         );
+
         for record in &message.answers {
             assert_eq!(
                 (record.name.to_ascii(), record.ttl),
@@ -430,6 +451,7 @@ fn other_names_are_forwarded() {
         let verdict = builder(1).answer(&request, &zone(), &OutsideNames::default(), UDP, &mut out);
         assert_eq!((verdict, out.len()), (Verdict::Forward, 0), "{name}");
     }
+
     // The bytes of the domain start inside a label here.
     let mut request = query("a.x.", RecordType::A).to_vec().unwrap();
     request.splice(12..17, *b"\x01a\x07x\x05weave\x05local\0");
@@ -463,10 +485,12 @@ fn responses_fit_the_clients_limit() {
             // hickory raises sizes below 512, so the size is written into the encoded query below.
             asked.set_edns(edns);
         }
+
         let mut bytes = asked.to_vec().unwrap();
         if let (Some(size), Some(place)) = (size, bytes.len().checked_sub(8)) {
             bytes[place..place + 2].copy_from_slice(&u16::to_be_bytes(size));
         }
+
         let mut out = Vec::new();
         builder(2).answer(
             &bytes,
@@ -476,6 +500,7 @@ fn responses_fit_the_clients_limit() {
             &mut out,
         );
         let message = Message::from_vec(&out).unwrap();
+
         let whole = 12 + 22 + 50 * 16;
         assert!(out.len() <= limit, "{size:?} {transport:?}");
         assert_eq!(
@@ -487,6 +512,7 @@ fn responses_fit_the_clients_limit() {
             out.len() + 16 > limit.min(whole),
             "as many as fit: {size:?} {transport:?}"
         );
+
         let got: BTreeSet<_> = addresses(&message).into_iter().collect();
         assert_eq!(got.len(), message.answers.len());
         assert!(got.is_subset(&all) && (message.metadata.truncation || got == all));
@@ -503,6 +529,7 @@ fn local_addresses_come_first_in_random_order() {
         })
         .collect();
     zone.set("x.weave.local.", all.clone());
+
     let request = query("x.weave.local.", RecordType::A).to_vec().unwrap();
     let mut builder = builder(3);
     let mut out = Vec::new();
@@ -513,6 +540,7 @@ fn local_addresses_come_first_in_random_order() {
             .map(|a| a.octets()[3]);
         octets.collect::<Vec<u8>>()
     };
+
     let mut firsts = BTreeSet::new();
     let mut thirds = BTreeSet::new();
     for _ in 0..200 {
@@ -524,9 +552,9 @@ fn local_addresses_come_first_in_random_order() {
     assert_eq!((firsts, thirds), ([0, 1].into(), [2, 3, 4, 5].into()));
 
     let tags = Tags::of("#ns=#net=back,10.32.0.0/22").unwrap();
-    let on_network = |one: &Answer| Answer {
+    let on_network = |answer: &Answer| Answer {
         tags: tags.clone(),
-        ..one.clone()
+        ..answer.clone()
     };
     let mut named = Zone::default();
     let address = [10, 32, 0, 9].into();
@@ -535,8 +563,11 @@ fn local_addresses_come_first_in_random_order() {
         address,
         Some(("client.weave.local.", NameScope::Plain, tags)),
     );
+
     let asker = Asker::Address(address);
-    let firsts = BTreeSet::from_iter((0..200).map(|_| resolve(&named, Client { asker, ..UDP })[0]));
+    let firsts: BTreeSet<_> = (0..200)
+        .map(|_| resolve(&named, Client { asker, ..UDP })[0])
+        .collect();
     assert_eq!(
         firsts.len(),
         6,
@@ -571,30 +602,35 @@ fn local_addresses_come_first_in_random_order() {
     );
 }
 
+/// Returns the verdict on a query over UDP, and the response, both without parsing them.
+fn answer_bytes(request: &[u8]) -> (Verdict, Vec<u8>) {
+    let mut out = Vec::new();
+    let verdict = builder(1).answer(request, &zone(), &OutsideNames::default(), UDP, &mut out);
+
+    (verdict, out)
+}
+
 #[test]
 fn malformed_queries() {
     let good = query("seven.weave.local.", RecordType::A).to_vec().unwrap();
-    let resolve = |request: &[u8]| {
-        let mut out = Vec::new();
-        let verdict = builder(1).answer(request, &zone(), &OutsideNames::default(), UDP, &mut out);
-        (verdict, out)
-    };
     let with = |change: &dyn Fn(&mut Vec<u8>)| {
         let mut request = good.clone();
         change(&mut request);
-        resolve(&request)
+        answer_bytes(&request)
     };
+
     assert_eq!(
         with(&|r| r[2] |= 0x80),
         (Verdict::Ignore, vec![]),
         "a response"
     );
-    assert_eq!(resolve(&good[..11]), (Verdict::Ignore, vec![]));
+    assert_eq!(answer_bytes(&good[..11]), (Verdict::Ignore, vec![]));
+
     for (request, what) in [
         (with(&|r| r[5] = 0), "no question"),
         (with(&|r| r[11] = 1), "a record that is missing"),
         (with(&|r| r[12] = 0xc0), "a compressed question"),
-        (resolve(&good[..good.len() - 1]), "cut off"),
+        (answer_bytes(&good[..good.len() - 1]), "cut off"),
     ] {
         let (verdict, out) = request;
         assert_eq!((verdict, out.len()), (Verdict::Malformed, 12), "{what}");
@@ -605,17 +641,19 @@ fn malformed_queries() {
             "{what}"
         );
     }
+
     let two = with(&|r| {
         let question = r[12..].to_vec();
         r.extend(question);
         r[5] = 2;
     });
     assert_eq!((two.0, two.1[3] & 15), (Verdict::Missing, 3));
+
     // Other operation codes: local names are answered all the same, others get NOTIMP.
     assert_eq!(with(&|r| r[2] |= 0x28).0, Verdict::Local);
     let mut update = query("example.com.", RecordType::A).to_vec().unwrap();
     update[2] |= 0x28;
-    let (verdict, out) = resolve(&update);
+    let (verdict, out) = answer_bytes(&update);
     assert_eq!(
         (verdict, out[2] & 0x78, out[3] & 15),
         (Verdict::Malformed, 0x28, 4)
@@ -630,10 +668,12 @@ fn local_domains() {
     for bad in ["", ".", "a..b", &"x".repeat(64)] {
         assert!(LocalDomain::new(bad, 1).is_err(), "{bad}");
     }
+
     assert_eq!(
         LocalDomain::new("WEAVE.local", 1),
         LocalDomain::new("weave.local.", 1)
     );
+
     // The domain makes this bare name too long.
     let domain = format!("{0}.{0}.{0}", "d".repeat(63));
     let mut builder = ResponseBuilder::new(
@@ -641,6 +681,7 @@ fn local_domains() {
         StdRng::seed_from_u64(1),
     );
     let request = query(&"x".repeat(63), RecordType::A).to_vec().unwrap();
+
     let verdict = builder.answer(
         &request,
         &zone(),
@@ -658,6 +699,7 @@ fn a_failure_repeats_the_question() {
         &query("Example.com.", RecordType::A).to_vec().unwrap(),
         &mut out,
     );
+
     let message = Message::from_vec(&out).unwrap();
     assert_eq!(message.metadata.response_code, ResponseCode::ServFail);
     assert_eq!(message.queries[0].name.to_ascii(), "Example.com.");
@@ -676,6 +718,7 @@ fn mangled() -> impl Strategy<Value = Vec<u8>> {
         asked.set_edns(Edns::new());
         asked.to_vec().unwrap()
     });
+
     let changes = prop::collection::vec((any::<prop::sample::Index>(), any::<u8>()), 0..6);
     let tail = prop::collection::vec(any::<u8>(), 0..40);
     (base, changes, tail, any::<prop::sample::Index>()).prop_map(
@@ -733,6 +776,7 @@ fn access_limits_the_names_a_client_may_resolve() {
                 &mut out,
             );
             assert_eq!(verdict, expected);
+
             if verdict == Verdict::Refused {
                 let answer = Message::from_vec(&out).unwrap();
                 assert_eq!(answer.metadata.response_code, ResponseCode::Refused);
@@ -743,6 +787,7 @@ fn access_limits_the_names_a_client_may_resolve() {
             }
         }
     }
+
     let client = Client {
         access: Access::Denied,
         ..UDP
@@ -771,6 +816,7 @@ fn only_queries_that_depend_on_missing_names_are_held() {
     ];
     let ranges = vec!["10.32.0.0/12".parse().unwrap()];
     zone.gaps = Gaps::OtherPeers(Expected::new(subjects.into_iter(), ranges));
+
     let local = LocalDomain::new("weave.local", 1).unwrap().beside_docker();
     let mut builder = ResponseBuilder::new(local, StdRng::seed_from_u64(1));
     let mut verdict = |zone: &Zone, name: &str| {
@@ -787,6 +833,7 @@ fn only_queries_that_depend_on_missing_names_are_held() {
             &mut Vec::new(),
         )
     };
+
     for (name, expected) in [
         ("seven.", Verdict::Local),
         ("Many.", Verdict::Hold),
@@ -801,6 +848,7 @@ fn only_queries_that_depend_on_missing_names_are_held() {
     ] {
         assert_eq!(verdict(&zone, name), expected, "{name}");
     }
+
     zone.awaits_docker = true;
     assert_eq!(verdict(&zone, "seven."), Verdict::Hold);
     assert_eq!(verdict(&zone, "www.example.com."), Verdict::Forward);

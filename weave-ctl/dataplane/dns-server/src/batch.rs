@@ -60,18 +60,21 @@ impl Batch {
     /// query are skipped.
     pub(crate) fn receive(&mut self, socket: &impl AsRawFd) -> io::Result<()> {
         self.received.clear();
-        let mut buffers = Vec::from_iter(
-            self.queries
-                .iter_mut()
-                .map(|query| [IoSliceMut::new(query)]),
-        );
+
+        let mut buffers: Vec<_> = self
+            .queries
+            .iter_mut()
+            .map(|query| [IoSliceMut::new(query)])
+            .collect();
         let control_space = nix::cmsg_space!(libc::in_pktinfo, TimeSpec);
         let mut headers = MultiHeaders::<SockaddrIn>::preallocate(MAX_BATCH, Some(control_space));
         let flags = MsgFlags::MSG_DONTWAIT;
         let datagrams = recvmmsg(socket.as_raw_fd(), &mut headers, &mut buffers, flags, None)?;
-        // In this order, a delay between the two makes datagrams seem older, not newer.
+
+        // The clocks are read in this order so that a delay between the two reads makes datagrams seem older, not newer.
         let now = Instant::now();
         let unix_now = UNIX_EPOCH.elapsed().unwrap_or_default();
+
         for (index, datagram) in datagrams.enumerate() {
             let mut server = None;
             let mut interface = NO_INTERFACE;
@@ -88,6 +91,7 @@ impl Batch {
                     _ => {}
                 }
             }
+
             let is_complete = !datagram.flags.contains(MsgFlags::MSG_TRUNC);
             if is_complete
                 && let Some(client) = datagram.address.map(SocketAddrV4::from)
@@ -108,15 +112,16 @@ impl Batch {
                 });
             }
         }
+
         Ok(())
     }
 
     /// Returns the datagrams received by the last call of [`Batch::receive`], with their arrivals. On a socket without
     /// `SO_TIMESTAMPNS`, the time of an arrival is that of the call.
     pub(crate) fn queries(&self) -> impl Iterator<Item = (Endpoints, Arrival, &[u8])> {
-        self.received.iter().filter_map(|one| {
-            let query = self.queries.get(one.index)?.get(..one.length)?;
-            Some((one.endpoints, one.arrival, query))
+        self.received.iter().filter_map(|datagram| {
+            let query = self.queries.get(datagram.index)?.get(..datagram.length)?;
+            Some((datagram.endpoints, datagram.arrival, query))
         })
     }
 }
@@ -130,10 +135,17 @@ fn address_space() -> Vec<u8> {
 pub(crate) fn send(socket: &impl AsRawFd, mut endpoints: &[Endpoints], mut answers: &[Vec<u8>]) {
     while let Some(Endpoints { server, .. }) = endpoints.first() {
         // All datagrams of one call leave from the same address.
-        let clients = endpoints.iter().take_while(|next| next.server == *server);
-        let clients = Vec::from_iter(clients.map(|next| Some(SockaddrIn::from(next.client))));
-        let buffers = answers.iter().map(|answer| [IoSlice::new(answer)]);
-        let buffers = Vec::from_iter(buffers.take(clients.len()));
+        let clients: Vec<_> = endpoints
+            .iter()
+            .take_while(|next| next.server == *server)
+            .map(|next| Some(SockaddrIn::from(next.client)))
+            .collect();
+        let buffers: Vec<_> = answers
+            .iter()
+            .map(|answer| [IoSlice::new(answer)])
+            .take(clients.len())
+            .collect();
+
         let info = server.map(|server| libc::in_pktinfo {
             ipi_ifindex: 0,
             ipi_spec_dst: libc::in_addr {
@@ -141,14 +153,16 @@ pub(crate) fn send(socket: &impl AsRawFd, mut endpoints: &[Endpoints], mut answe
             },
             ipi_addr: libc::in_addr { s_addr: 0 },
         });
-        let control = Vec::from_iter(info.as_ref().map(ControlMessage::Ipv4PacketInfo));
+        let control: Vec<_> = info.iter().map(ControlMessage::Ipv4PacketInfo).collect();
         let mut headers = MultiHeaders::<SockaddrIn>::preallocate(
             clients.len(),
             server.is_some().then(address_space),
         );
+
         let socket = socket.as_raw_fd();
         let flags = MsgFlags::MSG_DONTWAIT;
         let sent = sendmmsg(socket, &mut headers, &buffers, &clients, &control, flags);
+
         // An error concerns the first datagram, which is skipped.
         let done = sent.map_or(1, |sent| sent.count().max(1));
         endpoints = &endpoints[done..];

@@ -27,6 +27,7 @@ pub(crate) fn put_key(request: &[u8], transport: Transport, out: &mut Vec<u8>) -
     let Some(question) = Reader::new(request.get(HEADER..).unwrap_or_default()).question() else {
         return false;
     };
+
     out.push(u8::from(transport == Transport::Tcp));
     out.extend(request.get(2..).unwrap_or_default());
     // The key has one byte for the transport in place of the two bytes of the ID, so the name starts a byte earlier.
@@ -34,6 +35,7 @@ pub(crate) fn put_key(request: &[u8], transport: Transport, out: &mut Vec<u8>) -
     if let Some(name) = out.get_mut(name) {
         name.make_ascii_lowercase();
     }
+
     true
 }
 
@@ -61,12 +63,14 @@ impl Cache {
     pub(crate) fn put(&mut self, key: Key, answer: &Arc<[u8]>, now: u64) {
         /// Keys can outlive their entries, and so are not covered by [`MAX_BYTES`].
         const MAX_KEY: usize = 512;
+
         if key.len() > MAX_KEY {
             return;
         }
         let Some(ttl @ 1..) = lifetime(answer) else {
             return;
         };
+
         self.remove(&key);
         self.number += 1;
         self.bytes += size(&key, answer);
@@ -78,6 +82,7 @@ impl Cache {
         };
         self.order.push_back((key.clone(), self.number));
         self.entries.insert(key, entry);
+
         // Keys of removed entries stay in `order` until they reach its front.
         while self.bytes > MAX_BYTES || self.order.len() > 2 * self.entries.len() + 16 {
             let Some((key, number)) = self.order.pop_front() else {
@@ -106,6 +111,7 @@ impl Cache {
             self.remove(key);
             return None;
         }
+
         let age = u32::try_from(now.saturating_sub(entry.since)).unwrap_or(u32::MAX);
         Some((entry.answer.clone(), age))
     }
@@ -128,10 +134,12 @@ fn lifetime(answer: &[u8]) -> Option<u32> {
     if header.flags & wire::TC != 0 || !matches!(code, rcode::OK | rcode::NXDOMAIN) {
         return None;
     }
+
     reader.question()?;
     let [1, answers, authorities, additionals] = header.counts else {
         return None;
     };
+
     let negative = answers == 0 || code == rcode::NXDOMAIN;
     let mut shortest = if negative { MAX_NEGATIVE_TTL } else { MAX_TTL };
     let mut has_soa = false;
@@ -147,6 +155,7 @@ fn lifetime(answer: &[u8]) -> Option<u32> {
             shortest = shortest.min(u32::from_be_bytes(*record.data.last_chunk()?));
         }
     }
+
     // A negative response without SOA has no lifetime (RFC 2308, 5).
     (!negative || has_soa).then_some(shortest)
 }
@@ -159,10 +168,12 @@ pub(crate) fn put_answer(answer: &[u8], request: &[u8], age: u32, out: &mut Vec<
     for (to, from) in out.iter_mut().zip(request.iter().take(2)) {
         *to = *from;
     }
+
     let mut reader = Reader::new(answer);
     let Some(header) = reader.header() else {
         return;
     };
+
     let asked = Query::read(request).ok().and_then(|query| query.question);
     if let (1, Some(question), Some(asked)) = (header.counts[0], reader.question(), asked)
         && question.name.eq_ignore_ascii_case(asked.name)
@@ -170,9 +181,11 @@ pub(crate) fn put_answer(answer: &[u8], request: &[u8], age: u32, out: &mut Vec<
     {
         name.copy_from_slice(asked.name);
     }
+
     if age == 0 {
         return;
     }
+
     while let Some(record) = reader.record() {
         let place = out.get_mut(record.ttl_at..record.ttl_at + 4);
         if let Some(place) = place

@@ -19,9 +19,9 @@ const ATTEMPTS: usize = 3;
 /// Effect of a container's query on WeaveDNS.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Mode {
-    /// Like a program's: it opens the addresses that rules allow, and appears in flows.
+    /// The query acts like one from a program: it opens the addresses that rules allow, and appears in flows.
     Real,
-    /// None, while a [`crate::dry_run::DryRun`] exists.
+    /// The query has no effect, provided that a [`crate::dry_run::DryRun`] exists.
     DryRun,
 }
 
@@ -46,6 +46,7 @@ async fn lookup_at(server: SocketAddr, name: &Hostname, mode: Mode) -> io::Resul
 pub fn servers_in(resolv_conf: &str) -> Vec<SocketAddr> {
     /// `MAXNS` of resolv.conf(5).
     const MAX_SERVERS: usize = 3;
+
     let mut servers = crate::resolv::parse(resolv_conf, crate::server::PORT, |_| false);
     servers.truncate(MAX_SERVERS);
     servers
@@ -69,6 +70,7 @@ pub async fn lookup_with(
             Err(_) => format!("its DNS server {} does not answer", server.ip()),
         };
     }
+
     Err(io::Error::other(failure))
 }
 
@@ -83,6 +85,7 @@ async fn query(
     let udp_size = (mode == Mode::DryRun).then_some(crate::dry_run::MARK);
     let question = wire::query(&name, kind, udp_size);
     let sockets = SocketPool::default();
+
     let mut response = Err(io::ErrorKind::TimedOut.into());
     for _ in 0..ATTEMPTS {
         let result = timeout(TIMEOUT, query_over_udp(&sockets, server, &question)).await;
@@ -91,6 +94,7 @@ async fn query(
             break;
         }
     }
+
     let mut parsed = parse(&response?)?;
     if parsed.flags & wire::TC != 0 {
         parsed = parse(&timeout(TIMEOUT, query_over_tcp(&sockets, server, &question)).await??)?;
@@ -98,14 +102,18 @@ async fn query(
     let Response {
         flags, addresses, ..
     } = parsed;
-    let failed = |why: &str| Err(io::Error::other(why));
+
     match flags & wire::RCODE {
         rcode::OK | rcode::NXDOMAIN => Ok(addresses),
-        rcode::REFUSED => failed("it refuses queries from this host's address (REFUSED)"),
-        rcode::SERVFAIL => failed(
+        rcode::REFUSED => Err(io::Error::other(
+            "it refuses queries from this host's address (REFUSED)",
+        )),
+        rcode::SERVFAIL => Err(io::Error::other(
             "the name is outside its domain, and no other DNS server has answered (SERVFAIL)",
-        ),
-        code => failed(&format!("it reports the error code {code}")),
+        )),
+        code => Err(io::Error::other(format!(
+            "it reports the error code {code}"
+        ))),
     }
 }
 

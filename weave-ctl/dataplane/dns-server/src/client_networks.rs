@@ -68,7 +68,7 @@ pub(crate) struct Arrival {
     /// Index of the receiving interface. A TCP connection has none, because its handshake has proved the source.
     pub(crate) interface: Option<u32>,
     pub(crate) transport: Transport,
-    /// Time before which the query had not arrived.
+    /// Earliest time at which the query can have arrived.
     pub(crate) time: Instant,
 }
 

@@ -48,7 +48,7 @@ pub(crate) struct Table {
     /// `None` until the rules that an earlier daemon has left are known.
     current: Option<Clients>,
     has_restricted: bool,
-    /// Turn of each restricted port, by interface index.
+    /// One lock for each restricted port, by interface index. It lets one query of that port at a time wait for the kernel.
     turns: BTreeMap<u32, Arc<Mutex<()>>>,
     /// Time at which each address was last taken from a restricted port.
     vacated: BTreeMap<IpAddr, Instant>,
@@ -73,18 +73,23 @@ impl Table {
         if self.vacated.len() >= MAX_VACATED {
             self.horizon = std::mem::take(&mut self.vacated).into_values().max();
         }
+
         for (address, old) in self.current.iter().flatten() {
             let has_left = clients.get(address).is_none_or(|new| new.port != old.port);
             if has_left && old.restriction != Restriction::None {
                 self.vacated.insert(*address, now);
             }
         }
-        let restricted = clients
+
+        self.turns = clients
             .values()
-            .filter(|client| client.restriction != Restriction::None);
-        let turn = |port| self.turns.get(&port).cloned().unwrap_or_default();
-        self.turns = restricted
-            .map(|client| (client.port, turn(client.port)))
+            .filter(|client| client.restriction != Restriction::None)
+            .map(|client| {
+                (
+                    client.port,
+                    self.turns.get(&client.port).cloned().unwrap_or_default(),
+                )
+            })
             .collect();
         self.has_restricted = !self.turns.is_empty();
         self.current = Some(clients);
@@ -97,12 +102,15 @@ impl Table {
 
     /// Returns the addresses of the clients whose lookups are, or may be, limited like a sandbox's; `None` while they are unknown.
     pub(crate) fn sandboxes(&self) -> Option<Vec<IpAddr>> {
-        let all = self.current.as_ref()?.iter();
-        let sandboxes = all.filter(|(_, client)| match &client.restriction {
-            Restriction::None => false,
-            Restriction::Unknown => true,
-            Restriction::Rules(rules) => rules.limits_lookups(),
-        });
+        let sandboxes =
+            self.current
+                .as_ref()?
+                .iter()
+                .filter(|(_, client)| match &client.restriction {
+                    Restriction::None => false,
+                    Restriction::Unknown => true,
+                    Restriction::Rules(rules) => rules.limits_lookups(),
+                });
         Some(sandboxes.map(|(address, _)| *address).collect())
     }
 
@@ -110,12 +118,14 @@ impl Table {
         let Some(clients) = &self.current else {
             return Admission::Unknown;
         };
+
         match sender {
             Sender::At(address, arrived) => {
                 let is_forgotten = self.horizon >= Some(arrived) && !clients.contains_key(&address);
                 if is_forgotten || self.vacated.get(&address) >= Some(&arrived) {
                     return Admission::Ended;
                 }
+
                 // Containers that are not attached have no rules.
                 self.admit_port(address).unwrap_or(Admission::Unrestricted)
             }
@@ -123,6 +133,7 @@ impl Table {
                 if let Some(admission) = address.and_then(|address| self.admit_port(address)) {
                     return admission;
                 }
+
                 let vacated = match address {
                     Some(address) => self.vacated.get(&address),
                     None => self.vacated.values().max(),

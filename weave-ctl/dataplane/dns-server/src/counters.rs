@@ -57,17 +57,20 @@ impl Counters {
 
     /// Returns the current values.
     pub(crate) fn counts(&self) -> Counts {
-        let value = |verdict: Verdict| self.0[verdict as usize].load(Ordering::Relaxed);
         Counts {
-            local: value(Verdict::Local),
-            missing: value(Verdict::Missing),
-            reverse: value(Verdict::Reverse),
-            malformed: value(Verdict::Malformed),
-            refused: value(Verdict::Refused),
-            forwarded: value(Verdict::Forwarded),
-            cached: value(Verdict::Cached),
-            failed: value(Verdict::Failed),
-            dropped: value(Verdict::Ignore),
+            local: self.get(Verdict::Local),
+            missing: self.get(Verdict::Missing),
+            reverse: self.get(Verdict::Reverse),
+            malformed: self.get(Verdict::Malformed),
+            refused: self.get(Verdict::Refused),
+            forwarded: self.get(Verdict::Forwarded),
+            cached: self.get(Verdict::Cached),
+            failed: self.get(Verdict::Failed),
+            dropped: self.get(Verdict::Ignore),
         }
+    }
+
+    fn get(&self, verdict: Verdict) -> u64 {
+        self.0[verdict as usize].load(Ordering::Relaxed)
     }
 }

@@ -51,18 +51,27 @@ impl Shared {
         rules: &Arc<NameRules>,
         name: &str,
     ) -> Option<String> {
-        let addresses = |name| {
-            BTreeSet::from_iter(
-                self.resolve_locally(asker, rules, name)
-                    .iter()
-                    .map(|one| one.address),
-            )
-        };
-        let meant = Some(addresses(name)).filter(|all| !all.is_empty())?;
+        let meant = self.local_addresses(asker, rules, name);
+        if meant.is_empty() {
+            return None;
+        }
+
         rules
             .listed_names()
-            .find(|listed| meant.is_subset(&addresses(listed)))
+            .find(|listed| meant.is_subset(&self.local_addresses(asker, rules, listed)))
             .map(str::to_owned)
+    }
+
+    fn local_addresses(
+        &self,
+        asker: Asker,
+        rules: &Arc<NameRules>,
+        name: &str,
+    ) -> BTreeSet<IpAddr> {
+        self.resolve_locally(asker, rules, name)
+            .iter()
+            .map(|resolution| resolution.address)
+            .collect()
     }
 
     /// Returns what a name of the cluster means to an asker, in each spelling of the name.
@@ -78,6 +87,7 @@ impl Shared {
             access: Access::Full,
             asker,
         };
+
         let name = name.trim_end_matches('.').to_ascii_lowercase();
         let mut all = Vec::new();
         // A name with a dot is not also tried in the local domain, where a member's project `dev` can have an `example.dev`.
@@ -85,6 +95,7 @@ impl Shared {
             let Some(encoded) = zone::wire(&name) else {
                 continue;
             };
+
             for kind in [wire::A, wire::AAAA] {
                 let mut out = Vec::new();
                 let query = wire::query(&encoded, kind, None);
@@ -106,6 +117,7 @@ impl Shared {
                 }
             }
         }
+
         all
     }
 }
@@ -130,9 +142,9 @@ impl Handle {
     ) -> Vec<Resolution> {
         let mut all = self.0.resolve_locally(Asker::Address(client), rules, name);
         if let Some(listed) = self.0.listed_synonym(Asker::Address(client), rules, name) {
-            all.extend(all.clone().into_iter().map(|one| Resolution {
+            all.extend(all.clone().into_iter().map(|resolution| Resolution {
                 name: listed.clone(),
-                ..one
+                ..resolution
             }));
         }
         all

@@ -117,6 +117,7 @@ impl Egress {
         else {
             return Err(Vec::new());
         };
+
         let name = wire::text(question.name);
         let is_listed = self.is_listed(&client.rules, &name);
         if !is_listed {
@@ -127,12 +128,14 @@ impl Egress {
             plain.splice(..2, header.id.to_be_bytes());
             return Ok(plain);
         }
+
         let is_container = |name: &str| find_synonym(&client.rules, name).is_some();
         if !self.dry_runs.include(message)
             && let Some(missing) = self.missing_name(&client.rules, search, &name, is_container)
         {
             self.lookups.report(client.address, missing, Fate::Refused);
         }
+
         let mut response = Vec::new();
         put_error(message, rcode::NXDOMAIN, &mut response);
         Err(response)
@@ -157,17 +160,19 @@ impl Egress {
             .filter_map(|domain| strip_domain(name, domain))
             .min_by_key(|head| head.len())
             .unwrap_or(name);
-        let is_reached = |listed: &str| {
+
+        let leads_to_listed_name = rules.listed_names().any(|listed| {
             search
                 .iter()
                 .any(|domain| strip_domain(listed, domain) == Some(written))
-        };
-        if strip_domain(written, "arpa").is_some() || rules.listed_names().any(is_reached) {
+        });
+        if strip_domain(written, "arpa").is_some() || leads_to_listed_name {
             return None;
         }
         if !self.is_listed(rules, written) {
             return Some(written);
         }
+
         // A container can choose its search domains, so a listed short name allows no name in them.
         let needs_full_name = !written.contains('.') && !is_container(written);
         needs_full_name.then_some(name)
@@ -184,6 +189,7 @@ impl Egress {
         let Some((name, answer)) = self.read(request, response) else {
             return;
         };
+
         let names = self
             .spellings(name)
             .into_iter()
@@ -192,10 +198,13 @@ impl Egress {
             .filter(|name| {
                 verdict != Verdict::Local || !client.rules.has_as_outside(name, &self.domain)
             });
-        let resolved = Vec::from_iter(names.flat_map(|name| resolutions(&name, &answer, verdict)));
+        let resolved: Vec<_> = names
+            .flat_map(|name| resolutions(&name, &answer, verdict))
+            .collect();
         if resolved.is_empty() {
             return;
         }
+
         let (done, is_done) = oneshot::channel();
         let opening = Opening {
             client: client.address,
@@ -203,16 +212,15 @@ impl Egress {
             ttl: Duration::from_secs(answer.ttl.into()),
             done,
         };
+
         let opened = async {
             // With one opening of each container in the queue, containers are served in turn.
             let _turn = client.turn.lock().await;
             self.opener.get()?.send(opening).ok()?;
             is_done.await.ok()
         };
-        if !matches!(
-            tokio::time::timeout(OPEN_TIMEOUT, opened).await,
-            Ok(Some(()))
-        ) {
+        let outcome = tokio::time::timeout(OPEN_TIMEOUT, opened).await;
+        if outcome.ok().flatten().is_none() {
             put_servfail(request, response);
         }
     }
@@ -235,6 +243,7 @@ impl Egress {
         if self.dry_runs.include(request) {
             return None;
         }
+
         let answer = Response::read(response)
             .filter(|answer| !answer.addresses.is_empty() || answer.has_services)?;
         Some((
@@ -245,10 +254,13 @@ impl Egress {
 }
 
 pub(crate) fn resolutions(name: &str, answer: &Response, verdict: Verdict) -> Vec<Resolution> {
-    let resolution = |address: &IpAddr| Resolution {
-        address: address.to_canonical(),
-        name: name.to_owned(),
-        is_local: verdict == Verdict::Local,
-    };
-    answer.addresses.iter().map(resolution).collect()
+    answer
+        .addresses
+        .iter()
+        .map(|address| Resolution {
+            address: address.to_canonical(),
+            name: name.to_owned(),
+            is_local: verdict == Verdict::Local,
+        })
+        .collect()
 }

@@ -53,6 +53,7 @@ pub async fn serve_udp(
     socket.set_nonblocking(true)?;
     let relay = Relay::new(socket.as_fd().try_clone_to_owned()?, expected_within)?;
     let socket = Arc::new(UdpSocket::from_std(socket)?);
+
     let next = || async {
         let mut query = Vec::with_capacity(MAX_DATAGRAM);
         let (_, client) = socket.recv_buf_from(&mut query).await?;
@@ -65,6 +66,7 @@ pub async fn serve_udp(
                 .map(drop)
         })
     };
+
     relay.serve(next, stop).await
 }
 
@@ -79,6 +81,7 @@ pub async fn serve_tcp(
 ) -> io::Result<()> {
     let relay = Relay::new(listener.as_fd().try_clone_to_owned()?, expected_within)?;
     let listener = TcpListener::from_std(listener)?;
+
     let next = || async {
         Ok(serve_connection(
             listener.accept().await?.0,
@@ -134,6 +137,7 @@ impl Relay {
     {
         let mut stop = std::pin::pin!(stop);
         let mut jobs = JoinSet::new();
+
         loop {
             tokio::select! {
                 biased;
@@ -142,6 +146,7 @@ impl Relay {
                 job = next(), if jobs.len() < MAX_PENDING => drop(jobs.spawn(job?)),
             }
         }
+
         self.daemon_is_back.send_replace(true);
         jobs.detach_all();
         Ok(())
@@ -151,14 +156,17 @@ impl Relay {
         if has_single_label(query) && self.wait_for_daemon().await? {
             return self.ask(self.address, query).await;
         }
+
         let mut response = self.ask(DOCKER_DNS.into(), query).await?;
         let code = response.get(3).map(|flags| u16::from(*flags) & RCODE);
         if code == Some(rcode::OK) {
             return Ok(response);
         }
+
         if self.wait_for_daemon().await? {
             return self.ask(self.address, query).await;
         }
+
         put_servfail(query, &mut response);
         Ok(response)
     }
@@ -178,6 +186,7 @@ impl Relay {
     async fn ask(&self, server: SocketAddr, query: &[u8]) -> io::Result<Vec<u8>> {
         let kind = self.socket.r#type()?;
         let socket = open_beside(&self.socket, kind).await?;
+
         let exchange = async {
             if kind == Type::STREAM {
                 let mut stream = TcpSocket::from_std_stream(socket.into())
@@ -186,6 +195,7 @@ impl Relay {
                 write_frame(&mut stream, query).await?;
                 return read_frame(&mut stream).await;
             }
+
             let socket = UdpSocket::from_std(socket.into())?;
             socket.connect(server).await?;
             socket.send(query).await?;
@@ -193,6 +203,7 @@ impl Relay {
             socket.recv_buf(&mut response).await?;
             Ok(response)
         };
+
         timeout(TIMEOUT, exchange).await?
     }
 }

@@ -25,6 +25,7 @@ pub fn message(data: &[u8]) {
     let Ok(local) = LocalDomain::new(DOMAIN, 1) else {
         return;
     };
+
     let mut zone = Zone::default();
     let mut out = Vec::new();
     let addr = Some([10, 32, 0, 1].into());
@@ -45,6 +46,7 @@ pub fn message(data: &[u8]) {
         [10, 32, 0, 1].into(),
         Some((NAME, NameScope::of("shop"), Tags::default())),
     );
+
     for (local, access) in [
         (local.clone().beside_docker(), Access::Full),
         (local, Access::Local),
@@ -62,6 +64,7 @@ pub fn message(data: &[u8]) {
             client,
             &mut out,
         );
+
         if !matches!(verdict, Verdict::Forward | Verdict::Ignore) {
             assert!(
                 Query::read(&out).is_ok() && out[..2] == data[..2],
@@ -69,6 +72,7 @@ pub fn message(data: &[u8]) {
             );
         }
     }
+
     let mut key = Vec::new();
     put_key(data, Transport::Udp, &mut key);
     Cache::default().put(key.into(), &Arc::from(data), 0);
@@ -83,6 +87,7 @@ pub fn messages() -> Vec<Vec<u8>> {
     let reverse = b"\x011\x010\x0232\x0210\x07in-addr\x04arpa\0\0\x0c\0\x01";
     let response = b"\0\x01\x81\x80\0\x01\0\x01\0\0\0\0";
     let record = b"\xc0\x0c\0\x01\0\x01\0\0\0\x3c\0\x04\x0a\x20\0\x01";
+
     vec![
         [&query[..], name].concat(),
         [&query[..], reverse].concat(),

@@ -38,6 +38,7 @@ pub(crate) async fn answer(shared: &Shared, mut request: Request) -> Vec<u8> {
     let mut out = Vec::new();
     let deadline = Instant::now() + TIMEOUT;
     let mut from_docker = None;
+
     while Instant::now() < deadline {
         let unconfirmed = from_docker.take();
         let client = shared.identify(&request.arrival);
@@ -51,18 +52,18 @@ pub(crate) async fn answer(shared: &Shared, mut request: Request) -> Vec<u8> {
                 continue;
             }
         };
+
         let outside = &*shared.outside;
         if let Some(limited) = restricted
             .as_mut()
             .filter(|client| client.rules.limits_lookups())
         {
             let search = outside.search_list(&shared.zone.read(), client.asker);
-            let find_synonym =
-                |rules: &_, name: &str| shared.listed_synonym(client.asker, rules, name);
             match shared
                 .egress
-                .screen(limited, &search.domains, &request.message, find_synonym)
-            {
+                .screen(limited, &search.domains, &request.message, |rules, name| {
+                    shared.listed_synonym(client.asker, rules, name)
+                }) {
                 Ok(question) => request.message = question,
                 Err(response) => {
                     shared.counters.count(Verdict::Refused);
@@ -70,6 +71,7 @@ pub(crate) async fn answer(shared: &Shared, mut request: Request) -> Vec<u8> {
                 }
             }
         }
+
         builder.rules = restricted.as_ref().map(|client| Arc::clone(&client.rules));
         let verdict = builder.answer(
             &request.message,
@@ -79,6 +81,7 @@ pub(crate) async fn answer(shared: &Shared, mut request: Request) -> Vec<u8> {
             &mut out,
         );
         shared.counters.count(verdict);
+
         let upstream = match &restricted {
             Some(restricted) => shared.upstream_for(restricted, client.asker),
             None => shared.upstream(builder.bypasses_docker),
@@ -119,6 +122,7 @@ pub(crate) async fn answer(shared: &Shared, mut request: Request) -> Vec<u8> {
             }
             _ => {}
         }
+
         if let Some(restricted) = &restricted {
             shared
                 .egress
@@ -127,6 +131,7 @@ pub(crate) async fn answer(shared: &Shared, mut request: Request) -> Vec<u8> {
         }
         return out;
     }
+
     shared.counters.count(Verdict::Failed);
     put_servfail(&request.message, &mut out);
     out

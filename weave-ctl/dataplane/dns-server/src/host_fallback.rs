@@ -62,10 +62,12 @@ impl Settings {
     /// Returns whether a container with this nameserver may depend on the server.
     #[must_use]
     pub fn is_reached_at(&self, nameserver: Ipv4Addr) -> bool {
-        let listens_at = |ip| self.addresses.iter().any(|address| *address.ip() == ip);
+        self.listens_at(nameserver)
+            || (self.listens_at(Ipv4Addr::UNSPECIFIED) && self.networks.is_nearby(nameserver))
+    }
 
-        listens_at(nameserver)
-            || (listens_at(Ipv4Addr::UNSPECIFIED) && self.networks.is_nearby(nameserver))
+    fn listens_at(&self, ip: Ipv4Addr) -> bool {
+        self.addresses.iter().any(|address| *address.ip() == ip)
     }
 
     /// Opens one of the server's sockets again.
@@ -78,6 +80,7 @@ impl Settings {
             .iter()
             .find(|address| keys_at(**address).contains(key));
         let address = *found.ok_or(io::ErrorKind::InvalidInput)?;
+
         let socket = match key {
             Key::Tcp(_) => OwnedFd::from(tcp::bind(address)?),
             _ => OwnedFd::from(udp::bind(address)?),
@@ -113,6 +116,7 @@ pub async fn serve(
         upstream,
         pending: Quota::new(MAX_PENDING),
     });
+
     let serving = async {
         match key {
             Key::Tcp(_) => forwarder.serve_tcp(socket.into()).await,
@@ -139,15 +143,18 @@ impl Forwarder {
         let socket = Arc::new(UdpSocket::from_std(socket)?);
         let mut received = Batch::default();
         let mut jobs = JoinSet::new();
+
         loop {
             socket
                 .async_io(Interest::READABLE, || received.receive(&*socket))
                 .await?;
             while jobs.try_join_next().is_some() {}
+
             for (endpoints, arrival, query) in received.queries() {
                 let Some(slot) = self.admit(&arrival) else {
                     continue;
                 };
+
                 let forwarder = Arc::clone(&self);
                 let socket = Arc::clone(&socket);
                 let query = query.to_vec();
@@ -158,6 +165,7 @@ impl Forwarder {
                     drop(slot);
                 });
             }
+
             // A flood must not keep this thread from answering Docker.
             tokio::task::yield_now().await;
         }
@@ -166,6 +174,7 @@ impl Forwarder {
     async fn serve_tcp(self: Arc<Self>, listener: std::net::TcpListener) -> io::Result<()> {
         let listener = TcpListener::from_std(listener)?;
         let mut jobs = JoinSet::new();
+
         loop {
             let (stream, from) = listener.accept().await?;
             while jobs.try_join_next().is_some() {}
@@ -213,19 +222,23 @@ impl Forwarder {
         if query.header.flags & QR != 0 {
             return None;
         }
+
         let name = query.question?.name.to_ascii_lowercase();
         let mut failure = Vec::new();
         put_servfail(message, &mut failure);
         if has_single_label(message) || name.ends_with(&self.settings.domain) {
             return Some(failure);
         }
+
         let Some(mut response) = self.upstream.query_servers(message, transport).await else {
             return Some(failure);
         };
+
         // Any address may have a name in the cluster.
         if name.ends_with(REVERSE) && u16::from(*response.get(3)?) & RCODE != rcode::OK {
             return Some(failure);
         }
+
         response
             .get_mut(..2)?
             .copy_from_slice(&query.header.id.to_be_bytes());

@@ -68,6 +68,7 @@ impl State {
             self.clients
                 .retain(|_, client| Some(client.serial) != oldest);
         }
+
         self.serial += 1;
         let client = self.clients.entry(address).or_default();
         client.serial = self.serial;
@@ -80,11 +81,14 @@ impl Lookups {
     pub fn add(&self, client: IpAddr, resolved: Vec<Resolution>) {
         let mut state = lock(&self.state);
         let client = state.client(client);
-        client
-            .resolved
-            .extend(resolved.into_iter().map(|one| (one, client.serial)));
+        client.resolved.extend(
+            resolved
+                .into_iter()
+                .map(|resolution| (resolution, client.serial)),
+        );
+
         if client.resolved.len() > MAX_ENTRIES {
-            let mut all = Vec::from_iter(std::mem::take(&mut client.resolved));
+            let mut all: Vec<_> = std::mem::take(&mut client.resolved).into_iter().collect();
             all.sort_unstable_by_key(|(_, serial)| *serial);
             client
                 .resolved
@@ -106,13 +110,13 @@ impl Lookups {
     #[must_use]
     pub fn resolved_by(&self, client: IpAddr) -> Vec<Resolution> {
         let state = lock(&self.state);
-        let mut all = Vec::from_iter(
-            state
-                .clients
-                .get(&client)
-                .into_iter()
-                .flat_map(|client| &client.resolved),
-        );
+        let mut all: Vec<_> = state
+            .clients
+            .get(&client)
+            .into_iter()
+            .flat_map(|client| &client.resolved)
+            .collect();
+
         all.sort_unstable_by_key(|(_, serial)| **serial);
         all.into_iter()
             .map(|(resolution, _)| resolution.clone())
@@ -130,13 +134,16 @@ impl Lookups {
     #[must_use]
     pub fn names_of(&self, own: &[IpAddr], server: IpAddr, since: u64) -> Vec<Resolution> {
         let state = lock(&self.state);
-        let all = own
+        let mut found: Vec<_> = own
             .iter()
             .filter_map(|own| state.clients.get(own))
-            .flat_map(|client| &client.resolved);
-        let mut found = Vec::from_iter(all.filter(|(resolution, _)| resolution.address == server));
+            .flat_map(|client| &client.resolved)
+            .filter(|(resolution, _)| resolution.address == server)
+            .collect();
+
         let latest = found.iter().map(|(_, serial)| *serial).max();
         found.retain(|(_, serial)| **serial > since || Some(*serial) == latest);
+
         found.sort_unstable_by_key(|(_, serial)| **serial);
         found
             .into_iter()

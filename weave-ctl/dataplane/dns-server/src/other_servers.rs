@@ -13,6 +13,7 @@ pub(crate) fn listen_at(ip: Ipv4Addr) -> bool {
         column(&ip.to_ipv6_mapped().octets()),
         column(&Ipv6Addr::UNSPECIFIED.octets()),
     ];
+
     ["udp", "udp6"].iter().any(|name| {
         let list =
             std::fs::read_to_string(format!("/proc/thread-self/net/{name}")).unwrap_or_default();
@@ -26,8 +27,9 @@ pub(crate) fn listen_at(ip: Ipv4Addr) -> bool {
 /// Formats port 53 of an address as those lists do: in words of the machine's byte order.
 fn column(octets: &[u8]) -> String {
     let (words, _) = octets.as_chunks();
-    let words = words
+    let address: String = words
         .iter()
-        .map(|word| format!("{:08X}", u32::from_ne_bytes(*word)));
-    format!("{}:{PORT:04X}", String::from_iter(words))
+        .map(|word| format!("{:08X}", u32::from_ne_bytes(*word)))
+        .collect();
+    format!("{address}:{PORT:04X}")
 }

@@ -46,6 +46,7 @@ impl Quota {
         if own >= free {
             return None;
         }
+
         used.total += 1;
         used.by_client.insert(client, own + 1);
         let quota = Arc::clone(self);

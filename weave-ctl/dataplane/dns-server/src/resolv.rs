@@ -42,6 +42,7 @@ fn server(text: &str, port: u16) -> Option<SocketAddr> {
             .ok()?;
         return Some(SocketAddrV6::new(address, port, 0, scope).into());
     }
+
     Some(SocketAddr::new(text.parse().ok()?, port))
 }
 
@@ -98,9 +99,11 @@ impl ResolvConf {
     /// Returns the current servers in the order of the file, and whether they have changed since the last call. While
     /// the file cannot be read, the last known servers stay in use.
     pub(crate) fn servers(&mut self, now: Instant) -> (&[SocketAddr], bool) {
-        let fresh = |at: Instant| now.saturating_duration_since(at) < CHECK_INTERVAL;
+        let is_fresh = self
+            .last_check
+            .is_some_and(|at| now.saturating_duration_since(at) < CHECK_INTERVAL);
         let mut changed = false;
-        if !self.last_check.is_some_and(fresh) {
+        if !is_fresh {
             self.last_check = Some(now);
             changed = self.reload();
         }
@@ -111,20 +114,31 @@ impl ResolvConf {
         let Some(text) = self.path.as_deref().and_then(read) else {
             return false;
         };
-        let all = self.own.iter().any(IpAddr::is_unspecified);
-        let host = if all { host_addresses() } else { Vec::new() };
-        let is_own =
-            |ip: IpAddr| self.own.contains(&ip) || host.contains(&ip) || all && ip.is_loopback();
-        let leads_here = |ip: IpAddr| {
-            self.redirected
-                .iter()
-                .any(|own| ip == *own && !other_servers::listen_at(*own))
+
+        let is_wildcard = self.own.iter().any(IpAddr::is_unspecified);
+        let host = if is_wildcard {
+            host_addresses()
+        } else {
+            Vec::new()
         };
-        let servers = parse(&text, self.port, |ip| is_own(ip) || leads_here(ip));
+        let servers = parse(&text, self.port, |ip| {
+            self.own.contains(&ip)
+                || host.contains(&ip)
+                || (is_wildcard && ip.is_loopback())
+                || self.is_redirected_here(ip)
+        });
+
         let changed = servers != self.servers;
         self.servers = servers;
         self.search = SearchList::parse(&text);
         changed
+    }
+
+    /// Returns whether the firewall brings queries for this address to this server, as it does unless another one listens there.
+    fn is_redirected_here(&self, ip: IpAddr) -> bool {
+        self.redirected
+            .iter()
+            .any(|own| ip == *own && !other_servers::listen_at(*own))
     }
 }
 

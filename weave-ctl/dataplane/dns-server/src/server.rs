@@ -1,4 +1,6 @@
 //! DNS server: configuration, listeners, start and stop (control.md 2.4).
+//!
+//! [`Server`] owns the listeners, one for each address, and stops them when it ends. The rest of the daemon talks to it through a [`Handle`]. The same types also run the servers inside containers, which share the host's zone and counters.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -77,6 +79,7 @@ impl Listen {
                 own.push(IpAddr::V4(*address.ip()));
             }
         }
+
         upstream.set_own_addresses(own);
         upstream.set_redirected_addresses(redirected);
     }
@@ -118,12 +121,18 @@ impl StartError {
             }
             _ => "",
         };
+
         Self {
             transport,
             address,
             error,
             advice,
         }
+    }
+
+    /// Returns a function for `map_err` that wraps the error of this socket.
+    fn of(transport: &'static str, address: SocketAddrV4) -> impl FnOnce(io::Error) -> Self {
+        move |error| Self::new(transport, address, error)
     }
 }
 
@@ -194,6 +203,7 @@ impl Shared {
         let Some((of_host, _)) = &self.inside else {
             return &self.upstream;
         };
+
         let zone = self.zone.read();
         let chosen = zone.containers.nameservers(asker);
         if chosen.is_empty() {
@@ -202,6 +212,7 @@ impl Shared {
         if !client.rules.limits_lookups() {
             return &self.upstream;
         }
+
         self.chosen
             .get_or_init(|| Arc::new(of_host.with_servers(chosen)))
     }
@@ -328,6 +339,7 @@ impl Handle {
             Listen::Follow(port) => port,
             Listen::Redirected(_) => PORT,
         };
+
         let docker = lock(&self.0.listeners).docker;
         let docker = docker.filter(|docker| self.answers_at(*docker));
         SocketAddrV4::new(docker.unwrap_or(Ipv4Addr::UNSPECIFIED), port)
@@ -339,6 +351,7 @@ impl Handle {
         let Listen::Redirected(port) = self.0.listen else {
             return self.address();
         };
+
         let direct = SocketAddrV4::new(Ipv4Addr::LOCALHOST, port);
         if self.addresses().contains(&direct) {
             direct
@@ -354,8 +367,9 @@ impl Handle {
         let mut taken = listeners.refused.clone();
         taken.extend(listeners.docker);
         drop(listeners);
+
         taken.retain(|ip| !ip.is_loopback() && !self.answers_at(*ip));
-        Vec::from_iter(taken)
+        taken.into_iter().collect()
     }
 
     /// Returns whether a container's query for port 53 of this address of the host reaches this server, and no other.
@@ -364,17 +378,19 @@ impl Handle {
         if let Listen::At(given) = self.0.listen {
             return given.port() == PORT && [ip, Ipv4Addr::UNSPECIFIED].contains(given.ip());
         }
+
         // A server that listens on all addresses does not get those of the weave bridge.
-        if self
+        let is_exposed = self
             .0
             .networks()
             .host
             .exposed
             .iter()
-            .any(|own| own.ip() == ip)
-        {
+            .any(|own| own.ip() == ip);
+        if is_exposed {
             return self.addresses().iter().any(|address| *address.ip() == ip);
         }
+
         self.answers_at(ip)
     }
 
@@ -444,11 +460,15 @@ impl Handle {
     /// Returns the current upstream servers, with their port only if it is not 53.
     #[must_use]
     pub fn upstream(&self) -> Vec<String> {
-        let text = |server: &SocketAddr| match server.port() {
-            PORT => server.ip().to_string(),
-            _ => server.to_string(),
-        };
-        self.0.upstream.servers().iter().map(text).collect()
+        self.0
+            .upstream
+            .servers()
+            .iter()
+            .map(|server| match server.port() {
+                PORT => server.ip().to_string(),
+                _ => server.to_string(),
+            })
+            .collect()
     }
 
     /// Starts a second server with the same names inside a container in which Docker runs a DNS server of its own.
@@ -471,9 +491,11 @@ impl Handle {
             address,
             claims,
         } = sockets;
+
         udp.set_nonblocking(true)?;
         let udp = Arc::new(tokio::net::UdpSocket::from_std(udp)?);
         let tcp = TcpListener::from_std(tcp)?;
+
         let names = (local.clone().beside_docker(), self.0.zone.clone());
         let docker = Upstream::new(ServerSource::Docker(udp.clone()), upstream.timeout());
         let server = Server::new(
@@ -486,6 +508,7 @@ impl Handle {
             ),
             Listen::At(address),
         );
+
         let listener = Listener::start_in_container(&server.0.0, udp, tcp, address, claims);
         server.0.0.add_single(listener);
         Ok(server)
@@ -538,6 +561,7 @@ impl Handle {
                 port
             }
         };
+
         lock(&self.0.listeners).docker = docker;
         for listener in self.0.remove_unwanted(&wanted) {
             listener.stop().await;
@@ -571,6 +595,7 @@ impl Handle {
         let (Some(sandboxes), false) = (sandboxes, listeners.closed) else {
             return;
         };
+
         let networks = self.0.networks().clone();
         let resolv_conf = config.resolv_conf.as_ref();
         notify(Settings {
@@ -593,7 +618,12 @@ impl Shared {
         if !self.egress.clients().needs_arrival_times() {
             return;
         }
-        for thread in listeners.all.values().filter_map(|one| one.thread.as_ref()) {
+
+        for thread in listeners
+            .all
+            .values()
+            .filter_map(|listener| listener.thread.as_ref())
+        {
             // Every open socket accepts this option.
             let _ = sockopt::set(&*thread.socket, libc::SOL_SOCKET, libc::SO_TIMESTAMPNS, 1);
         }
@@ -624,16 +654,19 @@ impl Shared {
         if listeners.closed {
             return;
         }
+
         for ip in wanted {
             if listeners.all.contains_key(&ip) {
                 continue;
             }
+
             let address = SocketAddrV4::new(ip, port);
             let mut started = Listener::start(self, address);
             if started.is_err() && self.listen.redirects_to(address) {
                 // A local user can still occupy that port at a new address, which must not leave containers without names.
                 started = Listener::start(self, SocketAddrV4::new(ip, PORT));
             }
+
             match started {
                 Ok(listener) => {
                     listeners.refused.remove(&ip);
@@ -645,6 +678,7 @@ impl Shared {
                 Err(_) => {}
             }
         }
+
         self.record_arrival_times(&listeners);
         let addresses = listeners.all.values().map(|listener| listener.address);
         self.listen.exclude_from(&self.upstream, addresses);
@@ -680,13 +714,17 @@ impl Sockets {
 
     /// Opens both sockets. Port 0 selects any free port.
     fn open(listen: SocketAddrV4, tcp_key: Key, udp_key: Key) -> Result<Self, StartError> {
-        let failed = |transport| move |error| StartError::new(transport, listen, error);
-        let (tcp, tcp_claim) =
-            weave_sockets::open(tcp_key, || tcp::bind(listen)).map_err(failed("TCP"))?;
-        let port = tcp.local_addr().map_err(failed("TCP"))?.port();
+        let (tcp, tcp_claim) = weave_sockets::open(tcp_key, || tcp::bind(listen))
+            .map_err(StartError::of("TCP", listen))?;
+        let port = tcp
+            .local_addr()
+            .map_err(StartError::of("TCP", listen))?
+            .port();
+
         let address = SocketAddrV4::new(*listen.ip(), port);
-        let (udp, udp_claim) =
-            weave_sockets::open(udp_key, || udp::bind(address)).map_err(failed("UDP"))?;
+        let (udp, udp_claim) = weave_sockets::open(udp_key, || udp::bind(address))
+            .map_err(StartError::of("UDP", listen))?;
+
         Ok(Self {
             udp,
             tcp,
@@ -720,7 +758,6 @@ struct Thread {
 
 impl Listener {
     fn start(shared: &Arc<Shared>, listen: SocketAddrV4) -> Result<Self, StartError> {
-        let failed = |transport| move |error| StartError::new(transport, listen, error);
         let Sockets {
             udp,
             tcp,
@@ -729,18 +766,22 @@ impl Listener {
         } = Sockets::on_host(listen)?;
         if shared.listen.redirects_to(address) {
             // The firewall rules know the sockets by this option.
-            sockopt::set(&udp, libc::IPPROTO_IP, libc::IP_TRANSPARENT, 1).map_err(failed("UDP"))?;
-            sockopt::set(&tcp, libc::IPPROTO_IP, libc::IP_TRANSPARENT, 1).map_err(failed("TCP"))?;
+            sockopt::set(&udp, libc::IPPROTO_IP, libc::IP_TRANSPARENT, 1)
+                .map_err(StartError::of("UDP", listen))?;
+            sockopt::set(&tcp, libc::IPPROTO_IP, libc::IP_TRANSPARENT, 1)
+                .map_err(StartError::of("TCP", listen))?;
         }
-        let tcp = TcpListener::from_std(tcp).map_err(failed("TCP"))?;
+
+        let tcp = TcpListener::from_std(tcp).map_err(StartError::of("TCP", listen))?;
         let udp = Arc::new(udp);
-        let (stopped, stop) = io::pipe().map_err(failed("UDP"))?;
+        let (stopped, stop) = io::pipe().map_err(StartError::of("UDP", listen))?;
         let (jobs, waiting) = mpsc::channel(MAX_PENDING + MAX_HELD);
         let ours = (shared.clone(), udp.clone(), stopped);
         let handle = std::thread::Builder::new()
             .name("dns".to_owned())
             .spawn(move || udp::serve(&ours.0, &ours.1, &ours.2, &jobs))
-            .map_err(failed("UDP"))?;
+            .map_err(StartError::of("UDP", listen))?;
+
         // Same wording as Weave Net (cli.md 5).
         tracing::info!("Listening for DNS queries on {address}");
         Ok(Self {
@@ -768,6 +809,7 @@ impl Listener {
         let (jobs, waiting) = mpsc::channel(MAX_PENDING + MAX_HELD);
         let answers = udp::serve_task(shared.clone(), udp.clone(), jobs);
         tracing::debug!(%address, "Listening for DNS queries in a container");
+
         Self {
             address,
             thread: None,
@@ -779,6 +821,7 @@ impl Listener {
             ],
         }
     }
+
     /// Stops the listener and waits until its port is free.
     async fn stop(mut self) {
         self.halt();
@@ -823,12 +866,14 @@ impl Server {
             Arc::new(Mutex::new(responder)),
             Arc::new(egress),
         );
+
         let server = Self::new(
             (config.local, zone),
             (upstream, None),
             common,
             config.listen,
         );
+
         if let Listen::At(address) = config.listen {
             let shared = &server.0.0;
             shared.add_single(Listener::start(shared, address)?);

@@ -32,8 +32,8 @@ fn query(name: &str, id: u16) -> Message {
     message
 }
 
-fn zone() -> SharedZone {
-    let answer_with = |addr: [u8; 4]| Answer {
+fn answer_with(addr: [u8; 4]) -> Answer {
+    Answer {
         addr: Some(addr.into()),
         ipv6: None,
         origin: PeerName::from_u64(1).unwrap(),
@@ -41,7 +41,10 @@ fn zone() -> SharedZone {
         local: true,
         reachable: true,
         tags: Tags::default(),
-    };
+    }
+}
+
+fn zone() -> SharedZone {
     let zone = SharedZone::default();
     zone.write()
         .set("seven.weave.local.", vec![answer_with([10, 32, 0, 7])]);
@@ -119,6 +122,18 @@ fn address(message: &Message) -> Option<Ipv4Addr> {
     }
 }
 
+/// Returns the addresses in a response, which must have only A records.
+fn all_addresses(message: &Message) -> BTreeSet<Ipv4Addr> {
+    message
+        .answers
+        .iter()
+        .map(|record| match &record.data {
+            RData::A(a) => a.0,
+            _ => panic!(),
+        })
+        .collect()
+}
+
 /// Upstream server that answers each query with the messages returned by `reply`. Stops when dropped.
 struct UpstreamServer {
     address: SocketAddrV4,
@@ -142,6 +157,7 @@ impl UpstreamServer {
             .unwrap();
         let address = SocketAddrV4::new(*listen.ip(), tcp.local_addr().unwrap().port());
         let asked = Arc::new(Mutex::new(Vec::new()));
+
         let query_log = asked.clone();
         let socket = udp.try_clone().unwrap();
         let replies = reply.clone();
@@ -155,6 +171,7 @@ impl UpstreamServer {
                 }
             }
         });
+
         let query_log = asked.clone();
         let listener = tcp.try_clone().unwrap();
         std::thread::spawn(move || {
@@ -171,6 +188,7 @@ impl UpstreamServer {
                 }
             }
         });
+
         Self {
             address,
             udp,
@@ -255,36 +273,27 @@ async fn answers_over_both_transports() {
     );
 
     let all: BTreeSet<Ipv4Addr> = (0..50).map(|i| [10, 32, 1, i].into()).collect();
-    let got = |message: &Message| -> BTreeSet<Ipv4Addr> {
-        let data = message.answers.iter().map(|record| record.data.clone());
-        data.map(|data| {
-            if let RData::A(a) = data {
-                a.0
-            } else {
-                panic!()
-            }
-        })
-        .collect()
-    };
     let mut asked = query("many.weave.local.", 2);
     let plain = resolve(to, &asked);
-    assert!(plain.metadata.truncation && got(&plain).is_subset(&all));
+    assert!(plain.metadata.truncation && all_addresses(&plain).is_subset(&all));
+
     let mut edns = Edns::new();
     edns.set_max_payload(700);
     asked.set_edns(edns.clone());
     let larger = resolve(to, &asked);
     assert!(larger.metadata.truncation && larger.answers.len() > plain.answers.len());
+
     edns.set_max_payload(4096);
     asked.set_edns(edns);
     let largest = resolve(to, &asked);
-    assert!(!largest.metadata.truncation && got(&largest) == all);
+    assert!(!largest.metadata.truncation && all_addresses(&largest) == all);
 
     let mut stream = connect(to);
     stream
         .write_all(&frame(&query("many.weave.local.", 3)))
         .unwrap();
     let whole = read_frame(&mut stream).unwrap();
-    assert!(!whole.metadata.truncation && got(&whole) == all);
+    assert!(!whole.metadata.truncation && all_addresses(&whole) == all);
 
     let nowhere = resolve(to, &query("example.com.", 4));
     assert_eq!(
@@ -306,6 +315,7 @@ async fn answers_over_both_transports() {
 async fn port_is_free_only_after_stop() {
     let server = start(&config(ANY));
     let to = server.handle().address();
+
     let error = Server::start(config(to), zone())
         .err()
         .expect("in use")
@@ -315,12 +325,14 @@ async fn port_is_free_only_after_stop() {
             && error.contains("--dns-listen-address"),
         "{error}"
     );
+
     // An open connection with a query does not delay the stop.
     let mut stream = connect(to);
     stream
         .write_all(&frame(&query("seven.weave.local.", 1)))
         .unwrap();
     read_frame(&mut stream).unwrap();
+
     server.stop().await;
     let again = Server::start(config(to), zone()).expect("free");
     assert!(address(&resolve(to, &query("seven.weave.local.", 1))).is_some());
@@ -333,12 +345,19 @@ async fn responses_leave_from_the_queried_address() {
     let to = loopback(77, server.handle().address().port());
     // A connected socket accepts only responses from the address that it queried.
     assert!(address(&resolve(to, &query("seven.weave.local.", 1))).is_some());
+
     let mut stream = connect(to);
     stream
         .write_all(&frame(&query("seven.weave.local.", 1)))
         .unwrap();
     assert!(address(&read_frame(&mut stream).unwrap()).is_some());
     server.stop().await;
+}
+
+/// Returns the addresses on which a server listens, apart from 127.0.0.1.
+fn listening(server: &Server) -> Vec<Ipv4Addr> {
+    let all = server.handle().addresses().into_iter().map(|a| *a.ip());
+    all.filter(|ip| *ip != Ipv4Addr::LOCALHOST).collect()
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -349,10 +368,7 @@ async fn listeners_follow_the_addresses_of_the_bridge() {
     // Another program uses the port on one of the addresses.
     let holder = TcpListener::bind(others).unwrap();
     let port = holder.local_addr().unwrap().port();
-    let listening = |server: &Server| -> Vec<Ipv4Addr> {
-        let all = server.handle().addresses().into_iter().map(|a| *a.ip());
-        all.filter(|ip| *ip != Ipv4Addr::LOCALHOST).collect()
-    };
+
     let config = Config {
         listen: Listen::Follow(port),
         ..config(ANY)
@@ -369,6 +385,7 @@ async fn listeners_follow_the_addresses_of_the_bridge() {
         .set_addresses(host_addresses(None, &[ours, others, gone]))
         .await;
     assert_eq!(listening(&server), [*ours.ip(), *gone.ip()]);
+
     let to = |address: SocketAddrV4| SocketAddrV4::new(*address.ip(), port);
     for address_of_ours in [ours, gone] {
         assert!(
@@ -379,6 +396,7 @@ async fn listeners_follow_the_addresses_of_the_bridge() {
             .is_some()
         );
     }
+
     // The server must release the removed address and use the one that has become free.
     drop(holder);
     server
@@ -396,6 +414,7 @@ async fn listeners_follow_the_addresses_of_the_bridge() {
             .is_some()
         );
     }
+
     // With Docker, the server listens on Docker's bridge and releases the loopback address.
     let docker = Some(*gone.ip());
     server
@@ -405,6 +424,7 @@ async fn listeners_follow_the_addresses_of_the_bridge() {
     assert_eq!(server.handle().address(), to(gone));
     assert_eq!(server.handle().addresses(), [to(ours), to(gone)]);
     assert!(address(&resolve(to(gone), &query("seven.weave.local.", 1))).is_some());
+
     server.stop().await;
     TcpListener::bind(to(ours)).expect("free again");
 }
@@ -430,6 +450,7 @@ async fn the_next_upstream_server_answers_for_a_dead_one() {
     );
     let (server, _dir) = start_with(&[&dead, &live], TIMEOUT);
     let to = server.handle().address();
+
     assert_eq!(server.handle().upstream().len(), 2);
     for i in 0..20 {
         let answer = resolve(to, &query(&format!("a{i}.example."), i));
@@ -438,9 +459,11 @@ async fn the_next_upstream_server_answers_for_a_dead_one() {
             (i, Some([192, 0, 2, 32].into()))
         );
     }
+
     let mut stream = connect(to);
     stream.write_all(&frame(&query("b.example.", 1))).unwrap();
     assert!(address(&read_frame(&mut stream).unwrap()).is_some());
+
     assert!(
         live.queried_labels().len() >= 21 && live.queried_labels().contains(&"tcp b".to_owned())
     );
@@ -485,6 +508,7 @@ async fn silent_upstream_servers_cause_servfail() {
     let dead = UpstreamServer::new(loopback(33, 0), silent);
     let (server, _dir) = start_with(&[&dead], Duration::from_millis(300));
     let to = server.handle().address();
+
     let answer = resolve(to, &query("Example.com.", 5));
     assert_eq!(
         (answer.metadata.id, answer.metadata.response_code),
@@ -508,6 +532,7 @@ async fn next_upstream_server_is_asked_after_a_refusal() {
         with_address([192, 0, 2, 35]),
     );
     let (server, dir) = start_with(&[&refusing, &good], TIMEOUT);
+
     let answer = resolve(server.handle().address(), &query("a.example.", 5));
     assert_eq!(address(&answer), Some([192, 0, 2, 35].into()));
     server.stop().await;
@@ -540,6 +565,7 @@ async fn forged_responses_are_ignored() {
         ]
     });
     let (server, _dir) = start_with(&[&other], TIMEOUT);
+
     let answer = resolve(server.handle().address(), &query("a.example.", 5));
     assert_eq!(address(&answer), Some([192, 0, 2, 36].into()));
     server.stop().await;
@@ -556,6 +582,7 @@ async fn identical_queries_are_sent_upstream_once() {
     });
     let (server, _dir) = start_with(&[&other], TIMEOUT);
     let to = server.handle().address();
+
     let clients: Vec<_> = (0..20u16)
         .map(|i| {
             let name = if i % 2 == 0 {
@@ -568,6 +595,7 @@ async fn identical_queries_are_sent_upstream_once() {
             (i, name, socket)
         })
         .collect();
+
     *gate.0.lock().unwrap() = true;
     gate.1.notify_all();
     for (i, name, socket) in &clients {
@@ -578,12 +606,14 @@ async fn identical_queries_are_sent_upstream_once() {
         );
         assert_eq!(answer.queries[0].name.to_ascii(), *name);
     }
+
     let first = other.queried_labels().len();
     assert!(
         first <= 3,
         "only repetitions of one query may be sent: {:?}",
         other.queried_labels()
     );
+
     let cached = resolve(to, &query("same.EXAMPLE.", 99));
     assert_eq!(
         (cached.metadata.id, cached.queries[0].name.to_ascii()),
@@ -606,6 +636,7 @@ async fn truncated_responses_make_clients_use_tcp() {
     });
     let (server, _dir) = start_with(&[&other], TIMEOUT);
     let to = server.handle().address();
+
     for _ in 0..2 {
         let answer = resolve(to, &query("large.example.", 1));
         assert!(answer.metadata.truncation && answer.answers.is_empty());
@@ -616,6 +647,7 @@ async fn truncated_responses_make_clients_use_tcp() {
         let answer = read_frame(&mut stream).unwrap();
         assert!(!answer.metadata.truncation && address(&answer).is_some());
     }
+
     assert_eq!(
         other.queried_labels(),
         ["large", "tcp large", "large"],
@@ -657,13 +689,16 @@ async fn changed_upstream_servers_are_used() {
     );
     let (server, dir) = start_with(&[&old], TIMEOUT);
     let to = server.handle().address();
+
     let asked = query("a.example.", 1);
     assert_eq!(address(&resolve(to, &asked)), Some([192, 0, 2, 39].into()));
+
     write_resolv_conf(&dir.path().join("resolv.conf"), &[&new]);
     let started = std::time::Instant::now();
     while started.elapsed() < TIMEOUT && server.handle().upstream() != [new.address.to_string()] {
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
+
     let answer = resolve(to, &asked);
     assert_eq!(
         address(&answer),
@@ -678,6 +713,7 @@ async fn many_connections_with_several_queries() {
     let other = UpstreamServer::new(loopback(41, 0), with_address([192, 0, 2, 41]));
     let (server, _dir) = start_with(&[&other], TIMEOUT);
     let to = server.handle().address();
+
     let mut streams: Vec<_> = (0..100).map(|_| connect(to)).collect();
     for (i, stream) in (0u16..).zip(&mut streams) {
         let two = [
@@ -689,12 +725,14 @@ async fn many_connections_with_several_queries() {
         stream.write_all(first).unwrap();
         stream.write_all(second).unwrap();
     }
+
     for (i, stream) in (0u16..).zip(&mut streams) {
         let answers = [read_frame(stream).unwrap(), read_frame(stream).unwrap()];
         let ids = BTreeSet::from(answers.each_ref().map(|a| a.metadata.id));
         assert_eq!(ids, [2 * i, 2 * i + 1].into());
         assert!(answers.iter().all(|answer| address(answer).is_some()));
     }
+
     drop(streams);
     server.stop().await;
 }
@@ -703,23 +741,27 @@ async fn many_connections_with_several_queries() {
 async fn garbage_does_not_stop_the_server() {
     let server = start(&config(ANY));
     let to = server.handle().address();
+
     let socket = client(to);
     for length in [1, 2, 11, 12, 13, 100, 2048, 9000] {
         for byte in [0, 0x7f, 0xff] {
             socket.send(&vec![byte; length]).unwrap();
         }
     }
+
     let mut stream = connect(to);
     stream.write_all(&[0, 0, 0, 3, 1, 2, 3]).unwrap();
     assert_eq!(stream.read(&mut [0; 10]).unwrap(), 0, "closed");
     let mut stream = connect(to);
     stream.write_all(&[0xff; 100]).unwrap();
+
     let mut nonsense = query("seven.weave.local.", 9);
     nonsense.metadata.message_type = MessageType::Response;
     socket.send(&nonsense.to_vec().unwrap()).unwrap();
     socket
         .send(&query("seven.weave.local.", 10).to_vec().unwrap())
         .unwrap();
+
     let last = loop {
         let answer = receive(&socket);
         if answer.metadata.id != 9 && answer.metadata.response_code == ResponseCode::NoError {
@@ -735,6 +777,7 @@ async fn garbage_does_not_stop_the_server() {
         (last.metadata.id, address(&last)),
         (10, Some([10, 32, 0, 7].into()))
     );
+
     server.stop().await;
 }
 
@@ -748,6 +791,7 @@ async fn one_client_cannot_exhaust_the_server() {
     });
     let (server, _dir) = start_with(&[&other], TIMEOUT);
     let to = server.handle().address();
+
     let greedy = client(to);
     for id in 0..2000 {
         greedy
@@ -756,6 +800,7 @@ async fn one_client_cannot_exhaust_the_server() {
     }
     let refused = receive(&greedy);
     assert_eq!(refused.metadata.response_code, ResponseCode::ServFail);
+
     // The kernel drops all queries while the flood fills the server's socket. An answer shows that the flood was read.
     let probe = client(to);
     let local = query("seven.weave.local.", 1).to_vec().unwrap();
@@ -767,6 +812,7 @@ async fn one_client_cannot_exhaust_the_server() {
             .is_ok()
     });
     assert!(is_answered, "no answer after the flood");
+
     let connections: Vec<TcpStream> = (0..300).map(|_| connect(to)).collect();
     // A client with another address.
     let socket = UdpSocket::bind(loopback(43, 0)).unwrap();
@@ -778,6 +824,7 @@ async fn one_client_cannot_exhaust_the_server() {
             .unwrap();
         assert!(address(&receive(&socket)).is_some());
     }
+
     let second = socket2::Socket::new(socket2::Domain::IPV4, socket2::Type::STREAM, None).unwrap();
     second.bind(&loopback(43, 0).into()).unwrap();
     second.connect(&to.into()).unwrap();
@@ -787,6 +834,7 @@ async fn one_client_cannot_exhaust_the_server() {
         .write_all(&frame(&query("seven.weave.local.", 1)))
         .unwrap();
     assert!(address(&read_frame(&mut second).unwrap()).is_some());
+
     drop(connections);
     assert!(server.handle().counts().refused > 0);
     server.stop().await;
@@ -796,10 +844,12 @@ async fn one_client_cannot_exhaust_the_server() {
 async fn a_client_that_half_closes_gets_its_answers() {
     let other = UpstreamServer::new(loopback(61, 0), with_address([192, 0, 2, 61]));
     let (server, _dir) = start_with(&[&other], TIMEOUT);
+
     let mut stream = connect(server.handle().address());
     let queries = ["one.example.", "two.example."].map(|name| frame(&query(name, 1)));
     stream.write_all(&queries.concat()).unwrap();
     stream.shutdown(Shutdown::Write).unwrap();
+
     for _ in queries {
         assert_eq!(
             address(&read_frame(&mut stream).unwrap()),

@@ -129,8 +129,10 @@ impl OutsideNames {
         let head = wire::text(wanted.head);
         let scope = zone.scope_of(asker);
 
-        let is_ungranted = |answer: &&Answer| !zone.may_hide(answer, &head, scope);
-        let ungranted: Vec<&Answer> = answers.iter().filter(is_ungranted).collect();
+        let ungranted: Vec<&Answer> = answers
+            .iter()
+            .filter(|answer| !zone.may_hide(answer, &head, scope))
+            .collect();
         if ungranted.is_empty() || !zone.has_exit(asker) || ends_in_compose_network(&head) {
             return Vec::new();
         }
@@ -160,7 +162,7 @@ impl OutsideNames {
             names.push(OutsideName::as_written(&head));
         }
 
-        // Without an upstream server, a project must keep its own names, whereas the least trusted hosts get the benefit of no doubt.
+        // Decide what to assume if no upstream server answers. A project keeps its own names, but a dotted name from another project's scoped host, the least trusted kind, is presumed to hide an outside name.
         let is_from_scoped_host = foreign
             .iter()
             .any(|answer| zone.is_from_scoped_host(answer));
@@ -186,6 +188,7 @@ impl OutsideNames {
         if let Some(known) = zone.containers.search_list(asker) {
             return known.clone();
         }
+
         let mut search = self
             .host
             .as_deref()
@@ -222,10 +225,12 @@ impl OutsideNames {
         {
             return;
         }
+
         let found = timeout(TIMEOUT, exists(&name, &upstream))
             .await
             .ok()
             .flatten();
+
         let mut known = lock(&self.known);
         let earlier = known.get(&name).map(|known| known.exists);
         let exists = found.or(earlier).unwrap_or(name.is_presumed);
@@ -236,6 +241,7 @@ impl OutsideNames {
                 "ignoring a member's name that may hide an outside name; to prefer it, run 'weave grant HOST --domain NAME'"
             );
         }
+
         if earlier.is_none() && known.len() >= MAX_NAMES {
             known.clear();
         }
@@ -265,9 +271,11 @@ async fn exists(name: &OutsideName, upstream: &Upstream) -> Option<bool> {
     if own.is_empty() {
         return Some(false);
     }
+
     let Some(domain) = &name.search_domain else {
         return Some(true);
     };
+
     let unused = format!("weave-{:08x}.{domain}", rand::random::<u32>());
     let of_wildcard = addresses(&unused, upstream).await.unwrap_or_default();
     Some(own.is_disjoint(&of_wildcard))
@@ -282,6 +290,7 @@ pub(crate) async fn addresses(name: &str, upstream: &Upstream) -> Option<BTreeSe
         if response.flags & wire::TC != 0 {
             response = Response::read(&upstream.query_servers(&query, Transport::Tcp).await?)?;
         }
+
         match response.flags & wire::RCODE {
             rcode::OK if response.addresses.is_empty() => {}
             rcode::OK | rcode::NXDOMAIN => return Some(response.addresses.into_iter().collect()),

@@ -44,6 +44,7 @@ pub(crate) async fn open_beside(other: &(impl AsRawFd + Sync), kind: Type) -> io
         .run(move || Socket::new(Domain::IPV4, kind, None))
         .await;
     let socket = opened.map_err(io::Error::other)??;
+
     socket.set_nonblocking(true)?;
     socket.bind(&SocketAddrV4::new(IN_CONTAINER_ADDRESS, 0).into())?;
     Ok(socket)
@@ -77,6 +78,7 @@ impl SocketPool {
         if let Some(found) = self.take(server) {
             return Ok(found);
         }
+
         let socket = UdpSocket::from_std(self.open(server, Type::DGRAM).await?.into())?;
         socket.connect(server).await?;
         self.shield(&socket, server)?;

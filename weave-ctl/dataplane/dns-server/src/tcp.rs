@@ -162,6 +162,7 @@ async fn serve_connection(
                 () = sleep_until(until), if waiting.is_empty() => return Ok(()),
             }
         };
+
         timeout(WRITE_TIMEOUT, stream.write_all(&answer)).await??;
     }
 }
@@ -186,6 +187,7 @@ pub(crate) fn arrival_of(stream: &TcpStream, source: Ipv4Addr) -> io::Result<Arr
 fn established_at(stream: &TcpStream) -> io::Result<std::time::Instant> {
     /// Longest tick of the kernel's clock, by which the age may be too small.
     const TICK: Duration = Duration::from_millis(10);
+
     let now = std::time::Instant::now();
     let silence = sockopt::tcp_info(stream, offset_of!(libc::tcp_info, tcpi_last_data_sent))?;
     let age = Duration::from_millis(silence.into()) + TICK;
@@ -206,11 +208,13 @@ pub(crate) async fn resolve_upstream(
             source, transport, ..
         },
     } = request;
+
     let mut key = Vec::new();
     let mut out = Vec::new();
     if !put_key(&request, transport, &mut key) {
         return out;
     }
+
     match upstream.cached(&key) {
         Some((answer, age)) => {
             put_answer(&answer, &request, age, &mut out);
@@ -234,6 +238,7 @@ pub(crate) async fn resolve_upstream(
             }
         },
     }
+
     let client = shared.zone.read().containers.weave_address_of(asker);
     shared.egress.record(client, &request, &out);
     out

@@ -99,6 +99,7 @@ pub(crate) async fn serve_task(
         if socket.readable().await.is_ok() {
             shared.wait_until_identified().await;
         }
+
         let answered = socket.async_io(Interest::READABLE, || {
             let mut responder = lock(&shared.responder);
             responder.batch.receive(&*socket)?;
@@ -146,20 +147,24 @@ impl Responder {
             key,
             refusals,
         } = self;
+
         endpoints.clear();
         let mut buffers = responses.iter_mut();
         let mut next_buffer = buffers.next();
         let zone = shared.zone.read();
+
         for (from, arrival, request) in batch.queries() {
             let Some(out) = next_buffer.as_deref_mut() else {
                 break;
             };
+
             let client = shared.identify(&arrival);
             let verdict = shared.answer(builder, request, &zone, client, &arrival, out);
             shared.counters.count(verdict);
             if verdict == Verdict::Refused && !may_refuse(refusals) {
                 out.clear();
             }
+
             if verdict == Verdict::Hold {
                 let request = Request {
                     message: request.into(),
@@ -171,6 +176,7 @@ impl Responder {
                     None => shared.counters.count(Verdict::Refused),
                 }
             }
+
             if verdict == Verdict::Forward && put_key(request, Transport::Udp, key) {
                 let bypasses_docker = builder.bypasses_docker;
                 let container = zone.containers.weave_address_of(client.asker);
@@ -190,10 +196,8 @@ impl Responder {
                             bypasses_docker,
                             container,
                         });
-                        let is_queued = match job {
-                            Some(job) => jobs.try_send(Job::Forward(job)).is_ok(),
-                            None => false,
-                        };
+                        let is_queued =
+                            job.is_some_and(|job| jobs.try_send(Job::Forward(job)).is_ok());
                         if !is_queued {
                             put_servfail(request, out);
                             shared.counters.count(Verdict::Refused);
@@ -201,11 +205,13 @@ impl Responder {
                     }
                 }
             }
+
             if !out.is_empty() {
                 endpoints.push(from);
                 next_buffer = buffers.next();
             }
         }
+
         drop(zone);
         send(socket, endpoints, responses);
     }
@@ -222,7 +228,7 @@ fn may_refuse((since, count): &mut (Instant, u32)) -> bool {
 }
 
 impl Job {
-    /// Returns the ends of the query, and its response.
+    /// Returns the addresses of the query's client and server, and its response.
     async fn run(self, shared: &Shared) -> (Endpoints, Vec<u8>) {
         match self {
             Self::Hold(endpoints, request, _slot) => {

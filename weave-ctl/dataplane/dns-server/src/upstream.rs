@@ -98,6 +98,7 @@ impl Upstream {
                 SocketPool::in_container(at),
             ),
         };
+
         Self {
             resolv: Mutex::new(resolv),
             timeout,
@@ -143,6 +144,7 @@ impl Upstream {
         let (servers, changed) = resolv.servers(Instant::now());
         let servers = servers.to_vec();
         drop(resolv);
+
         if changed {
             if let Some(cache) = &self.cache {
                 lock(cache).clear();
@@ -195,9 +197,11 @@ impl Upstream {
         if let Some(running_query) = in_progress.get(&key) {
             return (running_query.clone(), Some(slot));
         }
+
         let (sender, result) = watch::channel(None);
         in_progress.insert(key.clone(), result.clone());
         drop(in_progress);
+
         let this = self.clone();
         let request = request.to_vec();
         // Runs as a task: the first client may disconnect while others wait for the same response.
@@ -232,7 +236,7 @@ impl Upstream {
             } else if transport == Transport::Tcp {
                 vec![head_start]
             } else {
-                // One lost datagram must not pass the query on.
+                // Send the query twice, so that one lost datagram doesn't hand it to the next server.
                 vec![head_start / 2; 2]
             };
 
@@ -354,23 +358,30 @@ fn is_conclusive(answer: &[u8]) -> bool {
 }
 
 /// Returns true if a message is the response to the request that was sent with this ID.
-fn is_response_to<'a>(message: &'a [u8], request: &'a [u8], id: u16) -> bool {
+fn is_response_to(message: &[u8], request: &[u8], id: u16) -> bool {
     let mut reader = Reader::new(message);
-    let is_response = |header: &wire::Header| header.id == id && header.flags & wire::QR != 0;
-    let Some(header) = reader.header().filter(is_response) else {
+    let Some(header) = reader
+        .header()
+        .filter(|header| header.id == id && header.flags & wire::QR != 0)
+    else {
         return false;
     };
     if header.counts[0] == 0 {
         // Servers that could not parse the question do not repeat it.
         return header.flags & wire::RCODE != 0 && header.counts[1] == 0;
     }
+
     let asked = Query::read(request).ok().and_then(|query| query.question);
     let repeated = reader.question();
     asked.zip(repeated).is_some_and(|(asked, repeated)| {
-        let type_and_class = |question: &Question<'a>| question.bytes.get(question.name.len()..);
         let same_name = asked.name.eq_ignore_ascii_case(repeated.name);
         header.counts[0] == 1 && same_name && type_and_class(&asked) == type_and_class(&repeated)
     })
+}
+
+/// Returns the bytes of a question that follow its name.
+fn type_and_class<'a>(question: &Question<'a>) -> Option<&'a [u8]> {
+    question.bytes.get(question.name.len()..)
 }
 
 /// Returns the request with a random ID, against forged responses.
@@ -391,6 +402,7 @@ pub(crate) async fn query_over_udp(
     let connected = sockets.get(server).await?;
     let (id, sent) = with_new_id(request);
     connected.socket.send(&sent).await?;
+
     let mut answer = Vec::with_capacity(MAX_UDP);
     loop {
         answer.clear();
@@ -409,6 +421,7 @@ pub(crate) async fn query_over_tcp(
 ) -> io::Result<Vec<u8>> {
     let (id, sent) = with_new_id(request);
     let length = u16::try_from(sent.len()).map_err(|_| io::ErrorKind::InvalidInput)?;
+
     let dialled = timeout(CONNECT_TIMEOUT, async {
         let socket = sockets.open(server, Type::STREAM).await?;
         let socket = TcpSocket::from_std_stream(socket.into());
@@ -419,6 +432,7 @@ pub(crate) async fn query_over_tcp(
         io::Result::Ok(stream)
     });
     let mut stream = dialled.await.map_err(|_| io::ErrorKind::TimedOut)??;
+
     let mut answer = vec![0; stream.read_u16().await?.into()];
     stream.read_exact(&mut answer).await?;
     if is_response_to(&answer, request, id) {

@@ -160,10 +160,10 @@ impl<'a> Reader<'a> {
         let start = self.at;
         self.skip_name()?;
         let name = self.bytes.get(start..self.at)?;
-        if name.len() > MAX_NAME {
+        if name.len() > MAX_NAME || labels(name).is_none() {
             return None;
         }
-        labels(name).is_some().then_some(())?;
+
         let kind = self.u16()?;
         self.u16()?;
         let bytes = self.bytes.get(start..self.at)?;
@@ -185,6 +185,7 @@ impl<'a> Reader<'a> {
         let ttl = self.u32()?;
         let length = self.u16()?;
         let data = self.take(length.into())?;
+
         Some(Record {
             kind,
             class,
@@ -205,6 +206,7 @@ pub(crate) fn labels(name: &[u8]) -> Option<impl Iterator<Item = usize> + '_> {
             _ => return None,
         }
     }
+
     let mut at = 0;
     Some(std::iter::from_fn(move || {
         let length = usize::from(*name.get(at)?);
@@ -241,6 +243,7 @@ impl<'a> Query<'a> {
         for _ in 1..questions {
             reader.skip_question()?;
         }
+
         let mut udp_size = None;
         for _ in 0..records.iter().map(|count| u32::from(*count)).sum() {
             let record = reader.record()?;
@@ -248,6 +251,7 @@ impl<'a> Query<'a> {
                 udp_size = Some(record.class);
             }
         }
+
         Some(Self {
             header,
             question,
@@ -276,6 +280,7 @@ impl Response {
         for _ in 0..questions {
             reader.skip_question()?;
         }
+
         let mut response = Self {
             flags: header.flags,
             addresses: Vec::new(),
@@ -292,6 +297,7 @@ impl Response {
             response.addresses.extend(address);
             response.ttl = response.ttl.max(record.ttl);
         }
+
         Some(response)
     }
 }
@@ -308,9 +314,11 @@ pub(crate) fn query(name: &[u8], kind: u16, udp_size: Option<u16>) -> Vec<u8> {
             counts,
         },
     );
+
     out.extend(name);
     out.extend(kind.to_be_bytes());
     out.extend(IN.to_be_bytes());
+
     if let Some(size) = udp_size {
         out.push(0);
         out.extend([OPT, size, 0, 0, 0].map(u16::to_be_bytes).as_flattened());
@@ -335,6 +343,7 @@ pub(crate) fn text(mut labels: &[u8]) -> String {
         text.push('.');
         labels = rest;
     }
+
     text.pop();
     text
 }
