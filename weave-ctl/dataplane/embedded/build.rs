@@ -18,10 +18,10 @@ const FILES: [&str; 5] = [
 ];
 
 fn main() -> io::Result<()> {
-    let directory = |variable| PathBuf::from(env::var_os(variable).unwrap_or_default());
     let from = directory("WEAVE_EMBEDDED_DIR");
     let to = directory("OUT_DIR");
     let is_release = env::var("PROFILE").is_ok_and(|profile| profile == "release");
+
     println!("cargo::rerun-if-env-changed=WEAVE_EMBEDDED_DIR");
     println!("cargo::rerun-if-changed={}", from.display());
     if !from.exists() {
@@ -35,6 +35,7 @@ fn main() -> io::Result<()> {
         is_complete &= !content.is_empty();
         fs::write(to.join(name), compress_to_vec(&content, level))?;
     }
+
     if !is_complete {
         let severity = if is_release { "error" } else { "warning" };
         println!(
@@ -42,6 +43,10 @@ fn main() -> io::Result<()> {
         );
     }
     Ok(())
+}
+
+fn directory(variable: &str) -> PathBuf {
+    env::var_os(variable).unwrap_or_default().into()
 }
 
 /// Creates a directory that looks old. Cargo builds a crate again if a watched path is missing, or is newer than the

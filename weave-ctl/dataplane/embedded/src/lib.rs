@@ -1,6 +1,6 @@
 //! Files that `weave-ctl` contains, so that one file is a whole installation. `cargo xtask build-ebpf` builds them.
 
-/// File in the program.
+/// File that is compiled into the program.
 #[derive(Debug)]
 pub struct File {
     name: &'static str,
@@ -19,8 +19,8 @@ impl File {
     /// # Errors
     /// If the program was built without the file.
     pub fn bytes(&self) -> Result<Vec<u8>, Missing> {
-        let content = miniz_oxide::inflate::decompress_to_vec(self.compressed).ok();
-        content
+        miniz_oxide::inflate::decompress_to_vec(self.compressed)
+            .ok()
             .filter(|content| !content.is_empty())
             .ok_or(Missing(self.name))
     }
