@@ -42,10 +42,13 @@ impl Caller {
     /// Identifies the other end of a TCP connection. A server on this host counts as remote until it has accepted the
     /// connection.
     pub fn over_tcp(stream: &TcpStream, remote: SocketAddr) -> Self {
-        let owner = || owner(remote, stream.local_addr().ok()?);
+        let Ok(local) = stream.local_addr() else {
+            return Self::Remote(remote.ip().to_canonical());
+        };
+
         // Query twice, because the kernel reports root as the owner of a socket that is being closed. If the socket is
         // still open at the second query, the first answer was its real owner.
-        match owner().zip(owner()) {
+        match owner(remote, local).zip(owner(remote, local)) {
             Some((uid, _)) => Self::of_user(uid),
             None => Self::Remote(remote.ip().to_canonical()),
         }
@@ -91,6 +94,7 @@ fn request(from: SocketAddr, to: SocketAddr) -> Vec<u8> {
         SocketAddr::V4(_) => libc::AF_INET,
         SocketAddr::V6(_) => libc::AF_INET6,
     };
+
     let mut request = vec![family as u8, libc::IPPROTO_TCP as u8, 0, 0];
     // Any state.
     request.extend(u32::MAX.to_ne_bytes());
@@ -107,19 +111,24 @@ fn request(from: SocketAddr, to: SocketAddr) -> Vec<u8> {
     // Any interface, no cookie.
     request.extend([0; 4]);
     request.extend([0xff; 8]);
+
     raw_netlink::request(SOCK_DIAG_BY_FAMILY, 0, 0, &request)
 }
 
 fn parse_response(response: &[u8], port: u16) -> Option<u32> {
-    let word = |at: usize| Some(u32::from_ne_bytes(*response.get(at..)?.first_chunk()?));
     let kind = u16::from_ne_bytes(*response.get(4..)?.first_chunk()?);
     let state = *response.get(HEADER_LEN + 1)?;
     let found_port = u16::from_be_bytes(*response.get(HEADER_LEN + 4..)?.first_chunk()?);
-    let uid = word(HEADER_LEN + 64)?;
-    let inode = word(HEADER_LEN + 68)?;
-    let open =
+    let uid = u32_at(response, HEADER_LEN + 64)?;
+    let inode = u32_at(response, HEADER_LEN + 68)?;
+
+    let is_open =
         kind == SOCK_DIAG_BY_FAMILY && state != TCP_LISTEN && found_port == port && inode != 0;
-    open.then_some(uid)
+    is_open.then_some(uid)
+}
+
+fn u32_at(bytes: &[u8], offset: usize) -> Option<u32> {
+    Some(u32::from_ne_bytes(*bytes.get(offset..)?.first_chunk()?))
 }
 
 /// Finds the owner in the tables in /proc, which takes longer the more connections there are.
@@ -129,19 +138,8 @@ fn find_in_proc(from: SocketAddr, to: SocketAddr) -> Option<u32> {
 }
 
 fn in_table(table: &str, from: SocketAddr, to: SocketAddr) -> Option<u32> {
-    let ends = [from, to].map(|end| {
-        let end = canonical(end);
-        let hex = |bytes: &[u8]| -> String {
-            let word = |four: &[u8; 4]| format!("{:08X}", u32::from_ne_bytes(*four));
-            bytes.as_chunks().0.iter().map(word).collect()
-        };
-        let port = end.port();
-        match end.ip() {
-            IpAddr::V4(ip) => [hex(&ip.octets()), hex(&ip.to_ipv6_mapped().octets())],
-            IpAddr::V6(ip) => [hex(&ip.octets()), hex(&ip.octets())],
-        }
-        .map(|address| format!("{address}:{port:04X}"))
-    });
+    let ends = [from, to].map(table_spellings);
+
     table.lines().find_map(|line| {
         let words: Vec<&str> = line.split_whitespace().collect();
         let [_, local, remote, _, _, _, _, uid, _, inode, ..] = words[..] else {
@@ -151,6 +149,30 @@ fn in_table(table: &str, from: SocketAddr, to: SocketAddr) -> Option<u32> {
             .map(|(end, word)| end.iter().any(|e| e == word));
         (is_from && is_to && inode != "0").then(|| uid.parse().ok())?
     })
+}
+
+/// Returns an endpoint as the IPv4 table and the IPv6 table in /proc would show it.
+fn table_spellings(end: SocketAddr) -> [String; 2] {
+    let end = canonical(end);
+    let port = end.port();
+    let addresses = match end.ip() {
+        IpAddr::V4(ip) => [
+            hex_words(&ip.octets()),
+            hex_words(&ip.to_ipv6_mapped().octets()),
+        ],
+        IpAddr::V6(ip) => [hex_words(&ip.octets()), hex_words(&ip.octets())],
+    };
+
+    addresses.map(|address| format!("{address}:{port:04X}"))
+}
+
+/// Formats bytes as hexadecimal 32-bit words in the machine's byte order.
+fn hex_words(bytes: &[u8]) -> String {
+    let (words, _) = bytes.as_chunks::<4>();
+    words
+        .iter()
+        .map(|word| format!("{:08X}", u32::from_ne_bytes(*word)))
+        .collect()
 }
 
 fn canonical(address: SocketAddr) -> SocketAddr {

@@ -39,19 +39,18 @@ impl Guard {
         if from.is_loopback() || ingress == Some("lo") {
             return false;
         }
-        let inside = self.ranges.iter().any(|range| range.contains(from));
+        if ingress.is_some_and(|name| self.is_bridge(name)) {
+            return true;
+        }
+
         // Another host may have an address of the container range on a network that this host is connected to. Packets
         // to that address reach the host, not a container.
-        let neighbour = || ingress.is_some_and(|name| on_link(from, name));
-        ingress.is_some_and(|name| self.is_bridge(name)) || (inside && !neighbour())
+        let is_in_range = self.ranges.iter().any(|range| range.contains(from));
+        is_in_range && !ingress.is_some_and(|name| on_link(from, name))
     }
 
     fn is_bridge(&self, name: &str) -> bool {
-        // Docker names the bridges of user-defined networks `br-` and the first 12 digits of the network ID.
-        let is_network_id = |id: &str| id.len() == 12 && id.bytes().all(|b| b.is_ascii_hexdigit());
-        name == self.bridge
-            || CONTAINER_BRIDGES.contains(&name)
-            || name.strip_prefix("br-").is_some_and(is_network_id)
+        name == self.bridge || CONTAINER_BRIDGES.contains(&name) || is_docker_network_bridge(name)
     }
 
     /// True for a connection from a container, and for a connection from another host to a loopback address.
@@ -60,22 +59,31 @@ impl Guard {
             .local_addr()
             .ok()
             .map(|ours| ours.ip().to_canonical());
+
         // Equal addresses at both ends mean that the host connects to itself; the kernel accepts such packets from
         // nowhere else. The incoming interface would mislead here: the kernel reports the one with that address, not
         // `lo`.
         if ours == Some(remote.ip().to_canonical()) {
             return false;
         }
+
         // With `route_localnet`, the kernel accepts connections to loopback addresses from other hosts.
         if ours.is_some_and(|ours| ours.is_loopback()) {
             return !is_own(remote.ip().to_canonical());
         }
+
         let ingress =
             incoming_interface(stream, remote).and_then(|index| if_indextoname(index).ok());
         let ingress = ingress.as_ref().and_then(|name| name.to_str().ok());
         // The interface may have gone, together with its container.
         ingress.is_none_or(|ingress| self.is_container(remote.ip().to_canonical(), Some(ingress)))
     }
+}
+
+/// Docker names the bridges of user-defined networks `br-` and the first 12 digits of the network ID.
+fn is_docker_network_bridge(name: &str) -> bool {
+    name.strip_prefix("br-")
+        .is_some_and(|id| id.len() == 12 && id.bytes().all(|b| b.is_ascii_hexdigit()))
 }
 
 fn ip(storage: SockaddrStorage) -> Option<IpAddr> {
@@ -85,17 +93,23 @@ fn ip(storage: SockaddrStorage) -> Option<IpAddr> {
 
 /// True for an address of this host.
 fn is_own(address: IpAddr) -> bool {
-    let is_match = |found: InterfaceAddress| found.address.and_then(ip) == Some(address);
-    address.is_loopback() || getifaddrs().is_ok_and(|mut found| found.any(is_match))
+    address.is_loopback()
+        || getifaddrs()
+            .is_ok_and(|mut all| all.any(|found| found.address.and_then(ip) == Some(address)))
 }
 
 /// True if the address is in a subnet of this interface.
 fn on_link(address: IpAddr, interface: &str) -> bool {
-    let within = |found: InterfaceAddress| -> Option<bool> {
-        let subnet = IpNetwork::with_netmask(ip(found.address?)?, ip(found.netmask?)?).ok()?;
-        Some(found.interface_name == interface && subnet.prefix() != 0 && subnet.contains(address))
-    };
-    getifaddrs().is_ok_and(|mut found| found.any(|address| within(address) == Some(true)))
+    getifaddrs()
+        .into_iter()
+        .flatten()
+        .filter(|found| found.interface_name == interface)
+        .filter_map(|found| subnet_of(&found))
+        .any(|subnet| subnet.prefix() != 0 && subnet.contains(address))
+}
+
+fn subnet_of(address: &InterfaceAddress) -> Option<IpNetwork> {
+    IpNetwork::with_netmask(ip(address.address?)?, ip(address.netmask?)?).ok()
 }
 
 /// Returns the index of the interface on which the connection's first packet arrived.
@@ -109,6 +123,7 @@ fn incoming_interface(stream: &TcpStream, remote: SocketAddr) -> Option<u32> {
         ),
     };
     weave_types::sockopt::set(stream, level, enable, 1).ok()?;
+
     let mut control = [0; 256];
     let length = weave_types::sockopt::get(stream, level, read, &mut control).ok()?;
     parse_interface(control.get(..length)?)
@@ -119,14 +134,13 @@ fn incoming_interface(stream: &TcpStream, remote: SocketAddr) -> Option<u32> {
 fn parse_interface(mut control: &[u8]) -> Option<u32> {
     const HEADER: usize = size_of::<libc::cmsghdr>();
     const WORD: usize = size_of::<usize>();
-    let number = |bytes: &[u8], at: usize| -> Option<i32> {
-        Some(i32::from_ne_bytes(*bytes.get(at..)?.first_chunk()?))
-    };
+
     loop {
         let length = usize::from_ne_bytes(*control.first_chunk()?);
-        let level = number(control, WORD)?;
-        let kind = number(control, WORD + 4)?;
+        let level = i32_at(control, WORD)?;
+        let kind = i32_at(control, WORD + 4)?;
         let data = control.get(HEADER..length)?;
+
         let offset = match (level, kind) {
             (libc::IPPROTO_IP, libc::IP_PKTINFO) => Some(offset_of!(libc::in_pktinfo, ipi_ifindex)),
             (libc::IPPROTO_IPV6, libc::IPV6_PKTINFO) => {
@@ -138,8 +152,13 @@ fn parse_interface(mut control: &[u8]) -> Option<u32> {
             let index = u32::from_ne_bytes(*data.get(offset..)?.first_chunk()?);
             return Some(index).filter(|index| *index > 0);
         }
+
         control = control.get(length.next_multiple_of(WORD)..)?;
     }
+}
+
+fn i32_at(bytes: &[u8], offset: usize) -> Option<i32> {
+    Some(i32::from_ne_bytes(*bytes.get(offset..)?.first_chunk()?))
 }
 
 /// Returns the router for refused connections.
@@ -175,11 +194,13 @@ pub(crate) fn read_only(router: Router) -> Router {
         if !reads {
             return reply::refusal(request.uri(), ErrorCode::Forbidden, &operator_advice());
         }
+
         // A template can take any amount of time and memory.
         if request.uri().path() == "/report" && !reply::wants_json(request.headers()) {
             let text = "only root may send a template: use 'weave report -f', or 'Accept: application/json'";
             return reply::refusal(request.uri(), ErrorCode::Forbidden, text);
         }
+
         next.run(request.map(|_| Body::empty())).await
     }))
 }
@@ -210,6 +231,7 @@ fn is_local_name(headers: &HeaderMap) -> bool {
     let Ok(host) = host.to_str() else {
         return false;
     };
+
     let name = match host.rsplit_once(':') {
         Some((name, port)) if port.bytes().all(|b| b.is_ascii_digit()) => name,
         _ => host,

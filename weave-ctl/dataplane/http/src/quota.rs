@@ -36,29 +36,39 @@ impl ConnectionQuota {
     /// Makes room for another connection of a caller, if necessary by closing an idle one. Returns false if the caller
     /// has to be refused.
     pub(crate) fn make_room(&mut self, caller: Caller) -> bool {
-        let of_caller = |connection: &Connection| connection.caller == caller;
-        let of_others = |connection: &Connection| connection.caller != Caller::Root;
-        let (count, limit): (&dyn Fn(&Connection) -> bool, _) = match caller {
-            Caller::Root => (&of_caller, MAX_ROOT),
-            _ if self.count(of_caller) >= MAX_PER_CALLER => (&of_caller, MAX_PER_CALLER),
-            _ => (&of_others, MAX_OTHERS),
+        let is_own_quota = caller == Caller::Root
+            || self.count(|connection| connection.caller == caller) >= MAX_PER_CALLER;
+        let limit = match caller {
+            Caller::Root => MAX_ROOT,
+            _ if is_own_quota => MAX_PER_CALLER,
+            _ => MAX_OTHERS,
         };
-        if self.count(count) < limit {
+        let in_quota = |connection: &Connection| {
+            if is_own_quota {
+                connection.caller == caller
+            } else {
+                connection.caller != Caller::Root
+            }
+        };
+        if self.count(in_quota) < limit {
             return true;
         }
-        let idle =
-            |connection: &Connection| count(connection) && !connection.busy.load(Ordering::Relaxed);
+
         // Close the oldest idle connection of the caller with the most connections.
         let mut counts = BTreeMap::new();
         for connection in self.connections.values() {
             *counts.entry(connection.caller).or_insert(0_usize) += 1;
         }
-        let candidates = self
+        let victim = self
             .connections
             .iter()
-            .filter(|(_, connection)| idle(connection));
-        let size = |(_, connection): &(_, &Connection)| counts.get(&connection.caller);
-        let victim = candidates.rev().max_by_key(size).map(|(number, _)| *number);
+            .filter(|(_, connection)| {
+                in_quota(connection) && !connection.busy.load(Ordering::Relaxed)
+            })
+            .rev()
+            .max_by_key(|(_, connection)| counts.get(&connection.caller))
+            .map(|(number, _)| *number);
+
         let Some(number) = victim else {
             return caller == Caller::Root;
         };
@@ -69,7 +79,10 @@ impl ConnectionQuota {
     }
 
     fn count(&self, which: impl Fn(&Connection) -> bool) -> usize {
-        self.connections.values().filter(|one| which(one)).count()
+        self.connections
+            .values()
+            .filter(|connection| which(connection))
+            .count()
     }
 
     /// Adds a connection. `busy` is true while a request is pending.

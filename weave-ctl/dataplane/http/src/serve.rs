@@ -1,4 +1,6 @@
 //! HTTP server: listening sockets, time and size limits for clients, and graceful shutdown.
+//!
+//! [`serve`] accepts connections on a [`Listener`], asks the kernel who the caller is, and picks the router for that caller: the full one, a read-only one, or one that refuses everything.
 
 use std::io;
 use std::net::SocketAddr;
@@ -84,6 +86,7 @@ impl Listener {
         if address.is_empty() {
             return Ok(None);
         }
+
         let socket = if address.starts_with('/') {
             bind_unix(Path::new(address))
         } else {
@@ -92,16 +95,15 @@ impl Listener {
                 .map(|port| format!("0.0.0.0:{port}"));
             bind_tcp(all.as_deref().unwrap_or(address)).await
         };
-        let listener = |socket| {
-            Some(Self {
-                socket,
-                guard: None,
-            })
-        };
-        socket.map(listener).map_err(|source| BindError {
+        let socket = socket.map_err(|source| BindError {
             address: address.to_owned(),
             source,
-        })
+        })?;
+
+        Ok(Some(Self {
+            socket,
+            guard: None,
+        }))
     }
 
     /// Takes over a Unix socket that another process has created and whose file that process removes.
@@ -139,6 +141,7 @@ impl Listener {
             Socket::Tcp { listener, .. } => {
                 let (stream, remote) = listener.accept().await?;
                 stream.set_nodelay(true)?;
+
                 let caller = Caller::over_tcp(&stream, remote);
                 let access = match caller {
                     Caller::Root => Some(Access::Root),
@@ -151,6 +154,7 @@ impl Listener {
                     }
                     _ => Some(Access::Reader),
                 };
+
                 Accepted {
                     stream: Box::new(stream),
                     caller,
@@ -168,6 +172,7 @@ impl Listener {
                 } else {
                     Access::Operator
                 };
+
                 Accepted {
                     stream: Box::new(stream),
                     caller,
@@ -208,12 +213,14 @@ fn listen_on(address: SocketAddr) -> io::Result<std::net::TcpListener> {
     } else {
         TcpSocket::new_v6()?
     };
+
     if address.is_ipv6() && address.ip().is_unspecified() {
         sockopt::set(&socket, libc::IPPROTO_IPV6, libc::IPV6_V6ONLY, 0)?;
     }
     socket.set_reuseaddr(true)?;
     sockopt::set_freebind(&socket)?;
     socket.bind(address)?;
+
     socket.listen(BACKLOG)?.into_std()
 }
 
@@ -244,10 +251,12 @@ pub async fn serve(listener: Listener, router: Router, stop: impl Future<Output 
     let over_quota = guard::refuse_over_quota();
     let mut refusals = JoinSet::new();
     let read_only = guard::read_only(router.clone());
+
     let (stopping, stopped) = watch::channel(());
     let mut quota = ConnectionQuota::default();
     let mut connections = JoinSet::new();
     let mut stop = std::pin::pin!(stop);
+
     loop {
         tokio::select! {
             () = &mut stop => break,
@@ -280,6 +289,7 @@ pub async fn serve(listener: Listener, router: Router, stop: impl Future<Output 
             }
         }
     }
+
     drop(listener);
     let _ = stopping.send(());
     let all_ended = async { while connections.join_next().await.is_some() {} };
@@ -301,6 +311,7 @@ async fn connection(
         if let Some(process) = accepted.process {
             request.extensions_mut().insert(process);
         }
+
         busy.store(true, Ordering::Relaxed);
         let response = router.call(request);
         let busy = busy.clone();
@@ -310,12 +321,14 @@ async fn connection(
             response
         }
     });
+
     let connection = http1::Builder::new()
         .timer(TokioTimer::new())
         .header_read_timeout(HEADER_TIME)
         .max_buf_size(HEADER_LIMIT)
         .serve_connection(TokioIo::new(accepted.stream), service);
     let mut connection = std::pin::pin!(connection);
+
     let ended = tokio::select! {
         ended = &mut connection => ended,
         _ = stopped.changed() => {
@@ -323,6 +336,7 @@ async fn connection(
             connection.await
         }
     };
+
     if let Err(error) = ended {
         tracing::debug!(%error, "HTTP connection failed");
     }
