@@ -30,22 +30,10 @@ pub(crate) fn gratuitous(mac: Mac, address: Ipv4Addr) -> Vec<u8> {
 #[must_use]
 pub(crate) fn advertisement(mac: Mac, address: Ipv6Addr) -> Vec<u8> {
     let ip = address.octets();
-    let message = |checksum: u16| {
-        let parts: [&[u8]; 6] = [
-            &[136, 0],
-            &checksum.to_be_bytes(),
-            // Flag "override": replaces the known Ethernet address.
-            &[0x20, 0, 0, 0],
-            &ip,
-            // Option 2 with a length of eight bytes: the Ethernet address.
-            &[2, 1],
-            &mac,
-        ];
-        parts.concat()
-    };
     let to = ALL_NODES.octets();
     let pseudo_header = [&ip[..], &to, &[0, 0, 0, ADVERTISEMENT_LEN, 0, 0, 0, ICMPV6]].concat();
-    let checksum = checksum(&[pseudo_header, message(0)].concat());
+    let checksum = checksum(&[pseudo_header, advertisement_message(mac, address, 0)].concat());
+
     let header: [&[u8]; 7] = [
         &ALL_NODES_MAC,
         &mac,
@@ -54,9 +42,24 @@ pub(crate) fn advertisement(mac: Mac, address: Ipv6Addr) -> Vec<u8> {
         &[0x60, 0, 0, 0, 0, ADVERTISEMENT_LEN, ICMPV6, 255],
         &ip,
         &to,
-        &message(checksum),
+        &advertisement_message(mac, address, checksum),
     ];
     header.concat()
+}
+
+/// Returns the ICMPv6 part of a neighbour advertisement.
+fn advertisement_message(mac: Mac, address: Ipv6Addr, checksum: u16) -> Vec<u8> {
+    let parts: [&[u8]; 6] = [
+        &[136, 0],
+        &checksum.to_be_bytes(),
+        // Flag "override": replaces the known Ethernet address.
+        &[0x20, 0, 0, 0],
+        &address.octets(),
+        // Option 2 with a length of eight bytes: the Ethernet address.
+        &[2, 1],
+        &mac,
+    ];
+    parts.concat()
 }
 
 /// Returns the Internet checksum of an even number of bytes (RFC 1071).
@@ -76,6 +79,7 @@ pub(crate) async fn announce(
     let Some(mac) = link.mac else { return Ok(()) };
     let index = link.index;
     let action = format!("announce addresses on {}", link.name);
+
     let sent = ns.try_run(&action, move || {
         // Protocol 0: the socket receives nothing.
         let socket = Socket::new(Domain::PACKET, Type::RAW, Some(Protocol::from(0)))?;
@@ -85,6 +89,7 @@ pub(crate) async fn announce(
         Ok(socket)
     });
     let socket = sent.await?;
+
     // The kernel takes several milliseconds to close a packet socket.
     tokio::task::spawn_blocking(move || drop(socket));
     Ok(())
@@ -114,6 +119,7 @@ pub fn packet_address(index: u32, protocol: u16) -> io::Result<SockAddr> {
     address.sll_family = u16::try_from(libc::AF_PACKET).map_err(io::Error::other)?;
     address.sll_protocol = protocol.to_be();
     address.sll_ifindex = i32::try_from(index).map_err(io::Error::other)?;
+
     let length =
         libc::socklen_t::try_from(size_of::<libc::sockaddr_ll>()).map_err(io::Error::other)?;
     // SAFETY: the storage holds a complete sockaddr_ll of that length.

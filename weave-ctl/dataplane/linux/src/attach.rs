@@ -1,4 +1,6 @@
 //! Attaches a container to the bridge with a pair of interfaces (control.md 4.5).
+//!
+//! [`attach`] takes an [`AttachRequest`], creates the pair if it is missing, and adds the addresses and routes that it lacks. The port's identity is stored, and the caller admits the port, before any new address can be used.
 
 use std::os::fd::AsFd;
 use std::os::fd::AsRawFd;
@@ -95,11 +97,13 @@ pub async fn attach<E: From<NetError>, F: Future<Output = Result<(), E>>>(
     check_name(&request.interface.name)?;
     let bridge = bridge::find(nl, request.bridge).await?;
     let guest = Netlink::open(request.ns).await?;
+
     let found = Pair::find(nl, &guest, request.port).await?;
     let created = found.is_none();
     if created {
         create_pair(nl, request, &bridge).await?;
     }
+
     let configured = async {
         let pair = match found {
             Some(pair) => pair,
@@ -111,6 +115,7 @@ pub async fn attach<E: From<NetError>, F: Future<Output = Result<(), E>>>(
         configure(nl, &guest, request, &bridge, &pair, created, admit).await
     };
     let result = configured.await;
+
     if result.is_err()
         && created
         && let Ok(link) = nl.link(request.port).await
@@ -118,6 +123,7 @@ pub async fn attach<E: From<NetError>, F: Future<Output = Result<(), E>>>(
         // The first error is reported; an error of the cleanup is ignored.
         let _ = nl.delete(&link).await;
     }
+
     result
 }
 
@@ -134,6 +140,7 @@ pub async fn reconfigure<E: From<NetError>, F: Future<Output = Result<(), E>>>(
     let guest = Netlink::open(request.ns).await?;
     let found = Pair::find(nl, &guest, request.port).await?;
     let pair = found.ok_or(NetError::NotAttached)?;
+
     let result = configure(nl, &guest, request, &bridge, &pair, false, admit).await;
     if result.is_err() && Pair::find(nl, &guest, request.port).await?.is_none() {
         return Err(NetError::NotAttached.into());
@@ -154,10 +161,12 @@ impl Pair {
         let Some(host) = nl.find_link(port).await? else {
             return Ok(None);
         };
+
         let nsid = nl.nsid_of(guest.ns()).await?;
         if nsid.is_none() || host.peer_nsid != nsid {
             return Ok(None);
         }
+
         let Some(index) = host.peer else {
             return Ok(None);
         };
@@ -179,6 +188,7 @@ async fn create_pair(
         .mtu(if *mtu == 0 { bridge.mtu } else { *mtu })
         .append_extra_attribute(LinkAttribute::NetNsFd(request.ns.as_fd().as_raw_fd()));
     let guest_end = port.replace(HOST_END, GUEST_END);
+
     pair::create(
         nl,
         bridge,
@@ -206,6 +216,7 @@ async fn configure<E: From<NetError>, F: Future<Output = Result<(), E>>>(
         None
     };
     let addrs = &ipv6::complete(range, &request.addrs);
+
     if created {
         apply_kernel_settings(nl, host, guest, link).await?;
         if addrs.iter().any(IpNetwork::is_ipv6) {
@@ -218,6 +229,7 @@ async fn configure<E: From<NetError>, F: Future<Output = Result<(), E>>>(
         bridge::set_hairpin(nl, host, request.interface.hairpin).await?;
     }
     bandwidth::set(nl, host, request.limits).await?;
+
     let known = host.identity();
     let mut current = if created {
         Vec::new()
@@ -231,6 +243,7 @@ async fn configure<E: From<NetError>, F: Future<Output = Result<(), E>>>(
             added.push(*address);
         }
     }
+
     let identity = match &known {
         // Addresses that are neither stored nor requested were added by the container itself, and are not permitted.
         Some(known) => known.with(addrs.iter().map(IpNetwork::ip)),
@@ -242,18 +255,22 @@ async fn configure<E: From<NetError>, F: Future<Output = Result<(), E>>>(
     };
     let identity = identity.allowing(request.sources.clone());
     current.retain(|address| identity.has(address.ip()));
+
     // An interface without a stored identity, as Weave Net leaves it, gets one only with a new address or source.
     let is_unrestricted =
         known.is_none() && !created && added.is_empty() && request.sources == Sources::None;
     if !is_unrestricted && known.as_ref() != Some(&identity) {
         identity.write(nl, host.index).await?;
     }
+
     let mut port = host.clone();
     port.alias = (!is_unrestricted).then(|| identity.to_alias());
     admit(port).await?;
+
     if request.interface.multicast_filter && (created || !added.is_empty()) {
         multicast::accept_only_from(guest.ns(), &link.name, &current).await;
     }
+
     if created {
         nl.set_up(host).await?;
         for address in &added {
@@ -263,6 +280,7 @@ async fn configure<E: From<NetError>, F: Future<Output = Result<(), E>>>(
         ipv6::add(guest, link, &added).await?;
     }
     guest.set_up(link).await?;
+
     if !added.is_empty() {
         if created {
             // The bridge drops the announcement as long as the new port is not in the state "forwarding".
@@ -278,15 +296,10 @@ async fn configure<E: From<NetError>, F: Future<Output = Result<(), E>>>(
         let addresses = added.iter().map(IpNetwork::ip).collect();
         arp::announce(guest.ns(), link, addresses).await?;
     }
+
     if created {
-        // A route cannot be added to an interface without an address of its family.
-        let has_address = |is_ipv4| added.iter().any(|own| own.is_ipv4() == is_ipv4);
-        let has_family = |route: &&Route| has_address(route.destination.0.is_ipv4());
-        let all = Vec::from_iter(request.interface.routes.iter().filter(has_family).copied());
-        for route in &all {
-            routes::add(guest, link, *route).await?;
-        }
-        routes::add_by_source(guest, link, &added, &all).await?;
+        add_routes(guest, link, &request.interface.routes, &added).await?;
+
         // The kernel activates IPv6 addresses in the background, and drops packets to them until then.
         for address in added.iter().filter(|address| address.is_ipv6()) {
             wait_until(|| async { Ok(underlay::is_local(guest, address.ip()).await) }).await?;
@@ -296,11 +309,34 @@ async fn configure<E: From<NetError>, F: Future<Output = Result<(), E>>>(
         // Added last, because programs that wait for the network wait for this route.
         routes::add(guest, link, Route::MULTICAST).await?;
     }
+
     if created {
         let action = format!("finish {}", host.name);
         nl.set(&action, host.index, LinkAttribute::Group(0)).await?;
     }
+
     Ok(())
+}
+
+/// Adds routes to a new interface with these addresses.
+async fn add_routes(
+    guest: &Netlink,
+    link: &Link,
+    wanted: &[Route],
+    addresses: &[IpNetwork],
+) -> Result<(), NetError> {
+    // A route cannot be added to an interface without an address of its family.
+    let mut usable = wanted.to_vec();
+    usable.retain(|route| {
+        addresses
+            .iter()
+            .any(|own| own.is_ipv4() == route.destination.0.is_ipv4())
+    });
+
+    for route in &usable {
+        routes::add(guest, link, *route).await?;
+    }
+    routes::add_by_source(guest, link, addresses, &usable).await
 }
 
 /// Gives both ends of a pair the settings that do not depend on the container's addresses.

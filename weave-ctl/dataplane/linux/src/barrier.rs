@@ -81,7 +81,8 @@ fn sources(bridges: &Bridges, exposed: &[Exposed]) -> Vec<(IpNetwork, Verdict)> 
         };
         sources.push((subnet.network, verdict));
     }
-    for network in bridges.overlay_sources(exposed.iter().flat_map(|one| &one.named)) {
+
+    for network in bridges.overlay_sources(exposed.iter().flat_map(|address| &address.named)) {
         sources.push((network, Verdict::PassIfMarked));
     }
     sources
@@ -137,7 +138,7 @@ pub fn marking_script(
             let _ = writeln!(script, "{ip} saddr {network} return");
         } else if exposed
             .iter()
-            .any(|one| one.cidr.is_ipv6() == network.is_ipv6())
+            .any(|address| address.cidr.is_ipv6() == network.is_ipv6())
         {
             let _ = writeln!(script, "{ip} saddr {network} goto vouch");
         }
@@ -229,6 +230,7 @@ pub async fn apply(
         );
         program = self::program(bridges, exposed, Marking::Unsupported);
     }
+
     let link = nl.link(bridge).await?;
     let filter = classic_bpf::filter(&link, TcDirection::Ingress, PRIORITY, &program);
     let action =
@@ -259,6 +261,7 @@ pub async fn remove(nl: &Netlink, bridge: &str) -> Result<(), NetError> {
     if !exists(nl, bridge).await? {
         return Ok(());
     }
+
     let filter = ingress_filter(&nl.link(bridge).await?, PRIORITY);
     nl.change(
         &format!("remove the filter of {bridge}"),
@@ -304,14 +307,18 @@ fn family_program(bridges: &Bridges, exposed: &[Exposed], marking: Marking) -> P
     if marking == Marking::Unsupported {
         return Verdict::Pass.program();
     }
+
     let mut program = pass_if_marked();
     for (network, verdict) in sources(bridges, exposed) {
         if network.is_ipv6() == first.cidr.is_ipv6() {
             program.extend(if_source(network, verdict.program()));
         }
     }
+
     // `expose` also admits the networks behind containers that are routers.
-    let is_exposed = exposed.iter().any(|one| one.access() == Some(Use::Expose));
+    let is_exposed = exposed
+        .iter()
+        .any(|address| address.access() == Some(Use::Expose));
     let others = if is_exposed {
         Verdict::Pass
     } else {
@@ -320,11 +327,17 @@ fn family_program(bridges: &Bridges, exposed: &[Exposed], marking: Marking) -> P
     [program, others.program()].concat()
 }
 
+/// Returns a program that runs `body` if the frame has this EtherType.
+fn if_protocol(ether_type: i32, body: Program) -> Program {
+    if_equal(SKF_AD_OFF + SKF_AD_PROTOCOL, 0xffff, ether_type, body)
+}
+
 fn program(bridges: &Bridges, exposed: &[Exposed], marking: Marking) -> Program {
-    let (ipv4, ipv6): (Vec<_>, Vec<_>) =
-        exposed.iter().cloned().partition(|one| one.cidr.is_ipv4());
-    let if_protocol =
-        |ether_type, body| if_equal(SKF_AD_OFF + SKF_AD_PROTOCOL, 0xffff, ether_type, body);
+    let (ipv4, ipv6): (Vec<_>, Vec<_>) = exposed
+        .iter()
+        .cloned()
+        .partition(|address| address.cidr.is_ipv4());
+
     let untagged = [
         // The kernel removes any number of tags with the ID 0 after this filter, so a second tag could hide the family.
         if_protocol(libc::ETH_P_8021Q, Verdict::Drop.program()),
@@ -332,6 +345,7 @@ fn program(bridges: &Bridges, exposed: &[Exposed], marking: Marking) -> Program 
         if_protocol(libc::ETH_P_IP, family_program(bridges, &ipv4, marking)),
         if_protocol(libc::ETH_P_IPV6, family_program(bridges, &ipv6, marking)),
     ];
+
     // A frame of a VLAN passes: it needs a device that the admin has made.
     let filter = if_equal(
         SKF_AD_OFF + SKF_AD_VLAN_TAG,

@@ -1,5 +1,7 @@
 //! Bridge `weave` and its ports: VXLAN devices and the TAP device of the overlay, veth pairs of containers (wire.md 9.2
 //! to 9.4).
+//!
+//! The `ensure` functions create a device or bring an existing one back to the right settings, so they serve both the start and later repairs. [`delete_all`] removes the devices again.
 
 use netlink_packet_route::link::{BridgeStpState, InfoKind, InfoVxlan, LinkAttribute};
 use netlink_packet_route::neighbour::{
@@ -78,6 +80,7 @@ pub async fn ensure(nl: &Netlink, config: &BridgeConfig) -> Result<Link, NetErro
     }
     let bridge = nl.link(name).await?;
     check_kind(&bridge)?;
+
     // Multicast snooping would not flood to the overlay port, which joins no group.
     // The message has no name: Linux before 6.2 refuses changes that contain a name while the device is up.
     let options = LinkMessageBuilder::<LinkBridge>::new_with_info_kind(InfoKind::Bridge)
@@ -87,12 +90,14 @@ pub async fn ensure(nl: &Netlink, config: &BridgeConfig) -> Result<Link, NetErro
         .build();
     nl.change_link(&format!("set up bridge {name}"), options)
         .await?;
+
     // An address set explicitly after creation does not change with the ports.
     nl.set_mac(&bridge, config.mac).await?;
     nl.set_mtu(&bridge, config.mtu).await?;
     apply_sysctls(nl, name).await?;
     ipv6::store_range(nl, &bridge, config.ipv6).await?;
     nl.set_up(&bridge).await?;
+
     nl.link(name).await
 }
 
@@ -110,12 +115,13 @@ pub async fn kind(nl: &Netlink, name: &str) -> Result<Option<&'static str>, NetE
         return Ok(Some("fastdp"));
     }
     check_kind(&bridge)?;
+
     let links = nl.links().await?;
     // A VXLAN device or datapath of weave, or the datapath of an earlier Weave Net.
     let is_fast = links.iter().any(|link| {
         link.name == WEAVE_NET_DATAPATH
             || devices::is_datapath(link)
-            || link.is(&InfoKind::Vxlan) && link.master == Some(bridge.index)
+            || (link.is(&InfoKind::Vxlan) && link.master == Some(bridge.index))
     });
     Ok(Some(if is_fast { "bridged_fastdp" } else { "bridge" }))
 }
@@ -189,6 +195,7 @@ pub async fn add_overlay_port(
         nl.set_down(link).await?;
     }
     add_port(nl, link, bridge).await?;
+
     let options = LinkBridgePort::new(link.index)
         .learning(true)
         .isolated(flags.isolated)
@@ -201,6 +208,7 @@ pub async fn add_overlay_port(
         options,
     )
     .await?;
+
     bring_up(nl, link).await
 }
 
@@ -251,20 +259,14 @@ pub(crate) async fn ensure_vxlan_for(
     bridge: &Link,
     flags: Option<PortFlags>,
 ) -> Result<Link, NetError> {
-    let taken = || NetError::PortInUse {
-        port,
-        name: name.to_owned(),
-    };
-    let in_use = |e: NetError| match e.errno() {
-        Some(libc::EADDRINUSE | libc::EEXIST) => taken(),
-        _ => e,
-    };
     let found = match nl.find_link(name).await? {
         Some(link) if !link.is(&InfoKind::Vxlan) => {
             return Err(NetError::wrong_kind(&link, "vxlan"));
         }
         // The device belongs to another program, for example to an Open vSwitch datapath.
-        Some(link) if link.master.is_some_and(|m| m != bridge.index) => return Err(taken()),
+        Some(link) if link.master.is_some_and(|m| m != bridge.index) => {
+            return Err(port_in_use(name, port));
+        }
         Some(link)
             if link.vxlan
                 != Some(Vxlan {
@@ -277,6 +279,7 @@ pub(crate) async fn ensure_vxlan_for(
         }
         found => found,
     };
+
     if found.is_none() {
         let message = LinkMessageBuilder::<LinkVxlan>::new(name)
             .append_info_data(InfoVxlan::CollectMetadata(true))
@@ -287,8 +290,9 @@ pub(crate) async fn ensure_vxlan_for(
             .build();
         nl.create_link(&format!("create {name}"), message)
             .await
-            .map_err(in_use)?;
+            .map_err(|error| explain_vxlan_error(error, name, port))?;
     }
+
     let link = nl.link(name).await?;
     // The kernel opens the UDP socket when the device is set up.
     let result = match flags {
@@ -297,11 +301,27 @@ pub(crate) async fn ensure_vxlan_for(
             .await
             .map(|()| link.clone()),
     };
+
     if result.is_err() && found.is_none() {
         // The first error is reported; an error of the cleanup is ignored.
         let _ = nl.delete(&link).await;
     }
-    result.map_err(in_use)
+    result.map_err(|error| explain_vxlan_error(error, name, port))
+}
+
+fn port_in_use(name: &str, port: u16) -> NetError {
+    NetError::PortInUse {
+        port,
+        name: name.to_owned(),
+    }
+}
+
+/// Translates the errors with which the kernel reports that a VXLAN device's UDP port is taken.
+fn explain_vxlan_error(error: NetError, name: &str, port: u16) -> NetError {
+    match error.errno() {
+        Some(libc::EADDRINUSE | libc::EEXIST) => port_in_use(name, port),
+        _ => error,
+    }
 }
 
 /// Adds a device to the bridge as a port.
@@ -374,30 +394,36 @@ pub async fn pin_mac(
     earlier: Option<Mac>,
     mac: Option<Mac>,
 ) -> Result<(), NetError> {
-    /// `NTF_STICKY` (Linux 4.20): a frame at another port does not move the entry.
-    const STICKY: u8 = 1 << 6;
-    let entry = |mac: Mac| {
-        let mut message = NeighbourMessage::default();
-        message.header.family = AddressFamily::Bridge;
-        message.header.ifindex = port.index;
-        message.header.state = NeighbourState::Noarp;
-        message.header.flags =
-            NeighbourFlags::Controller | NeighbourFlags::from_bits_retain(STICKY);
-        message.attributes = vec![NeighbourAttribute::LinkLayerAddress(mac.into())];
-        message
-    };
     let action = format!("set the bridge's entry for {}", port.name);
     if let Some(earlier) = earlier.filter(|earlier| Some(*earlier) != mac) {
         let _may_be_gone = nl
-            .change(&action, Message::DelNeighbour(entry(earlier)))
+            .change(
+                &action,
+                Message::DelNeighbour(permanent_entry(port, earlier)),
+            )
             .await;
     }
     if let Some(mac) = mac {
-        nl.replace(&action, Message::NewNeighbour(entry(mac)))
+        nl.replace(&action, Message::NewNeighbour(permanent_entry(port, mac)))
             .await?;
     }
+
     let options = LinkBridgePort::new(port.index).flood(mac.is_none()).build();
     nl.change_link(&action, options).await
+}
+
+/// Describes an entry of the bridge's forwarding database that ties a MAC address to a port.
+fn permanent_entry(port: &Link, mac: Mac) -> NeighbourMessage {
+    /// `NTF_STICKY` (Linux 4.20): a frame at another port does not move the entry.
+    const STICKY: u8 = 1 << 6;
+
+    let mut message = NeighbourMessage::default();
+    message.header.family = AddressFamily::Bridge;
+    message.header.ifindex = port.index;
+    message.header.state = NeighbourState::Noarp;
+    message.header.flags = NeighbourFlags::Controller | NeighbourFlags::from_bits_retain(STICKY);
+    message.attributes = vec![NeighbourAttribute::LinkLayerAddress(mac.into())];
+    message
 }
 
 /// Removes the VXLAN devices of the bridge. Without their BPF programs these devices would only drop frames.
@@ -423,9 +449,11 @@ pub async fn delete_all(nl: &Netlink, bridge: &str) -> Result<Vec<String>, NetEr
     let found = nl.find_link(bridge).await?;
     let bridge = found.filter(|link| link.is(&InfoKind::Bridge));
     let master = bridge.as_ref().map(|b| b.index);
+
     let mut removed = Vec::new();
     let mut errors = Vec::new();
     errors.extend(devices::remove(nl).await.err());
+
     let ours = nl
         .links()
         .await?
@@ -437,6 +465,7 @@ pub async fn delete_all(nl: &Netlink, bridge: &str) -> Result<Vec<String>, NetEr
             Err(e) => errors.push(e),
         }
     }
+
     NetError::all(errors).map(|()| removed)
 }
 
@@ -445,10 +474,13 @@ fn is_overlay_vxlan(link: &Link) -> bool {
 }
 
 fn is_ours(link: &Link, bridge: Option<u32>) -> bool {
-    let port = bridge.is_some() && link.master == bridge;
-    let pair = link.is_pair();
-    port && (is_overlay_vxlan(link) || pair && link.name.starts_with(VETH_PREFIX))
-        || pair && link.master.is_none() && link.name.starts_with(HOST_END)
+    let is_in_bridge = bridge.is_some() && link.master == bridge;
+    let is_our_pair = link.is_pair() && link.name.starts_with(VETH_PREFIX);
+    let is_stray_host_end =
+        link.is_pair() && link.master.is_none() && link.name.starts_with(HOST_END);
+
+    (is_in_bridge && (is_overlay_vxlan(link) || is_our_pair))
+        || is_stray_host_end
         || bandwidth::is_ifb(link)
 }
 
@@ -471,8 +503,10 @@ pub async fn exposed(
 /// # Errors
 /// If it is missing, or another kind of device has its name.
 pub(crate) async fn find(nl: &Netlink, name: &str) -> Result<Link, NetError> {
-    let missing = || NetError::NoBridge(name.to_owned());
-    let bridge = nl.find_link(name).await?.ok_or_else(missing)?;
+    let bridge = nl
+        .find_link(name)
+        .await?
+        .ok_or_else(|| NetError::NoBridge(name.to_owned()))?;
     check_kind(&bridge).map(|()| bridge)
 }
 

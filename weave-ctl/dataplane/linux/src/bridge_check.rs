@@ -24,6 +24,7 @@ pub fn bridge_fault(wanted: &BridgeConfig, found: Option<&Link>) -> Option<&'sta
     let Some(found) = found else {
         return Some(MISSING);
     };
+
     first_fault(&[
         (!found.up, "was down"),
         (found.mtu != wanted.mtu, "had the wrong MTU"),
@@ -53,23 +54,22 @@ pub fn port_fault(
     let Some(found) = found else {
         return Some(MISSING);
     };
+
     // Weave Net gave container ports the MTU of the bridge, which is sufficient.
     let min_mtu = flags.map_or(bridge.mtu, |_| MIN_PORT_MTU);
     let port = found.port.unwrap_or_default();
-    let has_wrong_options = |flags: PortFlags| {
+    let has_wrong_options = flags.is_some_and(|flags| {
         port.isolated != flags.isolated
             || !port.learning
             || port.floods.iter().any(|on| *on != flags.flood)
-    };
+    });
+
     first_fault(&[
         (found.master != Some(bridge.index), NOT_IN_BRIDGE),
         (!found.up, "was down"),
         (found.mtu < min_mtu, "had the wrong MTU"),
         (found.running && !port.forwarding, "was blocked"),
-        (
-            flags.is_some_and(has_wrong_options),
-            "had the wrong port options",
-        ),
+        (has_wrong_options, "had the wrong port options"),
     ])
 }
 

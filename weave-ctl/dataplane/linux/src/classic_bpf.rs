@@ -52,17 +52,12 @@ pub(crate) fn if_equal(offset: i32, mask: i32, value: i32, body: Program) -> Pro
 
 /// Returns a program that runs `body` if the packet comes from `network`.
 pub(crate) fn if_source(network: IpNetwork, mut body: Program) -> Program {
-    let words = |address| match address {
-        IpAddr::V4(address) => vec![address.to_bits().cast_signed()],
-        IpAddr::V6(address) => [96, 64, 32, 0]
-            .map(|shift| (address.to_bits() >> shift) as i32)
-            .into(),
-    };
     let mut offset = if network.is_ipv4() {
         IPV4_SOURCE
     } else {
         IPV6_SOURCE
     };
+
     for (mask, value) in words(network.mask())
         .into_iter()
         .zip(words(network.network()))
@@ -72,7 +67,18 @@ pub(crate) fn if_source(network: IpNetwork, mut body: Program) -> Program {
         }
         offset += 4;
     }
+
     body
+}
+
+/// Splits an address into the 32-bit words that a program loads.
+fn words(address: IpAddr) -> Vec<i32> {
+    match address {
+        IpAddr::V4(address) => vec![address.to_bits().cast_signed()],
+        IpAddr::V6(address) => [96, 64, 32, 0]
+            .map(|shift| (address.to_bits() >> shift) as i32)
+            .into(),
+    }
 }
 
 /// Returns a program that runs `body` if the frame has `bytes` at `offset`. Reads nothing behind them.
@@ -83,7 +89,7 @@ pub(crate) fn if_bytes(offset: i32, bytes: &[u8], mut body: Program) -> Program 
         let mask = u32::MAX >> (32 - 8 * chunk.len());
         let value = chunk
             .iter()
-            .fold(0, |word, byte| word << 8 | i32::from(*byte));
+            .fold(0, |word, byte| (word << 8) | i32::from(*byte));
         body = if_equal(end - 4, mask.cast_signed(), value, body);
     }
     body

@@ -48,9 +48,16 @@ pub struct Connection {
 /// `EOPNOTSUPP` if the kernel lacks `CONFIG_INET_DIAG_DESTROY`.
 pub fn abort(connections: &[Connection]) -> io::Result<()> {
     let socket = netlink_sys::Socket::new(NETLINK_SOCK_DIAG)?;
-    connections.iter().try_for_each(|one| {
+    connections.iter().try_for_each(|connection| {
         let request = (SOCK_DESTROY, NLM_F_ACK);
-        exchange(&socket, request, [one.family, one.protocol], LIVE, &one.id).map(drop)
+        exchange(
+            &socket,
+            request,
+            [connection.family, connection.protocol],
+            LIVE,
+            &connection.id,
+        )
+        .map(drop)
     })
 }
 
@@ -58,26 +65,31 @@ pub fn abort(connections: &[Connection]) -> io::Result<()> {
 /// A counter that this kernel lacks adds nothing.
 #[must_use]
 pub fn count() -> usize {
-    let read = |path| std::fs::read_to_string(path).unwrap_or_default();
-    let statistics =
-        read("/proc/thread-self/net/sockstat") + &read("/proc/thread-self/net/sockstat6");
-    let mut count = read("/proc/sys/net/netfilter/nf_conntrack_count")
+    let statistics = read_or_empty("/proc/thread-self/net/sockstat")
+        + &read_or_empty("/proc/thread-self/net/sockstat6");
+    let mut count = read_or_empty("/proc/sys/net/netfilter/nf_conntrack_count")
         .trim()
         .parse()
         .unwrap_or(0);
+
     // Such a line is "TCP: inuse 4 orphan 0 tw 2 alloc 9 mem 1". The other numbers are those of all namespaces.
     for line in statistics
         .lines()
         .filter(|line| line.starts_with("TCP") || line.starts_with("UDP"))
     {
-        let words = Vec::from_iter(line.split(' ').skip(1));
+        let words: Vec<_> = line.split(' ').skip(1).collect();
         for pair in words.chunks(2) {
             if let ["inuse" | "tw", number] = pair {
                 count += number.parse().unwrap_or(0);
             }
         }
     }
+
     count
+}
+
+fn read_or_empty(path: &str) -> String {
+    std::fs::read_to_string(path).unwrap_or_default()
 }
 
 /// Returns the connections in the namespace of the calling thread.
@@ -88,7 +100,7 @@ pub fn list() -> io::Result<Vec<Connection>> {
     let socket = netlink_sys::Socket::new(NETLINK_SOCK_DIAG)?;
     let range = std::fs::read_to_string("/proc/sys/net/ipv4/ip_local_port_range")?;
     let range: Vec<u16> = range.split_whitespace().flat_map(str::parse).collect();
-    let is_client = |end: SocketAddr| matches!(range[..], [first, last] if (first..=last).contains(&end.port()));
+
     let mut connections = Vec::new();
     for protocol in [TCP, UDP] {
         let mut sockets = Vec::new();
@@ -100,11 +112,14 @@ pub fn list() -> io::Result<Vec<Connection>> {
                     .map(|(id, is_accepted)| (ends(family, &id), family, id, is_accepted)),
             );
         }
+
         let listeners = sockets.extract_if(.., |([_, remote], ..)| remote.port() == 0);
         let listeners: BTreeSet<u16> = listeners.map(|([local, _], ..)| local.port()).collect();
         for ([local, remote], family, id, is_accepted) in sockets {
+            let has_client_port =
+                matches!(range[..], [first, last] if (first..=last).contains(&local.port()));
             let looks_accepted = listeners.contains(&local.port())
-                || !is_client(local) && remote.port() >= FIRST_CLIENT_PORT;
+                || (!has_client_port && remote.port() >= FIRST_CLIENT_PORT);
             let is_accepted = is_accepted.unwrap_or(looks_accepted);
             connections.push(Connection {
                 protocol,
@@ -116,6 +131,7 @@ pub fn list() -> io::Result<Vec<Connection>> {
             });
         }
     }
+
     Ok(connections)
 }
 
@@ -134,22 +150,30 @@ fn field<const N: usize>(bytes: &[u8], at: usize) -> Option<[u8; N]> {
     bytes.get(at..)?.first_chunk().copied()
 }
 
+fn u32_field(bytes: &[u8], at: usize) -> Option<i128> {
+    field(bytes, at).map(u32::from_ne_bytes).map(i128::from)
+}
+
+fn u64_field(bytes: &[u8], at: usize) -> Option<i128> {
+    field(bytes, at).map(u64::from_ne_bytes).map(i128::from)
+}
+
 /// Reads from a `struct inet_diag_msg` whether the remote end opened a TCP connection. The kernel has no flag for this,
 /// but only the end that connected counts its SYN among the acknowledged bytes. `None` if the counters are
 /// inconclusive.
 fn is_accepted(message: &[u8]) -> Option<bool> {
     // The attributes follow the 72 bytes of the structure.
     let info = raw_netlink::find(message.get(72..)?, INET_DIAG_INFO)?;
-    let word = |bytes, at| field(bytes, at).map(u32::from_ne_bytes).map(i128::from);
-    let long = |at| field(info, at).map(u64::from_ne_bytes).map(i128::from);
+
     // Byte offsets of `idiag_wqueue`, `tcpi_unacked` and `tcpi_notsent_bytes`.
-    let queued = word(message, 60)?;
-    let unacked_packets = word(info, 24)?;
-    let not_sent = word(info, 144)?;
+    let queued = u32_field(message, 60)?;
+    let unacked_packets = u32_field(info, 24)?;
+    let not_sent = u32_field(info, 144)?;
     // Byte offsets of `tcpi_bytes_acked`, `tcpi_bytes_sent` and `tcpi_bytes_retrans`.
-    let acked = long(120)?;
-    let sent = long(200)?;
-    let resent = long(208)?;
+    let acked = u64_field(info, 120)?;
+    let sent = u64_field(info, 200)?;
+    let resent = u64_field(info, 208)?;
+
     let in_flight = if unacked_packets == 0 {
         0
     } else {
@@ -176,6 +200,7 @@ fn exchange(
         id,
     ]
     .concat();
+
     let mut ids = Vec::new();
     let done = raw_netlink::exchange(
         socket,
@@ -184,6 +209,7 @@ fn exchange(
             ids.extend(field(reply.body, 4).map(|id| (id, is_accepted(reply.body))));
         },
     );
+
     // The socket has been closed meanwhile, or the kernel lacks the protocol.
     ignore_errno(ignore_errno(done, libc::ENOENT), libc::ESTALE).map(|()| ids)
 }

@@ -47,6 +47,7 @@ impl Container {
         let Some(pid) = self.pid else {
             return read(path);
         };
+
         // The container may have put a link to a file of the host there, or a device.
         let how = OpenHow::new()
             .flags(OFlag::O_PATH | OFlag::O_CLOEXEC)
@@ -59,6 +60,7 @@ impl Container {
         if !place.metadata()?.is_file() {
             return Err(ErrorKind::InvalidInput.into());
         }
+
         // A lease of the container on the file would otherwise block this call.
         let mut options = File::options();
         options.read(true).custom_flags(libc::O_NONBLOCK);
@@ -83,18 +85,19 @@ impl Container {
     /// digits that are constant during the lifetime of the namespace.
     #[must_use]
     pub fn port(&self) -> String {
-        let digest = Sha256::digest(format!("{}:{}", self.ns.id().dev, self.ns.id().ino));
-        let hex = || {
-            digest
-                .iter()
-                .take(4)
-                .map(|byte| format!("{byte:02x}"))
-                .collect()
+        let suffix = match self.pid {
+            Some(pid) => pid.to_string(),
+            None => {
+                let digest = Sha256::digest(format!("{}:{}", self.ns.id().dev, self.ns.id().ino));
+                digest
+                    .iter()
+                    .take(4)
+                    .map(|byte| format!("{byte:02x}"))
+                    .collect()
+            }
         };
-        format!(
-            "{HOST_END}{:.7}",
-            self.pid.map_or_else(hex, |pid| pid.to_string())
-        )
+
+        format!("{HOST_END}{suffix:.7}")
     }
 }
 
@@ -115,7 +118,6 @@ pub fn resolve(text: &str) -> Option<Result<Container, NetError>> {
 /// # Errors
 /// If the process has ended, or if that process ID belongs to another process on this host.
 pub fn from_engine(display: &str, id: String, pid: u32) -> Result<Container, NetError> {
-    let is_exhausted = |code| matches!(code, Some(libc::EMFILE | libc::ENFILE | libc::ENOMEM));
     let ns = Netns::of_pid(pid).map_err(|error| match &error {
         NetError::NoNamespace { source, .. } if is_exhausted(source.raw_os_error()) => error,
         _ => NetError::Died(display.to_owned()),
@@ -124,6 +126,7 @@ pub fn from_engine(display: &str, id: String, pid: u32) -> Result<Container, Net
         display: display.chars().take(12).collect(),
         ..Container::of_process(pid, id, ns)
     };
+
     // Checked after the namespace was opened, so that a reused process ID is detected.
     if namespaces::belongs_to(pid, &container.id) {
         return Ok(container);
@@ -134,12 +137,18 @@ pub fn from_engine(display: &str, id: String, pid: u32) -> Result<Container, Net
     })
 }
 
+/// Returns whether an error number means that descriptors or memory have run out.
+fn is_exhausted(code: Option<i32>) -> bool {
+    matches!(code, Some(libc::EMFILE | libc::ENFILE | libc::ENOMEM))
+}
+
 fn from_netns(text: &str, name: &str) -> Result<Container, NetError> {
     let ns = if name.starts_with('/') {
         Netns::open(Path::new(name))?
     } else {
         Netns::named(name)?
     };
+
     Ok(Container {
         id: netns_id_text(name),
         display: text.to_owned(),
@@ -164,6 +173,7 @@ fn from_pid(pid: &str) -> Result<Container, NetError> {
     let missing = || NetError::NoProcess(pid.to_owned());
     let number: u32 = pid.parse().map_err(|_| missing())?;
     let ns = Netns::of_pid(number).map_err(|_| missing())?;
+
     // A named namespace has one owner in IPAM, whether it is given with `pid:` or with `netns:`.
     let id = namespaces::name_of(ns.id())
         .map_or_else(|| anonymous_id(ns.id()), |name| format!("netns:{name}"));

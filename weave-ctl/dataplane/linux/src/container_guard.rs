@@ -126,6 +126,7 @@ impl Guard {
                 compare(EQUAL, &EMBEDDED_DNS.octets()),
             ]));
         }
+
         // This changes nothing, but is acknowledged after the errors of all other messages.
         all.push(table(kernel::NEW_TABLE, libc::NLM_F_ACK));
         all
@@ -166,6 +167,7 @@ impl Chain {
             meta(self.interface_group),
             compare(NOT_EQUAL, &plugin_pair::GUEST_GROUP.to_ne_bytes()),
         ]);
+
         self.drop_if(conditions)
     }
 

@@ -21,10 +21,11 @@ pub fn watch_readable(fd: OwnedFd) -> io::Result<AsyncFd<OwnedFd>> {
 /// # Errors
 /// If the service manager's variables are invalid, or no descriptor is left.
 pub fn passed_sockets() -> io::Result<Vec<(RawFd, String, OwnedFd)>> {
-    let duplicate = |(number, name)| {
+    let mut sockets = Vec::new();
+    for (number, name) in sd_notify::listen_fds_with_names()? {
         // SAFETY: the service manager says that this number is an open descriptor, which this process never closes.
         let fd = unsafe { BorrowedFd::borrow_raw(number) }.try_clone_to_owned()?;
-        Ok((number, name, fd))
-    };
-    sd_notify::listen_fds_with_names()?.map(duplicate).collect()
+        sockets.push((number, name, fd));
+    }
+    Ok(sockets)
 }

@@ -33,6 +33,7 @@ pub async fn remove_addresses(
     gone: &[IpNetwork],
 ) -> Result<(), NetError> {
     identity.write(nl, port.index).await?;
+
     let Some(ns) = ns else { return Ok(()) };
     let guest = Netlink::open(ns).await?;
     // An interface that was moved to another namespace cannot be changed from here.
@@ -40,15 +41,17 @@ pub async fn remove_addresses(
     let Some(inside) = inside.filter(|inside| inside.peer == Some(port.index)) else {
         return Ok(());
     };
+
     let present = guest
         .all_addresses_in(None, inside.index)
         .await?
         .into_iter();
     let (removed, mut kept): (Vec<_>, Vec<_>) =
-        present.partition(|own| gone.iter().any(|one| one.ip() == own.ip()));
+        present.partition(|own| gone.iter().any(|address| address.ip() == own.ip()));
     for address in removed {
         guest.remove_address(&inside, address).await?;
     }
+
     kept.retain(|address| identity.has(address.ip()));
     multicast::accept_only_from(ns, &inside.name, &kept).await;
     Ok(())
@@ -83,11 +86,13 @@ impl Deleter {
             .nl
             .set(&action, host.index, LinkAttribute::Group(GROUP));
         ignore_errno(marked.await, libc::ENODEV)?;
+
         let _guard = self.deletion_lock.lock().await;
         if self.nl.link_by_index(host.index).await?.is_none() {
             // Deleted together with others.
             return Ok(());
         }
+
         let mut group = LinkMessage::default();
         group.attributes.push(LinkAttribute::Group(GROUP));
         // The kernel removes the interfaces at once, but answers only when it has freed their memory, about 20 ms later
@@ -97,6 +102,7 @@ impl Deleter {
             let nl = Netlink::current().await?;
             nl.change(&action, Message::DelLink(group)).await
         });
+
         let removal = async {
             loop {
                 tokio::time::sleep(POLL_INTERVAL).await;
@@ -105,6 +111,7 @@ impl Deleter {
                 }
             }
         };
+
         tokio::select! {
             deleted = deletion => ignore_errno(deleted?, libc::ENODEV),
             removed = removal => removed,

@@ -65,10 +65,12 @@ unsafe fn ethtool<T>(interface: &str, data: &mut T) -> io::Result<()> {
     if interface.len() >= request.ifr_name.len() {
         return Err(io::ErrorKind::InvalidInput.into());
     }
+
     for (slot, byte) in request.ifr_name.iter_mut().zip(interface.bytes()) {
         *slot = byte as libc::c_char;
     }
     request.ifr_ifru.ifru_data = std::ptr::from_mut(data).cast();
+
     let socket = UdpSocket::bind("127.0.0.1:0").or_else(|_| UdpSocket::bind("0.0.0.0:0"))?;
     // SAFETY: the request names an interface and points to a structure of the size that this
     // command fills; both live until the call returns.

@@ -151,7 +151,11 @@ pub enum NetError {
 }
 
 fn lines(errors: &[NetError]) -> String {
-    Vec::from_iter(errors.iter().map(ToString::to_string)).join("\n")
+    errors
+        .iter()
+        .map(ToString::to_string)
+        .collect::<Vec<_>>()
+        .join("\n")
 }
 
 impl NetError {

@@ -1,5 +1,7 @@
 //! Addresses of the bridge, through which the host and containers reach each other (control.md 7.4). Their firewall
 //! rules are in [`super::gateway`].
+//!
+//! Each [`Exposed`] address records the uses for which the host needs it, and goes with its last use. This module keeps that list, and puts its addresses and their routes on the bridge.
 
 use std::collections::BTreeSet;
 use std::net::{Ipv4Addr, Ipv6Addr};
@@ -55,7 +57,7 @@ pub fn named_subnets(cidr: IpNetwork, networks: &Networks) -> BTreeSet<NamedSubn
             subnet: network.subnet.into(),
             internal: network.internal,
         };
-        if named.overlaps(cidr) || cidr.is_ipv4() && networks.is_external(network.subnet) {
+        if named.overlaps(cidr) || (cidr.is_ipv4() && networks.is_external(network.subnet)) {
             all.insert(named);
         }
     }
@@ -160,30 +162,40 @@ pub fn remove_use(list: &mut Vec<Exposed>, cidr: IpNetwork, purpose: Option<Use>
 /// Returns the exposed addresses, followed by the IPv6 addresses that they imply.
 #[must_use]
 pub fn complete(exposed: &[Exposed], range: Option<Ipv6Range>) -> Vec<Exposed> {
-    let to_ipv6 = |cidr: IpNetwork| {
-        let cidr = ipv4(&[cidr]).next()?;
-        range?.implied(cidr).map(IpNetwork::V6)
-    };
-    let implied_subnet = |named: &NamedSubnet| {
-        let subnet = to_ipv6(named.subnet)?;
-        Some(NamedSubnet { subnet, ..*named })
-    };
-    let implied = |one: &Exposed| {
-        let cidr = to_ipv6(one.cidr)?;
-        let named = one.named.iter().filter_map(implied_subnet).collect();
-        Some(Exposed {
-            cidr,
-            named,
-            ..one.clone()
-        })
-    };
     let mut all = exposed.to_vec();
-    for one in exposed.iter().filter_map(implied) {
-        if all.iter().all(|known| known.cidr != one.cidr) {
-            all.push(one);
+    for implied in exposed
+        .iter()
+        .filter_map(|address| implied_address(address, range))
+    {
+        if all.iter().all(|known| known.cidr != implied.cidr) {
+            all.push(implied);
         }
     }
     all
+}
+
+/// Returns the IPv6 counterpart of an exposed IPv4 address, with the same uses.
+fn implied_address(address: &Exposed, range: Option<Ipv6Range>) -> Option<Exposed> {
+    let cidr = implied_network(address.cidr, range)?;
+    let named = address
+        .named
+        .iter()
+        .filter_map(|named| {
+            let subnet = implied_network(named.subnet, range)?;
+            Some(NamedSubnet { subnet, ..*named })
+        })
+        .collect();
+
+    Some(Exposed {
+        cidr,
+        named,
+        ..address.clone()
+    })
+}
+
+fn implied_network(cidr: IpNetwork, range: Option<Ipv6Range>) -> Option<IpNetwork> {
+    let cidr = ipv4(&[cidr]).next()?;
+    range?.implied(cidr).map(IpNetwork::V6)
 }
 
 /// Adds an address to the bridge and announces it. Idempotent.
@@ -191,8 +203,10 @@ pub fn complete(exposed: &[Exposed], range: Option<Ipv6Range>) -> Vec<Exposed> {
 /// # Errors
 /// [`NetError::NoBridge`] if the bridge is missing. Also fails if the address cannot be added or announced.
 pub async fn add_address(nl: &Netlink, bridge: &str, cidr: IpNetwork) -> Result<(), NetError> {
-    let missing = || NetError::NoBridge(bridge.to_owned());
-    let link = nl.find_link(bridge).await?.ok_or_else(missing)?;
+    let link = nl
+        .find_link(bridge)
+        .await?
+        .ok_or_else(|| NetError::NoBridge(bridge.to_owned()))?;
     nl.add_address(&link, cidr).await?;
     arp::announce(nl.ns(), &link, vec![cidr.ip()]).await
 }
@@ -219,6 +233,7 @@ pub async fn restore_route(nl: &Netlink, bridge: &Link, cidr: IpNetwork) -> Resu
         IpNetwork::V6(cidr) => ipv6_route(bridge, cidr),
     };
     let Some(route) = route else { return Ok(false) };
+
     let action = format!(
         "add the route to {} through {}",
         network_of(cidr),
@@ -238,11 +253,13 @@ async fn missing_route(nl: &Netlink, bridge: &Link, cidr: Cidr) -> Option<RouteM
     if cidr.prefix_len > 30 {
         return None;
     }
+
     let other = net.addr + if net.addr + 1 == cidr.addr { 2 } else { 1 };
     let path = underlay::path_to(nl, Ipv4Addr::from(other)).await;
     if path.is_ok_and(|path| path.oif == bridge.index) {
         return None;
     }
+
     let route = RouteMessageBuilder::<Ipv4Addr>::new()
         .destination_prefix(net.addr.into(), net.prefix_len)
         .output_interface(bridge.index)
@@ -292,27 +309,35 @@ pub fn merge_exposed(
     earlier: Option<Ipv6Range>,
     rules: &str,
 ) -> Vec<Exposed> {
-    let is_implied = |cidr: &IpNetwork| ipv6::is_implied(earlier, cidr.ip());
     let new = on_bridge
         .iter()
-        .filter(|cidr| !is_implied(cidr) && saved.iter().all(|k| k.cidr != **cidr));
-    let new = new.map(|cidr| Exposed {
-        cidr: *cidr,
-        masquerade: true,
-        uses: Some(gateway::listed_uses(rules, *cidr))
-            .filter(|uses| !uses.is_empty())
-            .unwrap_or_else(|| [Use::Expose].into()),
-        named: BTreeSet::new(),
-        with_dns: false,
-    });
+        .filter(|cidr| {
+            !ipv6::is_implied(earlier, cidr.ip()) && saved.iter().all(|known| known.cidr != **cidr)
+        })
+        .map(|cidr| Exposed {
+            cidr: *cidr,
+            masquerade: true,
+            uses: Some(gateway::listed_uses(rules, *cidr))
+                .filter(|uses| !uses.is_empty())
+                .unwrap_or_else(|| [Use::Expose].into()),
+            named: BTreeSet::new(),
+            with_dns: false,
+        });
+
     saved.iter().cloned().chain(new).collect()
 }
 
 /// Returns an exposed address that is in one of the given subnets and is therefore reachable from there.
 #[must_use]
 pub fn reachable_from(exposed: &[Cidr], subnets: &[Cidr]) -> Option<Ipv4Addr> {
-    let same = |e: &&Cidr| subnets.iter().any(|s| s.network() == e.network());
-    exposed.iter().find(same).map(|e| e.addr.into())
+    exposed
+        .iter()
+        .find(|own| {
+            subnets
+                .iter()
+                .any(|subnet| subnet.network() == own.network())
+        })
+        .map(|own| own.addr.into())
 }
 
 #[cfg(test)]

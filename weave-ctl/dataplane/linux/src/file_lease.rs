@@ -27,6 +27,7 @@ impl FileLease {
             .mode(0o644)
             .open(path)?;
         let lease = Self(file);
+
         // The default signal, SIGIO, would end this process. SIGURG is ignored.
         lease.control(SET_SIGNAL, libc::SIGURG)?;
         lease.control(libc::F_SETLEASE, libc::F_RDLCK)?;

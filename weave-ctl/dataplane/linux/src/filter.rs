@@ -36,7 +36,7 @@ fn qdisc(link: &Link) -> TcMessage {
 pub(crate) fn ingress_filter(link: &Link, priority: u16) -> TcMessage {
     let mut filter = TcMessage::with_index(link.index.cast_signed());
     filter.header.parent = clsact(TcHandle::MIN_INGRESS);
-    filter.header.info = u32::from(priority) << 16 | u32::from((libc::ETH_P_ALL as u16).to_be());
+    filter.header.info = (u32::from(priority) << 16) | u32::from((libc::ETH_P_ALL as u16).to_be());
     filter
 }
 
@@ -58,6 +58,7 @@ impl Netlink {
         if !had_filters? || self.has_any_filter(link).await? {
             return Ok(());
         }
+
         let action = format!("remove the clsact qdisc of {}", link.name);
         self.change(&action, Message::DelQueueDiscipline(qdisc(link)))
             .await
@@ -104,6 +105,7 @@ impl Netlink {
         };
         let mut message = TcMessage::with_index(ifindex.cast_signed());
         message.header.parent = clsact(minor);
+
         let request = Message::GetTrafficFilter(message);
         let answers = self.dump("list filters", request).await?;
         let priorities = answers.iter().filter_map(|answer| match answer {

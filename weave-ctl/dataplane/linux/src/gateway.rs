@@ -25,7 +25,6 @@ use super::{NetError, Netns, barrier, gwbridge, ipv6, named_bridge};
 
 /// Name of the nftables tables.
 pub(crate) const TABLE: &str = "weave";
-/// Family and name of each table of this module and of the [`barrier`].
 /// The tables of both IP families.
 pub const TABLES: Tables = Tables::new(&[("ip", TABLE), ("ip6", TABLE)]);
 
@@ -71,16 +70,17 @@ pub struct Subnet {
 #[must_use]
 pub fn subnets(exposed: &[Exposed]) -> Vec<Subnet> {
     let mut subnets = BTreeMap::new();
-    for one in exposed {
-        let network = IpNetwork::new(one.cidr.network(), one.cidr.prefix());
-        let (Some(access), Ok(network)) = (one.access(), network) else {
+    for address in exposed {
+        let network = IpNetwork::new(address.cidr.network(), address.cidr.prefix());
+        let (Some(access), Ok(network)) = (address.access(), network) else {
             continue;
         };
-        let masquerade = if one.uses.contains(&Use::Expose) {
-            one.masquerade
+        let masquerade = if address.uses.contains(&Use::Expose) {
+            address.masquerade
         } else {
             access == Use::Gateway
         };
+
         let new = Subnet {
             network,
             access,
@@ -91,6 +91,7 @@ pub fn subnets(exposed: &[Exposed]) -> Vec<Subnet> {
         known.access = known.access.max(access);
         known.masquerade |= masquerade;
     }
+
     subnets.into_values().collect()
 }
 
@@ -113,8 +114,9 @@ impl Bridges {
         &self,
         named: impl IntoIterator<Item = &'a NamedSubnet>,
     ) -> Vec<IpNetwork> {
-        let mut external = BTreeSet::from_iter(named.into_iter().map(|named| named.subnet));
+        let mut external: BTreeSet<_> = named.into_iter().map(|named| named.subnet).collect();
         external.retain(|subnet| !self.ranges.iter().any(|range| range.contains(subnet.ip())));
+
         let link_local = ["169.254.0.0/16", "::/128", "fe80::/10"]
             .into_iter()
             .flat_map(str::parse);
@@ -133,8 +135,10 @@ pub async fn rules(ns: &Netns) -> Option<String> {
 /// Returns the uses of an address according to [`rules`], which outlive the data directory.
 #[must_use]
 pub fn listed_uses(rules: &str, cidr: IpNetwork) -> BTreeSet<Use> {
-    let is_listed = |purpose: &Use| rules.contains(&comment(cidr, *purpose));
-    Use::ALL.into_iter().filter(is_listed).collect()
+    Use::ALL
+        .into_iter()
+        .filter(|purpose| rules.contains(&comment(cidr, *purpose)))
+        .collect()
 }
 
 fn comment(cidr: IpNetwork, purpose: Use) -> String {
@@ -157,40 +161,58 @@ pub async fn script(
     if let Some(name) = names.find(|name| !name.is_empty() && !nft::is_safe_name(name)) {
         return Err(NetError::BadName(name.clone()));
     }
+
     let mut script = String::new();
     for (family, multicast) in FAMILIES {
         if family == "ip6" && !ipv6::is_supported(ns).await {
             continue;
         }
+
         script += &nft::delete_table(family, TABLE);
         let _ = writeln!(script, "table {family} {TABLE} {{");
-        let is_ours = |cidr: &IpNetwork| nft::family(cidr.is_ipv6()) == family;
-        let exposed = Vec::from_iter(exposed.iter().filter(|one| is_ours(&one.cidr)).cloned());
+        let is_ipv6 = family == "ip6";
+        let exposed: Vec<_> = exposed
+            .iter()
+            .filter(|address| address.cidr.is_ipv6() == is_ipv6)
+            .cloned()
+            .collect();
         if exposed.is_empty() {
             let _ = writeln!(script, "{}}}", closed_chains(&bridges.weave));
             continue;
         }
+
         let table = Table {
             family,
             bridges,
             secondary,
             exposed: &exposed,
             subnets: subnets(&exposed),
-            named: exposed.iter().flat_map(|one| &one.named).copied().collect(),
+            named: exposed
+                .iter()
+                .flat_map(|address| &address.named)
+                .copied()
+                .collect(),
         };
-        let local = Vec::from_iter(local.iter().copied().filter(is_ours));
+        let local: Vec<_> = local
+            .iter()
+            .copied()
+            .filter(|cidr| cidr.is_ipv6() == is_ipv6)
+            .collect();
+
         script += "chain addresses {\n";
-        for one in &exposed {
-            for purpose in &one.uses {
-                let _ = writeln!(script, "return {}", comment(one.cidr, *purpose));
+        for address in &exposed {
+            for purpose in &address.uses {
+                let _ = writeln!(script, "return {}", comment(address.cidr, *purpose));
             }
         }
+
         let chains = unmarking_chains()
             + &table.filters()
             + &table.marks()
             + &table.masquerading(multicast, &local);
         let _ = writeln!(script, "}}\n{chains}}}");
     }
+
     Ok(script)
 }
 
@@ -214,14 +236,14 @@ fn closed_chains(weave: &str) -> String {
 /// comes before the mark is set.
 fn unmarking_chains() -> String {
     use barrier::{GROUP_SOURCE, MARK, UNMARKING_PRIORITY};
-    let chain = |hook| {
+
+    ["prerouting", "input", "forward"].map(|hook| {
         format!(
             "chain unmark_{hook} {{\ntype filter hook {hook} priority {UNMARKING_PRIORITY}; policy accept;\n\
              meta mark {MARK:#x} meta mark set 0\n\
              ether saddr {GROUP_SOURCE} ether saddr set 00:00:00:00:00:00\n}}\n"
         )
-    };
-    ["prerouting", "input", "forward"].map(chain).concat()
+}).concat()
 }
 
 fn filter_chain(hook: &str, rules: &str) -> String {
@@ -251,9 +273,10 @@ impl Table<'_> {
     /// Returns a rule for each subnet, which matches the field `saddr` or `daddr` and continues with `rest`.
     fn each<'v>(&self, field: &str, rest: impl Fn(Use) -> &'v str) -> String {
         let ip = self.family;
-        let rule =
-            |subnet: &Subnet| format!("{ip} {field} {} {}\n", subnet.network, rest(subnet.access));
-        self.subnets.iter().map(rule).collect()
+        self.subnets
+            .iter()
+            .map(|subnet| format!("{ip} {field} {} {}\n", subnet.network, rest(subnet.access)))
+            .collect()
     }
 
     /// As [`Self::each`], with the verdict `closed` for the subnets that only services use, and `open` for the others.
@@ -274,6 +297,7 @@ impl Table<'_> {
         {
             return "drop".to_owned();
         }
+
         let ip = self.family;
         let mut rules = String::new();
         for range in self.bridges.overlay_sources(&self.named) {
@@ -307,12 +331,14 @@ impl Table<'_> {
         let mut devices = BTreeSet::from(usual);
         devices.extend(self.secondary.iter().map(String::as_str));
         devices.retain(|name| nft::is_safe_name(name));
-        let quoted = Vec::from_iter(devices.iter().map(|name| format!("\"{name}\"")));
+
+        let quoted: Vec<_> = devices.iter().map(|name| format!("\"{name}\"")).collect();
         let devices = quoted.join(", ");
         let mut rules = format!(
             "iifname {{ {devices} }} oifname \"{weave}\" jump translated\n\
              iifname \"{weave}\" oifname {{ {devices} }} jump translated\n"
         );
+
         // As in Weave Net, not even a translated connection leads in from there.
         if !docker.is_empty() && docker != weave {
             let _ = writeln!(rules, "iifname \"{docker}\" oifname \"{weave}\" drop");
@@ -364,6 +390,7 @@ impl Table<'_> {
                 "icmpv6 type { nd-neighbor-solicit, nd-neighbor-advert } accept",
             ),
         };
+
         let between_containers = self.between_containers();
         let all = |field, verdict: &str| self.each(field, |_| verdict);
         let forwarded = self.each("daddr", |access| match access {
@@ -371,6 +398,7 @@ impl Table<'_> {
             Use::Gateway => "goto translated",
             Use::Expose => "accept",
         });
+
         let chains = [
             (
                 "admitted",
@@ -450,6 +478,7 @@ impl Table<'_> {
                 ),
             ),
         ];
+
         let hooks = [
             // Connection tracking misses most packets on the fast path, so it may mark the others as invalid, and
             // kube-proxy's rules would then drop them. The copies of a flooded frame for a service of this host would be
@@ -489,6 +518,7 @@ impl Table<'_> {
                 format!("iifname \"{weave}\" oifname \"{weave}\" goto routed_back"),
             ),
         ];
+
         let chains = chains
             .iter()
             .map(|(name, rules)| format!("chain {name} {{\n{rules}\n}}\n"));
@@ -502,12 +532,14 @@ impl Table<'_> {
         if !self.bridges.is_kubernetes {
             return String::new();
         }
+
         let [answer, checked, deferred, tracked] = [ANSWER, CHECKED, DEFERRED, TRACKED].map(Text);
         let [first, last] = [0, mark::MAX_SENDER].map(mark::sent_by).map(Text);
         let weave = &self.bridges.weave;
         let of_ipvs = self.for_virtual_servers(&format!(
             "ct direction reply meta priority set {answer} return"
         ));
+
         // What passed as a reply may be translated like a request. And without br_netfilter, a packet is translated only
         // after it has been judged.
         format!(
@@ -527,12 +559,12 @@ impl Table<'_> {
     /// Returns whether the host is in a subnet only for its own containers. Their replies return through it, so their published
     /// ports can see the client. After `expose`, a rule of the user may lead to any container of any host.
     fn is_only_gateway(&self, subnet: IpNetwork) -> bool {
-        let overlaps =
-            |one: &&Exposed| one.cidr.contains(subnet.ip()) || subnet.contains(one.cidr.ip());
         self.exposed
             .iter()
-            .filter(overlaps)
-            .all(|one| !one.uses.contains(&Use::Expose))
+            .filter(|address| {
+                address.cidr.contains(subnet.ip()) || subnet.contains(address.cidr.ip())
+            })
+            .all(|address| !address.uses.contains(&Use::Expose))
     }
 
     fn masquerading(&self, multicast: &str, local: &[IpNetwork]) -> String {
@@ -540,6 +572,7 @@ impl Table<'_> {
         let mut text =
             "chain source_nat {\ntype nat hook postrouting priority 100; policy accept;\n"
                 .to_owned();
+
         // Docker's own rules decide on its containers of named networks.
         let _ = writeln!(text, "oifgroup {:#x} return", named_bridge::GROUP);
         // With br_netfilter this hook also sees frames that only cross the bridge, which have no incoming interface.
@@ -549,10 +582,12 @@ impl Table<'_> {
             "oifname \"{}\" iif 0 fib saddr type != local ct status & dnat == 0 return",
             self.bridges.weave
         );
+
         if !local.is_empty() {
-            let local = Vec::from_iter(local.iter().map(ToString::to_string));
+            let local: Vec<_> = local.iter().map(ToString::to_string).collect();
             let _ = writeln!(text, "{ip} daddr {{ {} }} return", local.join(", "));
         }
+
         for Subnet { network: net, .. } in self.subnets.iter().filter(|subnet| subnet.masquerade) {
             let _ = writeln!(text, "{ip} saddr {net} {ip} daddr {multicast} return");
             if self.is_only_gateway(*net) {
@@ -566,6 +601,7 @@ impl Table<'_> {
             let _ = writeln!(text, "{ip} daddr {net} {ip} saddr != {net} masquerade");
             let _ = writeln!(text, "{ip} saddr {net} {ip} daddr != {net} masquerade");
         }
+
         text + "}\n"
     }
 }

@@ -70,18 +70,23 @@ impl Port {
         let Some(bridge) = host.find_link(NAME).await? else {
             return Ok(None);
         };
-        let is_port = |link: &Link| link.master == Some(bridge.index);
-        let Some(link) = host.links_into(container).await?.into_iter().find(is_port) else {
+        let links = host.links_into(container).await?;
+        let Some(link) = links
+            .into_iter()
+            .find(|link| link.master == Some(bridge.index))
+        else {
             return Ok(None);
         };
+
         let bridge_mac = bridge.mac.unwrap_or_default();
         // A bridge that was made by hand borrows the address of a port, which would change under the filters.
         let lenders = host
-            .links_where(|link| is_port(link) && link.mac == bridge.mac)
+            .links_where(|link| link.master == Some(bridge.index) && link.mac == bridge.mac)
             .await?;
         if !lenders.is_empty() {
             host.set_mac(&bridge, bridge_mac).await?;
         }
+
         Ok(Some(Self {
             host: host.clone(),
             link,
@@ -108,6 +113,7 @@ impl Port {
         let exit = self.exit(guest).await?;
         let mac = exit.mac.ok_or(NetError::NotAttached)?;
         let mut addresses = guest.all_addresses_in(None, exit.index).await?;
+
         // Docker gives one address of each family.
         addresses.dedup_by_key(|address| address.is_ipv4());
         self.filter_or_close(mac, &addresses, Existing::Keep).await
@@ -230,6 +236,7 @@ fn from_container(bridge: Mac, mac: Mac, addresses: &[IpNetwork]) -> Program {
             pass(),
         ];
         let to_host = if_bytes(DESTINATION, &bridge, by_source.concat());
+
         match address {
             IpNetwork::V4(own) => {
                 let sender = [&mac[..], &own.ip().octets()[..]].concat();
@@ -245,6 +252,7 @@ fn from_container(bridge: Mac, mac: Mac, addresses: &[IpNetwork]) -> Program {
             }
         }
     }
+
     let own = if_bytes(SOURCE, &mac, allowed);
     let untagged = if_equal(SKF_AD_OFF + SKF_AD_VLAN_TAG_PRESENT, !0, 0, own);
     [untagged, discard()].concat()
@@ -263,11 +271,13 @@ fn ipv6_on_link(bridge: Mac, own: Ipv6Addr) -> Program {
     ];
     let honest = if_bytes(NEXT_HEADER, &[libc::IPPROTO_ICMPV6 as u8], honest.concat());
     let honest = if_bytes(IPV6_SOURCE, &own.octets(), honest);
+
     let discovery = [
         if_bytes(DESTINATION, &bridge, honest.clone()),
         if_equal(DESTINATION, GROUP_BIT, GROUP_BIT, honest),
         discard(),
     ];
+
     [
         if_bytes(IPV6_SOURCE, &[LINK_LOCAL_PREFIX], discard()),
         if_bytes(HOP_LIMIT, &[u8::MAX], discovery.concat()),

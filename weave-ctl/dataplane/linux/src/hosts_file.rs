@@ -42,12 +42,13 @@ impl std::str::FromStr for StaticHost {
 
     fn from_str(text: &str) -> Result<Self, String> {
         // Only the first colon is a separator: IPv6 addresses contain colons.
-        let parts = text.split_once(':');
-        let (name, address) = parts.ok_or_else(|| "expected NAME:ADDRESS".to_owned())?;
-        let plain = |c: char| c.is_ascii_graphic() && c != '#';
-        if name.is_empty() || !name.chars().all(plain) {
+        let (name, address) = text
+            .split_once(':')
+            .ok_or_else(|| "expected NAME:ADDRESS".to_owned())?;
+        if name.is_empty() || !name.chars().all(|c| c.is_ascii_graphic() && c != '#') {
             return Err(format!("\"{name}\" is not a valid host name"));
         }
+
         let address = address
             .parse()
             .map_err(|_| format!("\"{address}\" is not an IP address"))?;
@@ -75,10 +76,12 @@ pub fn text(
     for address in addresses {
         let _ = writeln!(text, "{:<15} {names}", address.to_string());
     }
+
     text.push_str("\n# static names added with --add-host\n");
     for host in hosts {
         let _ = writeln!(text, "{:<15}  {}", host.address.to_string(), host.name);
     }
+
     text.push_str(LOCALHOST);
     text
 }

@@ -64,6 +64,7 @@ impl Identity {
                 distinct.push(addr);
             }
         }
+
         Self {
             mac,
             substitute: None,
@@ -128,6 +129,7 @@ impl Identity {
             Some(word) => word.strip_prefix(SOURCES)?.parse().ok()?,
             None => Sources::None,
         };
+
         Some(
             Self::new(mac, parse_all(words)?)
                 .seen_as(substitute)
@@ -146,23 +148,22 @@ impl Identity {
         let old = link.map(|link| link.address_names).unwrap_or_default();
         let (alias, names) = self.lay_out(index, &old)?;
 
-        let without = |all: &[String], others: &[String]| -> Vec<Prop> {
-            let rest = all.iter().filter(|name| !others.contains(name));
-            rest.cloned().map(Prop::AltIfName).collect()
-        };
         // New names come before the alias, and old ones go after it, so that no address that stays is ever missing.
-        nl.add_names(ACTION, index, without(&names, &old)).await?;
+        nl.add_names(ACTION, index, names_only_in(&names, &old))
+            .await?;
         nl.set_alias(ACTION, index, alias).await?;
-        nl.remove_names(ACTION, index, without(&old, &names)).await
+        nl.remove_names(ACTION, index, names_only_in(&old, &names))
+            .await
     }
 
     /// Divides the addresses between the alias and alternative names. Full names in `old` are kept if possible.
     fn lay_out(&self, index: u32, old: &[String]) -> Result<(String, Vec<String>), NetError> {
         let addrs = &self.addrs;
         // Such an address would be read as the second half of another one.
-        let is_half =
-            |addr: &&IpAddr| matches!(addr, IpAddr::V6(ip) if ip.to_bits() <= INTERFACE_ID_MASK);
-        if let Some(addr) = addrs.iter().find(is_half) {
+        let reserved = addrs
+            .iter()
+            .find(|addr| matches!(addr, IpAddr::V6(ip) if ip.to_bits() <= INTERFACE_ID_MASK));
+        if let Some(addr) = reserved {
             return Err(NetError::ReservedAddress(*addr));
         }
 
@@ -170,12 +171,15 @@ impl Identity {
         if (ipv6 + 1).max(addrs.len() - ipv6) > MAX_SOURCE_IPS {
             return Err(NetError::TooManyAddresses(addrs.len()));
         }
+
         let (first, rest) = take_fitting(addrs, MAX_LEN, |some| self.alias_with(some));
         let prefix = name_prefix(index);
         let mut rest = rest.to_vec();
         let mut names = Vec::new();
-        let is_full = |name: &&String| name.len() > MAX_NAME_LEN - "255.255.255.255,".len();
-        for name in old.iter().filter(is_full) {
+
+        // A name is full if the longest IPv4 address would no longer fit.
+        let full_length = MAX_NAME_LEN - "255.255.255.255,".len();
+        for name in old.iter().filter(|name| name.len() > full_length) {
             let listed = parse_all(name.strip_prefix(&prefix).unwrap_or_default().split(','));
             if let Some(listed) =
                 listed.filter(|listed| listed.iter().all(|addr| rest.contains(addr)))
@@ -184,6 +188,7 @@ impl Identity {
                 names.push(name.clone());
             }
         }
+
         let mut rest = rest.as_slice();
         while !rest.is_empty() {
             let (name, remaining) = take_fitting(rest, MAX_NAME_LEN, |some| {
@@ -192,12 +197,23 @@ impl Identity {
             names.push(name);
             rest = remaining;
         }
+
         if names.len() <= MAX_NAMES {
             Ok((first, names))
         } else {
             Err(NetError::TooManyAddresses(addrs.len()))
         }
     }
+}
+
+/// Returns those of `names` that are not in `others`, as alternative names of a device.
+fn names_only_in(names: &[String], others: &[String]) -> Vec<Prop> {
+    names
+        .iter()
+        .filter(|name| !others.contains(name))
+        .cloned()
+        .map(Prop::AltIfName)
+        .collect()
 }
 
 /// Returns the start of the alternative names with addresses. Names must be unique on a host.
@@ -238,15 +254,20 @@ fn take_fitting(
 /// Formats addresses, IPv6 ones in their short form where possible.
 fn words(addrs: &[IpAddr]) -> Vec<String> {
     let mut network = 0;
-    let word = |addr: &IpAddr| {
+    let mut words = Vec::new();
+
+    for addr in addrs {
         let IpAddr::V6(ip) = addr else {
-            return addr.to_string();
+            words.push(addr.to_string());
+            continue;
         };
+
         let before = std::mem::replace(&mut network, ip.to_bits() & !INTERFACE_ID_MASK);
         let omitted = if before == network { network } else { 0 };
-        Ipv6Addr::from_bits(ip.to_bits() & !omitted).to_string()
-    };
-    addrs.iter().map(word).collect()
+        words.push(Ipv6Addr::from_bits(ip.to_bits() & !omitted).to_string());
+    }
+
+    words
 }
 
 fn parse_all<'a>(words: impl IntoIterator<Item = &'a str>) -> Option<Vec<IpAddr>> {
@@ -265,7 +286,7 @@ fn parse(word: &str, network: &mut u128) -> Option<IpAddr> {
         if bits & !INTERFACE_ID_MASK != 0 {
             *network = bits & !INTERFACE_ID_MASK;
         }
-        *ip = Ipv6Addr::from_bits(*network | bits & INTERFACE_ID_MASK);
+        *ip = Ipv6Addr::from_bits(*network | (bits & INTERFACE_ID_MASK));
     }
     Some(addr)
 }

@@ -39,16 +39,22 @@ pub async fn connect(nl: &Netlink, weave: &str, other: &str) -> Result<(), NetEr
             wanted: "another bridge",
         });
     }
+
     // A second pair would create a loop.
-    let leads_to_other = |(_, far): &(Link, Link)| far.master == Some(other.index);
-    if !connected_pairs(nl, &ours).await?.iter().any(leads_to_other) {
+    let existing = connected_pairs(nl, &ours).await?;
+    if !existing
+        .iter()
+        .any(|(_, far)| far.master == Some(other.index))
+    {
         create_pair(nl, &ours, &other).await?;
     }
+
     let joined = connected_pairs(nl, &ours).await?;
     for (near, far) in &joined {
         nl.set_up(far).await?;
         nl.set_up(near).await?;
     }
+
     prevent_masquerading(nl, &ours, &joined).await
 }
 
@@ -60,6 +66,7 @@ async fn create_pair(nl: &Netlink, ours: &Link, other: &Link) -> Result<(), NetE
     };
     let our_end = format!("{OUR_END}{id}");
     let other_end = format!("{OTHER_END}{id}");
+
     // Maximum MTU for the end on the weave bridge, as for containers; the other bridge keeps its MTU.
     let far = LinkUnspec::new_with_name(&other_end).mtu(other.mtu).build();
     let message = LinkMessageBuilder::<LinkVeth>::new_with_info_kind(InfoKind::Veth)
@@ -74,6 +81,7 @@ async fn create_pair(nl: &Netlink, ours: &Link, other: &Link) -> Result<(), NetE
         guest: other_end.clone(),
         source: Box::new(e),
     })?;
+
     // The kernel applies the bridge of the message only to the first end.
     bridge::add_port(nl, &nl.link(&other_end).await?, other).await
 }
@@ -81,12 +89,15 @@ async fn create_pair(nl: &Netlink, ours: &Link, other: &Link) -> Result<(), NetE
 /// Returns the pairs to other bridges: the end on the weave bridge and the far end.
 async fn connected_pairs(nl: &Netlink, ours: &Link) -> Result<Vec<(Link, Link)>, NetError> {
     let links = nl.links().await?;
-    let end = |link: &&Link| link.name.starts_with(OUR_END) && link.master == Some(ours.index);
-    let with_other = |link: &Link| {
-        let far = links.iter().find(|far| Some(far.index) == link.peer)?;
-        Some((link.clone(), far.clone()))
-    };
-    Ok(links.iter().filter(end).filter_map(with_other).collect())
+    let pairs = links
+        .iter()
+        .filter(|link| link.name.starts_with(OUR_END) && link.master == Some(ours.index))
+        .filter_map(|link| {
+            let far = links.iter().find(|far| Some(far.index) == link.peer)?;
+            Some((link.clone(), far.clone()))
+        });
+
+    Ok(pairs.collect())
 }
 
 /// Installs NAT rules that keep the source address of packets within the subnet of a connected bridge. Docker
@@ -108,9 +119,11 @@ async fn prevent_masquerading(
             );
         }
     }
+
     if !nft::is_safe_name(&ours.name) {
         return Err(NetError::BadName(ours.name.clone()));
     }
+
     let chain = "type nat hook postrouting priority 99; policy accept;";
     let table = format!("table ip {TABLE} {{\nchain postrouting {{\n{chain}\n{rules}}}\n}}\n");
     nft::run_script(nl.ns(), nft::delete_table("ip", TABLE) + &table).await

@@ -88,20 +88,23 @@ pub(crate) async fn store_range(
 
 /// Returns whether the kernel supports IPv6: it may lack the protocol, or have been started with `ipv6.disable=1`.
 pub async fn is_supported(ns: &Netns) -> bool {
-    let has_settings = || Path::new("/proc/sys/net/ipv6/conf").exists();
-    ns.run(has_settings).await.unwrap_or(false)
+    ns.run(|| Path::new("/proc/sys/net/ipv6/conf").exists())
+        .await
+        .unwrap_or(false)
 }
 
 /// Returns the kernel settings of a container's interface before it is set up. The kernel must not give it a link-local
 /// address, through which containers of different subnets could reach each other. Router advertisements are ignored, as
 /// any container could send them.
 pub(crate) fn settings(ifname: &str) -> Vec<(String, &'static str)> {
-    let setting = |name: &str| format!("net/ipv6/conf/{ifname}/{name}");
-    vec![
-        (setting("addr_gen_mode"), "1"),
-        (setting("accept_ra"), "0"),
-        (setting("autoconf"), "0"),
+    [
+        ("addr_gen_mode", "1"),
+        ("accept_ra", "0"),
+        ("autoconf", "0"),
     ]
+    .into_iter()
+    .map(|(name, value)| (format!("net/ipv6/conf/{ifname}/{name}"), value))
+    .collect()
 }
 
 /// Adds addresses to a container's interface, and first enables IPv6 on it if any of them is an IPv6 address.
@@ -136,6 +139,7 @@ async fn enable(guest: &Netlink, link: &Link) -> Result<(), NetError> {
     let mut settings = settings(&link.name);
     settings.push(enable_setting(&link.name));
     guest.ns().sysctl(settings).await?;
+
     for address in guest.link_local_addresses(link.index).await? {
         guest.remove_address(link, IpNetwork::V6(address)).await?;
     }
@@ -152,6 +156,7 @@ pub(crate) async fn add_implied(
 ) -> Result<Vec<IpNetwork>, NetError> {
     let mut present = guest.all_addresses_in(None, link.index).await?;
     present.retain(|address| is_given(address.ip()));
+
     let range = if link.mtu >= MIN_MTU { range } else { None };
     let addresses = complete(range, &present);
     add(

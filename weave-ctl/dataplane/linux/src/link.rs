@@ -1,4 +1,6 @@
 //! Network devices ("links") and their addresses, through netlink.
+//!
+//! A [`Link`] is a snapshot of one device, including what weave stores in its alias and alternative names. The methods that this module adds to [`Netlink`] read and change devices and addresses.
 
 use std::net::{Ipv4Addr, Ipv6Addr};
 
@@ -83,20 +85,23 @@ pub(crate) const UNFINISHED_GROUP: u32 = 0x7765;
 /// Returns the bridges whose ports all lead to containers or virtual machines of this host, and the bridge whose name
 /// is given in `docker`.
 pub fn container_bridges<'a>(links: &'a [Link], docker: &'a str) -> impl Iterator<Item = &'a Link> {
+    links
+        .iter()
+        .filter(|link| link.is(&InfoKind::Bridge))
+        .filter(move |bridge| bridge.name == docker || !has_external_port(bridge, links))
+}
+
+fn has_external_port(bridge: &Link, links: &[Link]) -> bool {
     const INTERNAL: [&str; 5] = ["veth", "netkit", "tun", "dummy", "ifb"];
-    let is_internal = |port: &Link| {
-        port.kind
-            .as_deref()
-            .is_some_and(|kind| INTERNAL.contains(&kind))
-    };
-    let has_external_port = move |bridge: &Link| {
-        let mut ports = links
-            .iter()
-            .filter(|link| link.master == Some(bridge.index));
-        ports.any(|port| !is_internal(port))
-    };
-    let bridges = links.iter().filter(|link| link.is(&InfoKind::Bridge));
-    bridges.filter(move |bridge| bridge.name == docker || !has_external_port(bridge))
+
+    links
+        .iter()
+        .filter(|link| link.master == Some(bridge.index))
+        .any(|port| {
+            port.kind
+                .as_deref()
+                .is_none_or(|kind| !INTERNAL.contains(&kind))
+        })
 }
 
 /// State and options of a bridge port.
@@ -132,6 +137,7 @@ impl Link {
             running: message.header.flags.contains(LinkFlags::LowerUp),
             ..Self::default()
         };
+
         let mut alternative_names: &[_] = &[];
         for attribute in &message.attributes {
             match attribute {
@@ -154,8 +160,9 @@ impl Link {
                     alternative_names = names;
                 }
                 LinkAttribute::Xdp(xdp) => {
-                    let attached = |one: &LinkXdp| matches!(one, LinkXdp::Attached(how) if *how != XdpAttached::None);
-                    link.xdp = xdp.iter().any(attached);
+                    link.xdp = xdp.iter().any(
+                        |item| matches!(item, LinkXdp::Attached(how) if *how != XdpAttached::None),
+                    );
                 }
                 LinkAttribute::LinkInfo(infos) => {
                     for info in infos.iter() {
@@ -165,6 +172,7 @@ impl Link {
                 _ => {}
             }
         }
+
         super::identity::complete(&mut link, alternative_names);
         link
     }
@@ -209,6 +217,7 @@ impl Link {
                         _ => {}
                     }
                 }
+
                 self.vxlan = Some(Vxlan {
                     port,
                     suits_fast_path: metadata
@@ -245,12 +254,10 @@ impl Link {
 /// [`NetError::BadName`] unless the name has 1 to 15 visible ASCII characters other than `/` and `:`, and is
 /// neither `.` nor `..`.
 pub fn check_name(name: &str) -> Result<(), NetError> {
-    let is_allowed = |b: u8| b.is_ascii_graphic() && b != b'/' && b != b':';
-    if !(1..=15).contains(&name.len())
-        || !name.bytes().all(is_allowed)
-        || name == "."
-        || name == ".."
-    {
+    let has_valid_bytes = name
+        .bytes()
+        .all(|b| b.is_ascii_graphic() && b != b'/' && b != b':');
+    if !(1..=15).contains(&name.len()) || !has_valid_bytes || name == "." || name == ".." {
         return Err(NetError::BadName(name.to_owned()));
     }
     Ok(())
@@ -356,6 +363,7 @@ impl Netlink {
     pub(crate) async fn links_in(&self, nsid: i32) -> Result<Vec<Link>, NetError> {
         let mut message = LinkMessage::default();
         message.attributes.push(LinkAttribute::IfNetnsId(nsid));
+
         match self
             .dump("list the devices of a container", Message::GetLink(message))
             .await
@@ -412,8 +420,9 @@ impl Netlink {
         index: u32,
     ) -> Result<Vec<Ipv6Network>, NetError> {
         let found = self.addresses_of(AddressFamily::Inet6, None, index).await?;
-        let is_local = |address: &Ipv6Network| address.ip().is_unicast_link_local();
-        Ok(ipv6(&found).filter(is_local).collect())
+        Ok(ipv6(&found)
+            .filter(|address| address.ip().is_unicast_link_local())
+            .collect())
     }
 
     /// Returns the addresses of a device in the namespace `nsid`: IPv4 first, then IPv6 without link-local ones.
@@ -440,6 +449,7 @@ impl Netlink {
         message
             .attributes
             .extend(nsid.map(AddressAttribute::TargetNetNsId));
+
         let answers = match self
             .dump("list addresses", Message::GetAddress(message))
             .await
@@ -448,6 +458,7 @@ impl Netlink {
             Err(e) if e.errno() == Some(libc::ENODEV) => return Ok(Vec::new()),
             answers => answers?,
         };
+
         let found = answers.into_iter().filter_map(|answer| match answer {
             Message::NewAddress(found) if found.header.index == index => address_of(&found),
             _ => None,
@@ -502,10 +513,14 @@ impl Netlink {
     /// If the kernel refuses, for example because the name is taken. The device may then be left down.
     pub async fn rename(&self, link: &Link, name: &str) -> Result<(), NetError> {
         let action = format!("rename {} to {name}", link.name);
-        let change = || LinkUnspec::new_with_index(link.index);
-        self.change_link(&action, change().down().build()).await?;
-        self.change_link(&action, change().name(name).up().build())
-            .await
+        let down = LinkUnspec::new_with_index(link.index).down().build();
+        self.change_link(&action, down).await?;
+
+        let renamed = LinkUnspec::new_with_index(link.index)
+            .name(name)
+            .up()
+            .build();
+        self.change_link(&action, renamed).await
     }
 
     /// Sets the MTU of a device, in bytes.
@@ -591,6 +606,7 @@ impl Netlink {
         if names.is_empty() {
             return Ok(());
         }
+
         let link = LinkUnspec::new_with_index(index)
             .append_extra_attribute(LinkAttribute::PropList(names));
         self.add(action, Message::NewLinkProp(link.build())).await
@@ -606,6 +622,7 @@ impl Netlink {
         if names.is_empty() {
             return Ok(());
         }
+
         let link = LinkUnspec::new_with_index(index)
             .append_extra_attribute(LinkAttribute::PropList(names));
         self.change(action, Message::DelLinkProp(link.build()))

@@ -35,7 +35,7 @@ pub(crate) struct LinkTable {
 /// Returns whether the kernel reports a device's changes. It doesn't for one that is down, nor that the other end of a pair has
 /// moved into a container.
 fn is_reported(link: &Link) -> bool {
-    link.up && (!link.is_pair() || link.running && link.peer_nsid.is_some())
+    link.up && (!link.is_pair() || (link.running && link.peer_nsid.is_some()))
 }
 
 impl LinkTable {
@@ -63,6 +63,7 @@ impl LinkTable {
     ) -> Result<Vec<Link>, NetError> {
         self.read_notifications();
         self.invalidate(|link| !is_reported(link));
+
         if self.stale.len() > MAX_REQUESTS || self.dumped_at.is_none_or(|at| at.elapsed() > MAX_AGE)
         {
             let all = nl.dump_links().await?;
@@ -70,6 +71,7 @@ impl LinkTable {
             self.stale.clear();
             self.dumped_at = Some(Instant::now());
         }
+
         while let Some(&index) = self.stale.first() {
             match nl.link_by_index(index).await? {
                 Some(link) => self.by_index.insert(index, link),
@@ -77,6 +79,7 @@ impl LinkTable {
             };
             self.stale.remove(&index);
         }
+
         Ok(self
             .by_index
             .values()

@@ -34,15 +34,15 @@ impl Mark {
 
     /// Returns the marks among the alternative names of a device.
     pub(crate) fn all_in(names: &[Prop], ifindex: u32) -> Vec<Self> {
-        let all = [
+        [
             Self::Encrypted,
             Self::Labelled,
             Self::Secondary,
             Self::Restricted,
         ]
-        .into_iter();
-        all.filter(|mark| names.contains(&mark.name(ifindex)))
-            .collect()
+        .into_iter()
+        .filter(|mark| names.contains(&mark.name(ifindex)))
+        .collect()
     }
 
     /// Adds the mark to a device, or removes it.
@@ -53,6 +53,7 @@ impl Mark {
         if link.marks.contains(&self) == is_set {
             return Ok(());
         }
+
         let action = format!("change the alternative names of {}", link.name);
         if is_set {
             nl.add_names(&action, link.index, vec![self.name(link.index)])

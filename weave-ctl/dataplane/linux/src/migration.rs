@@ -40,14 +40,15 @@ pub async fn from_weave_net(nl: &Netlink, bridge: &Link) -> Result<Vec<&'static 
             tracing::warn!(%error, "IPsec settings of Weave Net 2 remain");
         }
     }
-    let capture = nl.find_link(CAPTURE).await?;
-    let is_weave_net = |link: &Link| {
-        link.is(&InfoKind::Veth) && link.master.is_none_or(|master| master == bridge.index)
-    };
-    if let Some(capture) = capture.filter(is_weave_net) {
+
+    if let Some(capture) = nl.find_link(CAPTURE).await?
+        && capture.is(&InfoKind::Veth)
+        && capture.master.is_none_or(|master| master == bridge.index)
+    {
         nl.delete(&capture).await?;
         removed.push(CAPTURE);
     }
+
     // Weave Net gave container ports the MTU of the overlay.
     let ports = nl.ports(bridge.index).await?.into_iter();
     for port in ports.filter(|port| is_port(&port.name) && port.mtu < MIN_PORT_MTU) {
@@ -74,6 +75,7 @@ async fn remove_ipsec(nl: &Netlink) -> Result<(), NetError> {
     if super::firewall::iptables::has_legacy(nl.ns()).await {
         programs.extend(["iptables-legacy", "iptables"]);
     }
+
     for program in programs {
         for (table, chain) in [
             ("filter", "WEAVE-IPSEC-IN"),
@@ -84,6 +86,7 @@ async fn remove_ipsec(nl: &Netlink) -> Result<(), NetError> {
             let _usually_absent = nft::run_program(nl.ns(), program, &flush, String::new()).await;
         }
     }
+
     Xfrm::open(nl.ns()).await?.clear_weave_net()
 }
 
@@ -93,11 +96,15 @@ async fn remove_datapath(nl: &Netlink) -> Result<bool, NetError> {
         return Ok(false);
     };
     let ports = nl.ports(datapath.index).await?;
-    let is_weave_net = |port: &Link| port.name == DATAPATH_PORT || port.vxlan.is_some();
-    if datapath.is(&InfoKind::Bridge) || !ports.iter().all(is_weave_net) {
+    let has_only_own_ports = ports
+        .iter()
+        .all(|port| port.name == DATAPATH_PORT || port.vxlan.is_some());
+    if datapath.is(&InfoKind::Bridge) || !has_only_own_ports {
         return Ok(false);
     }
+
     devices::change(nl, WEAVE_NET_DATAPATH, Client::delete).await?;
+
     // The kernel deletes the VXLAN device of the datapath with a delay. Until then its UDP port is in use.
     let until = tokio::time::Instant::now() + CLOSE_TIMEOUT;
     for port in ports.iter().filter(|port| port.vxlan.is_some()) {
@@ -105,6 +112,7 @@ async fn remove_datapath(nl: &Netlink) -> Result<bool, NetError> {
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
+
     Ok(true)
 }
 
@@ -160,7 +168,9 @@ pub async fn to_weave_net(
     if !no_fastdp && devices::change(nl, WEAVE_NET_DATAPATH, Client::create).await? {
         return Ok(WeaveNetMode::FastDatapath);
     }
+
     remove_datapath(nl).await?;
+
     // Weave Net captures frames at this pair and requires complete checksums. Weave Net disables checksum offload in
     // each container; weave does not, so offload is disabled at the pair.
     if nl.find_link(CAPTURE).await?.is_none() {
@@ -171,6 +181,7 @@ pub async fn to_weave_net(
     for end in [&capture, &nl.link(PCAP_END).await?] {
         nl.set_mtu(end, bridge::MAX_MTU).await?;
     }
+
     let disabled = nl
         .ns()
         .run(|| driver::set_checksum_offload(CAPTURE, false))

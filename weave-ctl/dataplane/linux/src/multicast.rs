@@ -58,12 +58,16 @@ fn rules(table: &str, ifname: &str, addresses: &[IpNetwork]) -> String {
     let mut text = format!(
         "table inet {table} {{\nchain input {{\ntype filter hook input priority 0; policy accept;\n"
     );
+
     for (family, multicast) in nft::FAMILIES {
         let from = format!("iifname \"{ifname}\" {family} daddr {multicast}");
-        let own = addresses
+        let subnets: Vec<String> = addresses
             .iter()
-            .filter(|address| nft::family(address.is_ipv6()) == family);
-        let subnets: Vec<String> = own.copied().map(network_of).collect();
+            .filter(|address| nft::family(address.is_ipv6()) == family)
+            .copied()
+            .map(network_of)
+            .collect();
+
         if family == "ip6" {
             // A container without IPv6 addresses from weave may configure its own.
             if subnets.is_empty() {
@@ -71,11 +75,13 @@ fn rules(table: &str, ifname: &str, addresses: &[IpNetwork]) -> String {
             }
             let _ = writeln!(text, "{from} {ESSENTIAL} accept");
         }
+
         for subnet in subnets {
             let _ = writeln!(text, "{from} {family} saddr {subnet} accept");
         }
         let _ = writeln!(text, "{from} drop");
     }
+
     text + "}\n}\n"
 }
 

@@ -27,26 +27,26 @@ impl Found {
     /// else by the namespace's name, else by that process.
     #[must_use]
     pub fn open(&self) -> Option<Container> {
-        let by_name = |name| resolve(&format!("netns:{name}"))?.ok();
-        let by_pid = |pid: &u32| {
-            Some(Container::of_process(
-                *pid,
-                anonymous_id(self.id),
-                Netns::of_pid(*pid).ok()?,
-            ))
-        };
-        let mut ways = self
+        let by_name = self
             .name
             .iter()
-            .filter_map(by_name)
-            .chain(self.pids.iter().filter_map(by_pid));
-        let mut container = ways.find(|container| container.ns.id() == self.id)?;
+            .filter_map(|name| resolve(&format!("netns:{name}"))?.ok());
+        let by_pid = self.pids.iter().filter_map(|pid| self.open_by_pid(*pid));
+        let mut container = by_name
+            .chain(by_pid)
+            .find(|container| container.ns.id() == self.id)?;
+
         container.pid = container.pid.or(self.pids.first().copied());
         if let Some(id) = &self.runtime_id {
             container.display = format!("{id:.12}");
             container.id = id.clone();
         }
         Some(container)
+    }
+
+    fn open_by_pid(&self, pid: u32) -> Option<Container> {
+        let ns = Netns::of_pid(pid).ok()?;
+        Some(Container::of_process(pid, anonymous_id(self.id), ns))
     }
 }
 
@@ -55,6 +55,7 @@ fn list() -> Vec<Found> {
     let processes = pids()
         .into_iter()
         .map(|pid| (path_of_pid(pid).into(), None, Some(pid)));
+
     let mut all = BTreeMap::new();
     let own = runtime_id("self");
     for (path, name, pid) in names.chain(processes) {
@@ -73,6 +74,7 @@ fn list() -> Vec<Found> {
             found.runtime_id = runtime_id(&live_thread(pid)).filter(|id| Some(id) != own.as_ref());
         }
     }
+
     all.into_values().collect()
 }
 
@@ -91,8 +93,9 @@ pub(super) fn name_of(id: NetnsId) -> Option<String> {
 
 fn pids() -> Vec<u32> {
     let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
-    let mut pids =
-        Vec::from_iter(entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok()));
+    let mut pids: Vec<u32> = entries
+        .filter_map(|entry| entry.file_name().to_str()?.parse().ok())
+        .collect();
     pids.sort_unstable();
     pids
 }
@@ -100,17 +103,22 @@ fn pids() -> Vec<u32> {
 /// Returns the directory below `/proc` that describes a process. A process can end its first thread and go on, and the
 /// kernel then shows its namespaces and cgroups only for the other threads.
 pub(super) fn live_thread(pid: u32) -> String {
-    let has_namespace = |thread: &String| fs::read_link(format!("/proc/{thread}/ns/net")).is_ok();
     let first = pid.to_string();
     if has_namespace(&first) {
         return first;
     }
-    let entries = fs::read_dir(format!("/proc/{pid}/task"))
+
+    fs::read_dir(format!("/proc/{pid}/task"))
         .into_iter()
         .flatten()
-        .flatten();
-    let mut threads = entries.map(|entry| format!("{pid}/task/{}", entry.file_name().display()));
-    threads.find(has_namespace).unwrap_or(first)
+        .flatten()
+        .map(|entry| format!("{pid}/task/{}", entry.file_name().display()))
+        .find(|thread| has_namespace(thread))
+        .unwrap_or(first)
+}
+
+fn has_namespace(thread: &str) -> bool {
+    fs::read_link(format!("/proc/{thread}/ns/net")).is_ok()
 }
 
 fn runtime_id(pid: &str) -> Option<String> {
@@ -142,10 +150,10 @@ pub async fn all() -> Vec<Found> {
 /// Returns the namespaces of the processes of the container with this full ID. Reads all of `/proc`.
 pub async fn of_container(id: &str) -> Vec<Netns> {
     let mut found = all().await;
-    found.retain(|one| one.runtime_id.as_deref() == Some(id));
+    found.retain(|namespace| namespace.runtime_id.as_deref() == Some(id));
     found
         .iter()
-        .filter_map(|one| Some(one.open()?.ns))
+        .filter_map(|namespace| Some(namespace.open()?.ns))
         .collect()
 }
 

@@ -102,12 +102,13 @@ impl Netlink {
         let mut message = RouteMessage::default();
         message.header.address_family = crate::underlay::family(like);
         message.header.table = table;
-        let answers = self.dump("list routes", Message::GetRoute(message));
-        let route = |answer| match answer {
+
+        let answers = self.dump("list routes", Message::GetRoute(message)).await?;
+        let routes = answers.into_iter().filter_map(|answer| match answer {
             Message::NewRoute(route) if [0, route.header.table].contains(&table) => Some(route),
             _ => None,
-        };
-        Ok(answers.await?.into_iter().filter_map(route).collect())
+        });
+        Ok(routes.collect())
     }
 
     /// Connects to the namespace of the calling thread. Requires a tokio runtime.
@@ -135,9 +136,11 @@ impl Netlink {
         } else {
             ns.run(socket).await?
         };
+
         let (connection, handle, _) =
             opened.map_err(|e| NetError::kernel("open a netlink socket", e))?;
         tokio::spawn(connection);
+
         Ok(Self {
             handle,
             ns: ns.clone(),
@@ -175,10 +178,11 @@ impl Netlink {
     ) -> Result<Response, NetError> {
         let mut request = NetlinkMessage::from(message);
         request.header.flags = NLM_F_REQUEST | flags;
-        let closed =
-            || NetError::kernel(action, io::Error::other("the netlink connection is closed"));
         let mut handle = self.handle.clone();
-        let mut stream = handle.request(request).map_err(|_| closed())?;
+        let mut stream = handle.request(request).map_err(|_| {
+            NetError::kernel(action, io::Error::other("the netlink connection is closed"))
+        })?;
+
         let mut answers = Vec::new();
         let mut interrupted = false;
         while let Some(message) = stream.next().await {
@@ -192,6 +196,7 @@ impl Netlink {
                 _ => {}
             }
         }
+
         Ok(Response {
             answers,
             interrupted,
@@ -206,6 +211,7 @@ impl Netlink {
         let fd = u32::try_from(other.as_fd().as_raw_fd()).unwrap_or_default();
         let mut message = NsidMessage::default();
         message.attributes.push(NsidAttribute::Fd(fd));
+
         let action = "look up a network namespace";
         let answers = self.get(action, Message::GetNsId(message)).await?;
         Ok(answers.into_iter().find_map(|answer| match answer {

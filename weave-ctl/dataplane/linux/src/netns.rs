@@ -1,4 +1,6 @@
 //! Network namespaces: opens them, identifies them and runs code inside them.
+//!
+//! A [`Netns`] keeps its namespace open. Code enters the namespace only on a new thread, so the threads of the async runtime never change theirs.
 
 use std::fs::File;
 use std::future::Future;
@@ -70,6 +72,7 @@ impl Netns {
             source,
         };
         let file = File::open(path).map_err(missing)?;
+
         // SAFETY: the request takes no argument, and the descriptor is open for the whole call.
         let kind = unsafe { libc::ioctl(file.as_raw_fd(), libc::NS_GET_NSTYPE) };
         if kind != libc::CLONE_NEWNET {
@@ -77,6 +80,7 @@ impl Netns {
                 "the file is not a network namespace",
             )));
         }
+
         Self::from_file(file).map_err(missing)
     }
 
@@ -92,6 +96,7 @@ impl Netns {
         let found = File::open(root)
             .ok()
             .and_then(|root| openat2(root, path, how).ok());
+
         let inside = match &found {
             Some(file) => format!("/proc/self/fd/{}", file.as_raw_fd()).into(),
             // `openat2` refuses the links in /proc/PID/ns.
@@ -120,6 +125,7 @@ impl Netns {
         if found < 0 {
             return Err(failed(io::Error::last_os_error()));
         }
+
         // SAFETY: the kernel has just created this descriptor, and nothing else owns it.
         let file = unsafe { OwnedFd::from_raw_fd(found) };
         Self::from_file(file.into()).map_err(failed)
@@ -144,6 +150,7 @@ impl Netns {
                 source: io::Error::from(io::ErrorKind::InvalidInput),
             });
         }
+
         let [first, second] = NAME_DIRS.map(|dir| Path::new(dir).join(name));
         if !first.exists() && second.exists() {
             return Self::open(&second);
@@ -183,6 +190,7 @@ impl Netns {
                 let _ = done.send(value);
             })
             .map_err(|e| NetError::kernel("start a thread for a network namespace", e))?;
+
         match result.await {
             Ok(value) => value.map_err(|e| {
                 NetError::kernel(format!("enter network namespace {}", self.id.ino), e)
@@ -235,6 +243,7 @@ impl Netns {
                 UnixDatagram::unbound,
             )
             .await?;
+
         let mut cookie = 0_u64;
         let mut length = 8;
         let fd = socket.as_raw_fd();
@@ -249,6 +258,7 @@ impl Netns {
                 &raw mut length,
             )
         };
+
         Ok(cookie)
     }
 

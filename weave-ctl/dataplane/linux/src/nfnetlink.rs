@@ -14,13 +14,15 @@ pub(crate) async fn send(
     action: &'static str,
     messages: Vec<Vec<u8>>,
 ) -> Result<(), NetError> {
-    let exchange = move || {
-        let socket = raw_netlink::subscribe(NETLINK_NETFILTER, &[])?;
-        raw_netlink::exchange(&socket, &transaction(&messages), |_| {})?;
-        Ok(socket)
-    };
-    let socket = ns.try_run(action, exchange).await?;
-    // The change is in force. Closing waits until the kernel has freed the old rules, about 10 ms.
+    let socket = ns
+        .try_run(action, move || {
+            let socket = raw_netlink::subscribe(NETLINK_NETFILTER, &[])?;
+            raw_netlink::exchange(&socket, &transaction(&messages), |_| {})?;
+            Ok(socket)
+        })
+        .await?;
+
+    // The change is already in force. Close the socket in the background, because that blocks for about 10 ms while the kernel frees the old rules.
     tokio::task::spawn_blocking(move || drop(socket));
     Ok(())
 }
@@ -34,6 +36,7 @@ pub(crate) fn has_table(socket: &Socket, family: u8, name: &str) -> io::Result<b
         0,
         &[text(nfta::TABLE, name)],
     );
+
     match raw_netlink::exchange(socket, &request, |_| {}) {
         Err(error) if error.raw_os_error() == Some(libc::ENOENT) => Ok(false),
         found => found.map(|()| true),
@@ -54,6 +57,7 @@ pub(crate) fn message(
         &attributes.concat(),
     ]
     .concat();
+
     raw_netlink::request(kind, flags, 0, &body)
 }
 
@@ -98,6 +102,7 @@ fn verdict(code: u32) -> Vec<u8> {
             &[number(nfta::VERDICT_CODE, code)],
         )],
     );
+
     expression("immediate", &[number(nfta::IMMEDIATE_DREG, 0), verdict])
 }
 

@@ -144,6 +144,7 @@ pub async fn cut_off_peer(
 ) -> Result<Option<IpAddr>, NetError> {
     let mut narrower = host_routes(nl, given, &[bridge]).await?;
     narrower.retain(|route| route.prefix() > given.prefix());
+
     for &peer in peers {
         let path = underlay::path_to(nl, peer).await.ok();
         if path
@@ -152,16 +153,22 @@ pub async fn cut_off_peer(
         {
             continue;
         }
-        // The router counts too: with reverse-path filtering, its ARP requests are dropped once its route is diverted.
-        let is_diverted = |ip| {
-            ip == given.ip()
-                || (given.contains(ip) && !narrower.iter().any(|route| route.contains(ip)))
-        };
-        if is_diverted(peer) || path.and_then(|path| path.gateway).is_some_and(is_diverted) {
+
+        // Check the route to the peer's router too. If that is diverted, reverse-path filtering drops the router's ARP requests.
+        let router = path.and_then(|path| path.gateway);
+        if is_diverted(peer, given, &narrower)
+            || router.is_some_and(|router| is_diverted(router, given, &narrower))
+        {
             return Ok(Some(peer));
         }
     }
+
     Ok(None)
+}
+
+/// Returns whether traffic to `ip` would take another way if the bridge had the address `given`. `narrower` holds the routes of the host that take precedence over the bridge's.
+fn is_diverted(ip: IpAddr, given: IpNetwork, narrower: &[IpNetwork]) -> bool {
+    ip == given.ip() || (given.contains(ip) && !narrower.iter().any(|route| route.contains(ip)))
 }
 
 #[cfg(test)]

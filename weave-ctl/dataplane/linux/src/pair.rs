@@ -30,9 +30,11 @@ pub(crate) fn is_marked(names: &[Prop]) -> bool {
 /// addresses (commit d6fe532b7499), and misclassify the packet type (commit 3998d184267d, of the same series).
 pub async fn has_netkit(nl: &Netlink) -> bool {
     // Nothing is created: the kernel finds the invalid mode after it has accepted the kind and the address.
-    let probe = LinkNetkit::new("weaveprobe0", "weaveprobe1", NetkitMode::Other(u32::MAX));
-    let probe = probe.address(vec![2, 0, 0, 0, 0, 1]).build();
+    let probe = LinkNetkit::new("weaveprobe0", "weaveprobe1", NetkitMode::Other(u32::MAX))
+        .address(vec![2, 0, 0, 0, 0, 1])
+        .build();
     let answer = nl.create_link("probe for netkit", probe).await;
+
     // The error is ERANGE since Linux 6.13 (commit 0ebe224ffce8), which finds the invalid mode earlier.
     answer.is_err_and(|error| matches!(error.errno(), Some(libc::EINVAL | libc::ERANGE)))
 }
@@ -45,11 +47,13 @@ pub async fn choose(nl: &Netlink, bridge: &Link, netkit: bool) -> Result<(), Net
     if bridge.uses_netkit == netkit {
         return Ok(());
     }
+
     let name = Prop::AltIfName(format!("{ALT_NAME_PREFIX}{}", bridge.index));
     let action = format!(
         "store the kind of containers' interfaces at {}",
         bridge.name
     );
+
     if netkit {
         nl.add_names(&action, bridge.index, vec![name]).await
     } else {
@@ -62,9 +66,12 @@ pub async fn choose(nl: &Netlink, bridge: &Link, netkit: bool) -> Result<(), Net
 /// # Errors
 /// If the kernel does not list its devices.
 pub async fn netkit_namespaces(nl: &Netlink) -> Result<Vec<i32>, NetError> {
-    let links = nl.links().await?.into_iter();
-    let ports = links.filter(|link| link.is(&InfoKind::Netkit) && is_port(&link.name));
-    Ok(ports.filter_map(|port| port.peer_nsid).collect())
+    let links = nl.links().await?;
+    Ok(links
+        .into_iter()
+        .filter(|link| link.is(&InfoKind::Netkit) && is_port(&link.name))
+        .filter_map(|port| port.peer_nsid)
+        .collect())
 }
 
 /// Creates a pair whose container end is `guest`. The host end is a bridge port from the start and has the maximum MTU:
@@ -80,10 +87,12 @@ pub(crate) async fn create(
     group: u32,
 ) -> Result<(), NetError> {
     check_name(host_end)?;
+
     if let Some(mac) = mac {
         guest = guest.address(mac.to_vec());
     }
     let guest = with_one_queue(guest);
+
     let (kind, data) = if bridge.uses_netkit {
         // The host end is the primary device: only through it can programs be attached or detached.
         let data = vec![InfoNetkit::Mode(NetkitMode::L2), InfoNetkit::Peer(guest)];
@@ -91,12 +100,14 @@ pub(crate) async fn create(
     } else {
         (InfoKind::Veth, InfoData::Veth(InfoVeth::Peer(guest)))
     };
+
     let host = LinkMessageBuilder::<LinkUnspec>::new_with_info_kind(kind)
         .name(host_end)
         .mtu(MAX_MTU)
         .controller(bridge.index)
         .append_extra_attribute(LinkAttribute::Group(group))
         .set_info_data(data);
+
     let created = nl.create_link("create it", with_one_queue(host)).await;
     created.map_err(|error| NetError::VethPair {
         host: host_end.to_owned(),

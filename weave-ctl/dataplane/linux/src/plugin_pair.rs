@@ -57,6 +57,7 @@ pub async fn interfaces(host: &Netlink, guest: &Netlink) -> Result<Vec<Interface
             });
         }
     }
+
     Ok(all)
 }
 
@@ -92,11 +93,12 @@ pub async fn reveal(nl: &Netlink, port: &str) -> Result<(), NetError> {
     rename(nl, &hidden_end(port), &guest_end(port)).await
 }
 
-/// Unlike [`Netlink::rename`], this leaves the device down, or the host would use it.
+/// Renames a device, if it exists. Unlike [`Netlink::rename`], this leaves the device down, so that the host does not use it.
 async fn rename(nl: &Netlink, from: &str, to: &str) -> Result<(), NetError> {
     let Some(link) = nl.find_link(from).await? else {
         return Ok(());
     };
+
     let change = LinkUnspec::new_with_index(link.index).name(to).build();
     nl.change_link(&format!("rename {from} to {to}"), change)
         .await
@@ -119,29 +121,34 @@ pub async fn create(
     let guest_end = guest_end(port);
     let guest = LinkUnspec::new_with_name(&guest_end).mtu(bridge.mtu);
     pair::create(nl, &bridge, (port, &guest_end), guest, Some(mac), 0).await?;
+
     let host = nl.link(port).await?;
     let addrs = ipv6::complete(ipv6::range_of(&bridge), addrs);
     let prepare = async {
         ipv6::disable(nl, port).await?;
         let guest = nl.link(&guest_end).await?;
         pair::limit_packet_size(nl, &guest).await?;
+
         nl.set(
             "set the group of an interface",
             guest.index,
             LinkAttribute::Group(GUEST_GROUP),
         )
         .await?;
+
         Identity::new(mac, addrs.iter().map(IpNetwork::ip))
             .seen_as(substitute_mac)
             .write(nl, host.index)
             .await?;
         nl.set_up(&host).await
     };
+
     let prepared = prepare.await;
     if prepared.is_err() {
         // The first error is reported; an error of the cleanup is ignored.
         let _ = nl.delete(&host).await;
     }
+
     prepared
 }
 
@@ -157,15 +164,17 @@ pub async fn set_up(ns: &Netns, port: &Link, range: Option<Ipv6Range>) -> Result
         .filter(|link| link.peer == Some(port.index))
         .ok_or(NetError::NotAttached)?;
     crate::link::check_name(&link.name)?;
+
     ns.sysctl(bridge::sysctls(&link.name)).await?;
     pair::limit_packet_size(&guest, &link).await?;
+
     let identity = port.identity();
-    let is_given = |address| {
+    let addresses = ipv6::add_implied(&guest, &link, range, |address| {
         identity
             .as_ref()
             .is_none_or(|identity| identity.has(address))
-    };
-    let addresses = ipv6::add_implied(&guest, &link, range, is_given).await?;
+    })
+    .await?;
     arp::announce(ns, &link, addresses.iter().map(IpNetwork::ip).collect()).await
 }
 

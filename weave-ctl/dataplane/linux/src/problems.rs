@@ -91,20 +91,18 @@ impl Feature {
             return;
         };
 
-        // The end of a container explains any failure.
+        // If the container has ended, the failure is expected and not worth reporting.
         if is_gone(port) {
             return;
         }
 
-        let reason = error.to_string();
-        if insert(
-            subject,
-            Problem::Degraded {
-                feature: self,
-                port,
-                reason,
-            },
-        ) {
+        let problem = Problem::Degraded {
+            feature: self,
+            port,
+            reason: error.to_string(),
+        };
+        let is_new = insert(subject, problem);
+        if is_new {
             tracing::warn!(%error, port, effect = self.effect, "a container lacks a function; see 'weave doctor'");
         }
     }
@@ -176,7 +174,7 @@ fn is_gone(index: u32) -> bool {
     found.is_null() && matches!(Errno::last(), Errno::ENXIO | Errno::ENODEV)
 }
 
-/// Joins the lines of a refusal, as a finding has only one. A semicolon ends each indented line, which is one to copy.
+/// Joins the lines of an error message, because a finding must fit on one line. Indented lines are meant to be copied, so a semicolon marks where each one ends.
 fn one_line(text: &str) -> String {
     let mut joined = String::new();
     let mut separator = "";

@@ -34,8 +34,10 @@ impl AttachedInterface {
 }
 
 fn all_addresses(cidrs: &[Cidr], ipv6: &[Ipv6Network]) -> Vec<IpNetwork> {
-    let cidrs = cidrs.iter().copied().map(IpNetwork::from);
     cidrs
+        .iter()
+        .copied()
+        .map(IpNetwork::from)
         .chain(ipv6.iter().copied().map(IpNetwork::V6))
         .collect()
 }
@@ -80,12 +82,14 @@ pub async fn attached(
     let Some(wanted) = nl.nsid_of(ns).await? else {
         return Ok(Vec::new());
     };
+
     let mut found = Vec::new();
     for (nsid, peer, identity) in ports {
         if nsid == wanted {
             found.extend(interface(nl, nsid, peer, identity.as_ref()).await?);
         }
     }
+
     Ok(found)
 }
 
@@ -109,6 +113,7 @@ pub async fn list_attached(nl: &Netlink, bridge: &str) -> Result<Vec<AttachedCon
     if ports.is_empty() {
         return Ok(Vec::new());
     }
+
     let known = namespaces::by_nsid(nl).await;
     let mut all = Vec::new();
     for (nsid, peer, stored) in ports {
@@ -127,6 +132,7 @@ pub async fn list_attached(nl: &Netlink, bridge: &str) -> Result<Vec<AttachedCon
             });
         }
     }
+
     Ok(all)
 }
 
@@ -145,6 +151,7 @@ pub async fn ipv6_addresses(nl: &Netlink, bridge: &str) -> Result<BTreeSet<Ipv6A
             addresses => found.extend(addresses?),
         }
     }
+
     Ok(found.iter().map(Ipv6Network::ip).collect())
 }
 
@@ -157,6 +164,7 @@ pub async fn set_guest_mtu(nl: &Netlink, bridge: &str, mtu: u32) -> Result<usize
     if ports.is_empty() {
         return Ok(0);
     }
+
     let known = namespaces::by_nsid(nl).await;
     let mut old_mtus = Vec::new();
     let mut errors = Vec::new();
@@ -170,11 +178,13 @@ pub async fn set_guest_mtu(nl: &Netlink, bridge: &str, mtu: u32) -> Result<usize
             Err(e) => errors.push(e),
         }
     }
+
     if mtu >= ipv6::MIN_MTU && old_mtus.iter().any(|old| *old < ipv6::MIN_MTU) {
         // The old MTU was too small for IPv6, so the kernel had removed or refused the IPv6 addresses: add them now.
         let new = ipv6::range(nl, bridge).await;
         errors.extend(RangeChange { old: None, new }.apply(nl, bridge).await.err());
     }
+
     NetError::all(errors).map(|()| old_mtus.len())
 }
 
@@ -188,6 +198,7 @@ async fn set_mtu_in(ns: &Netns, index: u32, mtu: u32) -> Result<Option<u32>, Net
     else {
         return Ok(None);
     };
+
     guest.set_mtu(&link, mtu).await?;
     Ok(Some(link.mtu))
 }
@@ -199,15 +210,16 @@ async fn guest_ports(
     bridge: &str,
 ) -> Result<Vec<(i32, u32, Option<Identity>)>, NetError> {
     let bridge = nl.find_link(bridge).await?.ok_or(NetError::NotAttached)?;
-    let other_end = |port: Link| {
-        if !port.is_pair() {
-            return None;
-        }
-        let (nsid, peer) = port.peer_nsid.zip(port.peer)?;
-        Some((nsid, peer, port.identity()))
-    };
     let ports = nl.ports(bridge.index).await?;
-    Ok(ports.into_iter().filter_map(other_end).collect())
+
+    Ok(ports
+        .into_iter()
+        .filter(|port| port.is_pair())
+        .filter_map(|port| {
+            let (nsid, peer) = port.peer_nsid.zip(port.peer)?;
+            Some((nsid, peer, port.identity()))
+        })
+        .collect())
 }
 
 /// Returns the container interface behind a port; `None` if it is in no container.
@@ -232,13 +244,16 @@ async fn interface(
     let Some(link) = nl.link_in(nsid, index).await? else {
         return Ok(None);
     };
+
     let all = match nl.all_addresses_in(Some(nsid), index).await {
         Err(e) if matches!(e.errno(), Some(libc::ENODEV | libc::EINVAL)) => return Ok(None),
         answer => answer?,
     };
-    let ours = all.into_iter();
-    let ours = ours.filter(|addr| identity.is_none_or(|identity| identity.has(addr.ip())));
-    let ours: Vec<IpNetwork> = ours.collect();
+    let ours: Vec<IpNetwork> = all
+        .into_iter()
+        .filter(|addr| identity.is_none_or(|identity| identity.has(addr.ip())))
+        .collect();
+
     Ok(Some(AttachedInterface {
         ifname: link.name,
         mtu: link.mtu,

@@ -28,14 +28,16 @@ impl RangeChange {
         if self.old == self.new {
             return Ok(());
         }
+
         let mut errors = Vec::new();
-        // The caller exposes the new addresses.
+        // Only remove the bridge's old addresses here: the caller exposes the new ones.
         let bridge = nl.link(bridge).await?;
         for address in nl.all_addresses_in(None, bridge.index).await? {
             if self.is_old(address.ip()) {
                 errors.extend(nl.remove_address(&bridge, address).await.err());
             }
         }
+
         let known = namespaces::by_nsid(nl).await;
         for port in nl.links().await? {
             if port.is_pair()
@@ -45,6 +47,7 @@ impl RangeChange {
                 errors.extend(self.apply_to(nl, &port, &container.ns).await.err());
             }
         }
+
         NetError::all(errors)
     }
 
@@ -53,32 +56,42 @@ impl RangeChange {
         let Some(link) = guest.link_by_index(port.peer.unwrap_or_default()).await? else {
             return Ok(());
         };
+
         let identity = port.identity();
-        let present = guest.all_addresses_in(None, link.index).await?.into_iter();
+        let present = guest.all_addresses_in(None, link.index).await?;
         // Addresses that the identity does not list were added by the container itself, and are left alone.
-        let ours = |address: &IpNetwork| identity.as_ref().is_none_or(|one| one.has(address.ip()));
         let (old, kept): (Vec<IpNetwork>, Vec<IpNetwork>) = present
-            .filter(ours)
+            .into_iter()
+            .filter(|address| {
+                identity
+                    .as_ref()
+                    .is_none_or(|identity| identity.has(address.ip()))
+            })
             .partition(|address| self.is_old(address.ip()));
+
         let range = if link.mtu >= ipv6::MIN_MTU {
             self.new
         } else {
             None
         };
         let all = ipv6::complete(range, &kept);
+
         if let Some(mut identity) = identity {
             identity.addrs.retain(|address| !self.is_old(*address));
             let changed = identity.with(all.iter().map(IpNetwork::ip));
             changed.write(nl, port.index).await?;
         }
+
         for address in old.iter().filter(|old| !all.contains(old)) {
             guest.remove_address(&link, *address).await?;
         }
         multicast::update(ns, &link.name, &all).await;
+
         let new = all.get(kept.len()..).unwrap_or_default();
         if new.is_empty() {
             return Ok(());
         }
+
         ipv6::add(&guest, &link, new).await?;
         arp::announce(ns, &link, new.iter().map(IpNetwork::ip).collect()).await
     }

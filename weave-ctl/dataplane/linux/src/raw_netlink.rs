@@ -45,6 +45,7 @@ impl Message<'_> {
             .body
             .first_chunk()
             .map_or(0, |code| i32::from_ne_bytes(*code));
+
         matches!(self.kind, NLMSG_DONE | NLMSG_ERROR).then(|| match code {
             0.. => Ok(()),
             code => Err(io::Error::from_raw_os_error(code.saturating_neg())),
@@ -59,6 +60,7 @@ pub(crate) fn exchange(
     mut read: impl FnMut(Message<'_>),
 ) -> io::Result<()> {
     socket.send(request, 0)?;
+
     loop {
         let (datagram, _) = socket.recv_from_full()?;
         for message in messages(&datagram) {
@@ -86,6 +88,7 @@ pub(crate) fn subscribe(protocol: isize, groups: &[u32]) -> io::Result<Socket> {
     groups
         .iter()
         .try_for_each(|group| socket.add_membership(*group))?;
+
     Ok(socket)
 }
 
@@ -98,6 +101,7 @@ pub(crate) fn messages(mut datagram: &[u8]) -> impl Iterator<Item = Message<'_>>
         datagram = datagram
             .get(length.next_multiple_of(4)..)
             .unwrap_or_default();
+
         Some(Message {
             kind: u16::from_ne_bytes([header[4], header[5]]),
             sequence: u32::from_ne_bytes([header[8], header[9], header[10], header[11]]),

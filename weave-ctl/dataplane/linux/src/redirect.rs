@@ -2,6 +2,8 @@
 //! owner (Linux 5.12): the kernel removes the table when the last copy of the owning socket is closed, even by a crash.
 //!
 //! The netlink messages are built here because tables owned by the program `nft` would end with that program.
+//!
+//! Its purpose is to divert a container's DNS queries. `Redirect` holds the owning socket. Two more tables have no owner, and so outlast the redirect: they keep resolvers from accepting a wrong NXDOMAIN from the original server while the redirect is down.
 
 use std::io;
 use std::net::{Ipv4Addr, SocketAddrV4};
@@ -65,16 +67,13 @@ impl Redirect {
     /// # Errors
     /// If the kernel refuses: `EOPNOTSUPP` before Linux 5.12, `EEXIST` or `EPERM` if the table exists already.
     pub fn begin(from: SocketAddrV4, to: SocketAddrV4, except: Ipv4Addr) -> io::Result<Self> {
-        let create = |nxdomain| {
-            // The kernel has answered when `send` returns, so the socket never has to wait.
-            let socket = raw_netlink::subscribe(NETLINK_NETFILTER, &[])?;
-            raw_netlink::exchange(&socket, &batch(from, to, except, nxdomain), |_| {})?;
-            io::Result::Ok(socket)
-        };
-        let socket = match create(Nxdomain::Rewrite) {
-            Err(error) if error.raw_os_error() == Some(libc::EPERM) => create(Nxdomain::Drop)?,
+        let socket = match create_tables(from, to, except, Nxdomain::Rewrite) {
+            Err(error) if error.raw_os_error() == Some(libc::EPERM) => {
+                create_tables(from, to, except, Nxdomain::Drop)?
+            }
             created => created?,
         };
+
         forget_udp_flows(from);
         Ok(Self(socket))
     }
@@ -86,12 +85,14 @@ impl Redirect {
     pub fn end(&self, from: SocketAddrV4) -> io::Result<()> {
         self.delete_table(SERVFAIL);
         self.delete_table(TABLE);
+
         let ns = Netns::of_socket(&self.0).map_err(io::Error::other)?;
         let thread = std::thread::Builder::new().spawn(move || {
             nix::sched::setns(&ns, nix::sched::CloneFlags::CLONE_NEWNET)?;
             forget_udp_flows(from);
             Ok(())
         })?;
+
         thread
             .join()
             .map_err(|_| io::Error::other("the thread panicked"))?
@@ -103,16 +104,17 @@ impl Redirect {
     }
 
     fn delete_table(&self, name: &str) {
-        // The kernel takes about 10 ms to abort a transaction.
+        // Check first, because deleting a missing table aborts the transaction, which takes the kernel about 10 ms.
         if matches!(has_table(&self.0, kernel::IPV4, name), Ok(false)) {
             return;
         }
+
         let delete = command(
             kernel::DELETE_TABLE,
             libc::NLM_F_ACK as u16,
             &[text(nfta::TABLE, name)],
         );
-        // Only the end of the namespace makes this fail.
+        // This fails only if the namespace is gone, so the error is ignored.
         let _ = raw_netlink::exchange(&self.0, &transaction(&[delete]), |_| {});
     }
 
@@ -124,11 +126,13 @@ impl Redirect {
     pub fn leave_guard(&self, server: SocketAddrV4, names: &[Vec<u8>]) -> io::Result<()> {
         /// Offset of the name behind the headers of UDP and DNS, and size of a register, in bytes.
         const NAME: (u32, usize) = (20, 16);
+
         let create = libc::NLM_F_CREATE as u16;
         let mut all = vec![
             command(kernel::NEW_TABLE, create, &[text(nfta::TABLE, GUARD)]),
             command(kernel::NEW_CHAIN, create, &chain(GUARD, "filter", RAW)),
         ];
+
         for (position, name) in names.iter().take(MAX_GUARDED).enumerate().rev() {
             let mut expressions = Vec::from(is_for(server));
             for (offset, part) in (NAME.0..).step_by(NAME.1).zip(name.chunks(NAME.1)) {
@@ -138,19 +142,34 @@ impl Redirect {
                 ]);
             }
             expressions.push(discard());
-            let flags = create
-                | if position == 0 {
-                    libc::NLM_F_ACK as u16
-                } else {
-                    0
-                };
+
+            let ack = if position == 0 {
+                libc::NLM_F_ACK as u16
+            } else {
+                0
+            };
+            let flags = create | ack;
             all.push(command(kernel::NEW_RULE, flags, &rule(GUARD, &expressions)));
         }
+
         match names {
             [] => Ok(()),
             _ => raw_netlink::exchange(&self.0, &transaction(&all), |_| {}),
         }
     }
+}
+
+/// Creates the tables of a redirect, and returns the socket that owns its NAT table.
+fn create_tables(
+    from: SocketAddrV4,
+    to: SocketAddrV4,
+    except: Ipv4Addr,
+    nxdomain: Nxdomain,
+) -> io::Result<Socket> {
+    // The kernel has already answered when `send` returns, so the socket can be non-blocking.
+    let socket = raw_netlink::subscribe(NETLINK_NETFILTER, &[])?;
+    raw_netlink::exchange(&socket, &batch(from, to, except, nxdomain), |_| {})?;
+    Ok(socket)
 }
 
 /// Makes the UDP flows to `server` pass the NAT rules again. A client that keeps its socket, as nginx does, would
@@ -164,12 +183,14 @@ fn forget_udp_flows(server: SocketAddrV4) {
 /// Returns the messages of one transaction that creates the table, the chain and the rule.
 fn batch(from: SocketAddrV4, to: SocketAddrV4, except: Ipv4Addr, nxdomain: Nxdomain) -> Vec<u8> {
     use kernel::{DESTINATION_NAT, IPV4, NETWORK_HEADER, NOT_EQUAL, TABLE_OWNER};
+
     let create = (libc::NLM_F_CREATE | libc::NLM_F_EXCL) as u16;
     // The first argument of each attribute is its type in `nf_tables.h`: `NFTA_TABLE_*`, `NFTA_HOOK_*` and so on.
     let table = [
         text(nfta::TABLE, TABLE),
         number(nfta::TABLE_FLAGS, TABLE_OWNER),
     ];
+
     // Matches source address, destination address and destination port, given by offset and length in bytes. NAT then
     // takes the new address from register 1 and the new port from register 2.
     let expressions = [
@@ -188,6 +209,7 @@ fn batch(from: SocketAddrV4, to: SocketAddrV4, except: Ipv4Addr, nxdomain: Nxdom
         ),
     ];
     let rule = rule(TABLE, &[&is_for(from)[..], &expressions].concat());
+
     let last = (libc::NLM_F_CREATE | libc::NLM_F_APPEND | libc::NLM_F_ACK) as u16;
     transaction(&[
         command(kernel::NEW_TABLE, create, &table),
@@ -199,20 +221,10 @@ fn batch(from: SocketAddrV4, to: SocketAddrV4, except: Ipv4Addr, nxdomain: Nxdom
 
 /// Returns the messages that create or replace the table [`SERVFAIL`]. Responses to `except` stay as they are.
 fn servfail_table(server: Ipv4Addr, except: Ipv4Addr, nxdomain: Nxdomain) -> Vec<u8> {
-    use kernel::{EQUAL, NETWORK_HEADER, NOT_EQUAL, TRANSPORT_HEADER};
+    use kernel::{EQUAL, TRANSPORT_HEADER};
+
     let create = libc::NLM_F_CREATE as u16;
-    let rule_for = |protocol: i32, rest: &[Vec<u8>]| {
-        let is_response = [
-            load(NETWORK_HEADER, 12, 4),
-            compare(EQUAL, &server.octets()),
-            load(NETWORK_HEADER, 16, 4),
-            compare(NOT_EQUAL, &except.octets()),
-            load(NETWORK_HEADER, 9, 1),
-            compare(EQUAL, &[protocol as u8]),
-        ];
-        let expressions = [&is_response[..], rest].concat();
-        command(kernel::NEW_RULE, create, &rule(SERVFAIL, &expressions))
-    };
+
     let mut all = vec![
         command(kernel::NEW_TABLE, create, &[text(nfta::TABLE, SERVFAIL)]),
         command(kernel::NEW_CHAIN, create, &chain(SERVFAIL, "filter", RAW)),
@@ -221,8 +233,14 @@ fn servfail_table(server: Ipv4Addr, except: Ipv4Addr, nxdomain: Nxdomain) -> Vec
             0,
             &[text(nfta::TABLE, SERVFAIL), text(nfta::RULE_CHAIN, CHAIN)],
         ),
-        rule_for(libc::IPPROTO_UDP, &replace_nxdomain(8, nxdomain)),
+        response_rule(
+            server,
+            except,
+            libc::IPPROTO_UDP,
+            &replace_nxdomain(8, nxdomain),
+        ),
     ];
+
     // Docker sends each response over TCP with one write, behind two bytes of length. Linux 5.12 has no offsets from the
     // start of the data, so each length of the TCP header gets a rule.
     for words in 5..=15_u8 {
@@ -231,14 +249,41 @@ fn servfail_table(server: Ipv4Addr, except: Ipv4Addr, nxdomain: Nxdomain) -> Vec
             load(TRANSPORT_HEADER, 12, 1),
             mask(0xf0),
             compare(EQUAL, &[words << 4]),
-            // The number of questions tells a DNS header from the rest of a long response.
+            // Require a question count of 1, to distinguish a DNS header from a later segment of a long response.
             load(TRANSPORT_HEADER, start + 4, 2),
             compare(EQUAL, &[0, 1]),
         ];
         expressions.extend(replace_nxdomain(start, nxdomain));
-        all.push(rule_for(libc::IPPROTO_TCP, &expressions));
+        all.push(response_rule(
+            server,
+            except,
+            libc::IPPROTO_TCP,
+            &expressions,
+        ));
     }
+
     all.concat()
+}
+
+/// Encodes a rule of the table `SERVFAIL` that applies `rest` to the packets of this protocol from `server`, unless they go to `except`.
+fn response_rule(server: Ipv4Addr, except: Ipv4Addr, protocol: i32, rest: &[Vec<u8>]) -> Vec<u8> {
+    use kernel::{EQUAL, NETWORK_HEADER, NOT_EQUAL};
+
+    let is_response = [
+        load(NETWORK_HEADER, 12, 4),
+        compare(EQUAL, &server.octets()),
+        load(NETWORK_HEADER, 16, 4),
+        compare(NOT_EQUAL, &except.octets()),
+        load(NETWORK_HEADER, 9, 1),
+        compare(EQUAL, &[protocol as u8]),
+    ];
+    let expressions = [&is_response[..], rest].concat();
+
+    command(
+        kernel::NEW_RULE,
+        libc::NLM_F_CREATE as u16,
+        &rule(SERVFAIL, &expressions),
+    )
 }
 
 /// Encodes the expressions that rewrite or drop NXDOMAIN in a DNS message, which begins `start` bytes after the start of
@@ -248,26 +293,30 @@ fn replace_nxdomain(start: u32, nxdomain: Nxdomain) -> Vec<Vec<u8>> {
     const NXDOMAIN: u8 = 3;
     /// With the flag "recursion available".
     const SERVER_FAILURE: u8 = 0x82;
-    // RFC 1035, 4.1.1.
+
+    // The response code is in the fourth byte of the DNS header (RFC 1035, 4.1.1).
     let rcode = start + 3;
     let mut expressions = vec![
         load(TRANSPORT_HEADER, rcode, 1),
         mask(0x0f),
         compare(EQUAL, &[NXDOMAIN]),
     ];
-    // Stores register 1. The loopback interface neither computes nor checks the checksum.
+
+    // Write register 1 into the packet. The checksum needs no update, because the loopback interface neither computes nor checks it.
     let store = numbers(&[
         (nfta::PAYLOAD_SREG, 1),
         (nfta::PAYLOAD_BASE, TRANSPORT_HEADER),
         (nfta::PAYLOAD_OFFSET, rcode),
         (nfta::PAYLOAD_LEN, 1),
     ]);
+
     match nxdomain {
         Nxdomain::Rewrite => {
             expressions.extend([set(1, &[SERVER_FAILURE]), expression("payload", &store)])
         }
         Nxdomain::Drop => expressions.push(discard()),
     }
+
     expressions
 }
 
@@ -278,6 +327,7 @@ fn mask(bits: u8) -> Vec<u8> {
         (nfta::BITWISE_DREG, 1),
         (nfta::BITWISE_LEN, 1),
     ]);
+
     attributes.push(nested(
         nfta::BITWISE_MASK,
         &[attribute(nfta::DATA_VALUE, &[bits])],
@@ -286,6 +336,7 @@ fn mask(bits: u8) -> Vec<u8> {
         nfta::BITWISE_XOR,
         &[attribute(nfta::DATA_VALUE, &[0])],
     ));
+
     expression("bitwise", &attributes)
 }
 
@@ -300,6 +351,7 @@ fn chain(table: &str, kind: &str, priority: i32) -> [Vec<u8>; 4] {
         number(nfta::HOOK_NUMBER, kernel::HOOK_OUTPUT),
         number(nfta::HOOK_PRIORITY, priority.cast_unsigned()),
     ];
+
     [
         text(nfta::TABLE, table),
         text(nfta::CHAIN_NAME, CHAIN),

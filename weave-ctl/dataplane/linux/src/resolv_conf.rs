@@ -41,8 +41,11 @@ pub fn forwarders(text: &str) -> Option<Vec<IpAddr>> {
     let list = text
         .lines()
         .find_map(|line| line.strip_prefix("# ExtServers: ["))?;
-    let on_host = |word: &str| word.strip_prefix("host(")?.strip_suffix(')')?.parse().ok();
-    list.strip_suffix(']')?.split(' ').map(on_host).collect()
+
+    list.strip_suffix(']')?
+        .split(' ')
+        .map(|word| word.strip_prefix("host(")?.strip_suffix(')')?.parse().ok())
+        .collect()
 }
 
 /// Adds the DNS server and its domain to the file.
@@ -55,6 +58,7 @@ pub fn add(path: &Path, server: Ipv4Addr, domain: &str) -> io::Result<Addition> 
     if nameservers(&before).any(|server| server == EMBEDDED_DNS) {
         return Ok(Addition::Embedded);
     }
+
     change(path, &text, &with_weave_dns(&before, server, domain))?;
     Ok(Addition::Added)
 }
@@ -89,21 +93,19 @@ fn nameservers(text: &str) -> impl Iterator<Item = IpAddr> {
 /// Returns the text with WeaveDNS added. Resolvers use only the last `search` or `domain` line, so the existing lines
 /// are replaced by one that contains the domains of both.
 fn with_weave_dns(text: &str, server: Ipv4Addr, domain: &str) -> String {
-    let same = |a: &str, b: &str| {
-        a.trim_end_matches('.')
-            .eq_ignore_ascii_case(b.trim_end_matches('.'))
-    };
     let searches = ["search", "domain"];
     let existing = text
         .lines()
         .filter_map(|line| value(line, &searches))
         .next_back();
+
     let mut search = format!("search {}", domain.trim_end_matches('.'));
     for other in existing.unwrap_or_default().split_whitespace() {
-        if !same(other, domain) {
+        if !is_same_domain(other, domain) {
             let _ = write!(search, " {other}");
         }
     }
+
     let mut new = format!("{BEGIN}\n{search}\nnameserver {server}\n{END}\n");
     for line in text.lines() {
         let ours = value(line, &["nameserver"]).is_some_and(|t| t.trim() == server.to_string());
@@ -111,12 +113,19 @@ fn with_weave_dns(text: &str, server: Ipv4Addr, domain: &str) -> String {
         let mark = if replaced { REPLACED } else { "" };
         let _ = writeln!(new, "{mark}{line}");
     }
+
     new
+}
+
+fn is_same_domain(a: &str, b: &str) -> bool {
+    a.trim_end_matches('.')
+        .eq_ignore_ascii_case(b.trim_end_matches('.'))
 }
 
 fn without_weave_dns(text: &str) -> String {
     let mut old = String::new();
     let mut ours = false;
+
     for line in text.split_inclusive('\n') {
         match line.trim_end() {
             BEGIN => ours = true,
@@ -125,6 +134,7 @@ fn without_weave_dns(text: &str) -> String {
             _ => old.push_str(line.strip_prefix(REPLACED).unwrap_or(line)),
         }
     }
+
     old
 }
 

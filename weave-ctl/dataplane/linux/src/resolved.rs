@@ -40,7 +40,7 @@ fn has_setting(file: &str, key: &str, value: &str) -> bool {
 /// # Errors
 /// If `resolvectl` is missing, or systemd-resolved refuses.
 pub async fn route_domain(interface: &str, domain: &str, server: Ipv4Addr) -> io::Result<()> {
-    // The server comes last, so that it never gets other queries. It speaks neither DNSSEC nor TLS, whatever the host's default is.
+    // Set the server last, so that it never gets queries for other domains. It supports neither DNSSEC nor TLS, so turn both off, whatever the host's default is.
     for (setting, value) in [
         ("default-route", "no".to_owned()),
         ("dnssec", "no".to_owned()),
@@ -57,7 +57,7 @@ pub async fn route_domain(interface: &str, domain: &str, server: Ipv4Addr) -> io
 /// Undoes [`route_domain`].
 ///
 /// # Errors
-/// The same.
+/// If `resolvectl` is missing, or systemd-resolved refuses.
 pub async fn revert(interface: &str) -> io::Result<()> {
     resolvectl(&["revert", interface]).await
 }

@@ -48,9 +48,11 @@ async fn default_routes(nl: &Netlink) -> Result<Vec<RouteMessage>, NetError> {
     let main = RouteHeader::RT_TABLE_MAIN;
     let mut routes = nl.routes(Ipv4Addr::UNSPECIFIED.into(), main).await?;
     routes.extend(nl.routes(Ipv6Addr::UNSPECIFIED.into(), main).await?);
+
     routes.retain(|route| {
         route.header.destination_prefix_length == 0 && route.header.kind == RouteType::Unicast
     });
+
     Ok(routes)
 }
 
@@ -90,6 +92,7 @@ pub(crate) fn direct(index: u32, to: IpNetwork) -> RouteMessage {
         RouteAttribute::Destination(to.network().into()),
         RouteAttribute::Oif(index),
     ];
+
     route
 }
 
@@ -107,12 +110,16 @@ pub(crate) async fn add_by_source(
     routes: &[Route],
 ) -> Result<(), NetError> {
     let all = underlay::addresses(nl).await?;
-    let is_shared = |own: &&IpNetwork| {
-        all.iter()
-            .any(|(index, ip)| *index != link.index && own.contains(*ip))
-    };
     let table = FIRST_TABLE.wrapping_add(link.index);
-    for own in addresses.iter().filter(is_shared) {
+
+    for own in addresses {
+        let is_shared = all
+            .iter()
+            .any(|(index, ip)| *index != link.index && own.contains(*ip));
+        if !is_shared {
+            continue;
+        }
+
         let subnet = Route {
             destination: (own.network(), own.prefix()),
             gateway: None,
@@ -122,6 +129,7 @@ pub(crate) async fn add_by_source(
                 add_to_table(nl, link, *route, table).await?;
             }
         }
+
         let mut rule = RuleMessage::default();
         rule.header.family = underlay::family(own.ip());
         rule.header.src_len = IpNetwork::from(own.ip()).prefix();
@@ -131,9 +139,11 @@ pub(crate) async fn add_by_source(
             RuleAttribute::Table(table),
             RuleAttribute::Priority(RULE_PRIORITY),
         ];
+
         let action = format!("add a routing rule for {own}");
         nl.create(&action, Message::NewRule(rule)).await?;
     }
+
     Ok(())
 }
 
@@ -144,43 +154,52 @@ pub(crate) async fn add_by_source(
 /// If the kernel refuses.
 pub async fn list(ns: &Netns, interface: Option<u32>) -> Result<Vec<Route>, NetError> {
     let nl = Netlink::open(ns).await?;
+
     let mut routes = Vec::new();
     for default in [
         IpAddr::V4(Ipv4Addr::UNSPECIFIED),
         Ipv6Addr::UNSPECIFIED.into(),
     ] {
         for found in nl.routes(default, RouteHeader::RT_TABLE_UNSPEC).await? {
-            let mut route = Route {
-                destination: (default, found.header.destination_prefix_length),
-                gateway: None,
-            };
-            for attribute in &found.attributes {
-                match attribute {
-                    RouteAttribute::Destination(RouteAddress::Inet(ip)) => {
-                        route.destination.0 = (*ip).into()
-                    }
-                    RouteAttribute::Destination(RouteAddress::Inet6(ip)) => {
-                        route.destination.0 = (*ip).into()
-                    }
-                    RouteAttribute::Gateway(RouteAddress::Inet(ip)) => {
-                        route.gateway = Some((*ip).into())
-                    }
-                    RouteAttribute::Gateway(RouteAddress::Inet6(ip)) => {
-                        route.gateway = Some((*ip).into())
-                    }
-                    _ => {}
-                }
+            if interface.is_none_or(|index| is_added_through(&found, index)) {
+                routes.push(parse_route(&found, default));
             }
-            let is_added = |index| {
-                found.header.protocol != RouteProtocol::Kernel
-                    && found.header.kind != RouteType::Local
-                    && found.attributes.contains(&RouteAttribute::Oif(index))
-            };
-            routes.extend(interface.is_none_or(is_added).then_some(route));
         }
     }
+
     routes.sort_by_key(|route| route.gateway.is_some());
     Ok(routes)
+}
+
+/// Converts a route of the kernel. `default` is the unspecified address of its family.
+fn parse_route(message: &RouteMessage, default: IpAddr) -> Route {
+    let mut route = Route {
+        destination: (default, message.header.destination_prefix_length),
+        gateway: None,
+    };
+
+    for attribute in &message.attributes {
+        match attribute {
+            RouteAttribute::Destination(RouteAddress::Inet(ip)) => {
+                route.destination.0 = (*ip).into()
+            }
+            RouteAttribute::Destination(RouteAddress::Inet6(ip)) => {
+                route.destination.0 = (*ip).into()
+            }
+            RouteAttribute::Gateway(RouteAddress::Inet(ip)) => route.gateway = Some((*ip).into()),
+            RouteAttribute::Gateway(RouteAddress::Inet6(ip)) => route.gateway = Some((*ip).into()),
+            _ => {}
+        }
+    }
+
+    route
+}
+
+/// Returns whether a route leads through the interface with this index, and is not one that the kernel creates by itself.
+fn is_added_through(route: &RouteMessage, index: u32) -> bool {
+    route.header.protocol != RouteProtocol::Kernel
+        && route.header.kind != RouteType::Local
+        && route.attributes.contains(&RouteAttribute::Oif(index))
 }
 
 async fn add_to_table(nl: &Netlink, link: &Link, route: Route, table: u32) -> Result<(), NetError> {
@@ -189,6 +208,7 @@ async fn add_to_table(nl: &Netlink, link: &Link, route: Route, table: u32) -> Re
         Some(gateway) => format!("add route {network}/{length} via {gateway}"),
         None => format!("add route {network}/{length} dev {}", link.name),
     };
+
     let invalid = |error| NetError::kernel(action.clone(), std::io::Error::other(error));
     let mut builder = RouteMessageBuilder::<IpAddr>::new()
         .destination_prefix(network, length)
@@ -200,5 +220,6 @@ async fn add_to_table(nl: &Netlink, link: &Link, route: Route, table: u32) -> Re
         Some(gateway) => builder.gateway(gateway).map_err(invalid)?,
         None => builder.scope(RouteScope::Link),
     };
+
     nl.create(&action, Message::NewRoute(builder.build())).await
 }

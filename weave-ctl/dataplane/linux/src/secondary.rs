@@ -47,6 +47,7 @@ pub async fn interfaces(nl: &Netlink, nsid: i32) -> Result<Option<Vec<Interface>
         let end = end_of(nl, nsid, &link).await?;
         all.push(Interface { link, end });
     }
+
     let is_attached = all
         .iter()
         .any(|interface| matches!(interface.end, End::Weave));
@@ -55,13 +56,16 @@ pub async fn interfaces(nl: &Netlink, nsid: i32) -> Result<Option<Vec<Interface>
 
 async fn end_of(nl: &Netlink, nsid: i32, link: &Link) -> Result<End, NetError> {
     const LOOPBACK: u32 = 1;
-    if link.index == LOOPBACK || link.kind.is_some() && link.peer_nsid.is_none() {
+
+    if link.index == LOOPBACK || (link.kind.is_some() && link.peer_nsid.is_none()) {
         return Ok(End::Inside);
     }
+
     let candidate = match link.peer {
         Some(index) if link.is_pair() => nl.link_by_index(index).await?,
         _ => None,
     };
+
     Ok(match candidate {
         Some(port) if (port.peer_nsid, port.peer) != (Some(nsid), Some(link.index)) => {
             End::Elsewhere
@@ -86,6 +90,7 @@ pub async fn identity(
     if !interface.up || addresses.is_empty() {
         return Ok(None);
     }
+
     Ok(interface
         .mac
         .map(|mac| Identity::new(mac, addresses.iter().map(IpNetwork::ip))))
@@ -116,6 +121,7 @@ pub async fn release(nl: &Netlink, port: &Link) -> Result<(), NetError> {
         nl.set_alias("remove an alias", port.index, String::new())
             .await?;
     }
+
     Mark::Restricted.set(nl, port, false).await?;
     Mark::Secondary.set(nl, port, false).await
 }
@@ -131,8 +137,9 @@ pub fn is_secondary(link: &Link) -> bool {
 /// are all devices of the host, and `docker` is the name of Docker's bridge.
 #[must_use]
 pub fn devices(links: &[Link], docker: &str) -> BTreeSet<String> {
-    let bridges = Vec::from_iter(container_bridges(links, docker));
+    let bridges: Vec<_> = container_bridges(links, docker).collect();
     let mut names = BTreeSet::new();
+
     for port in links.iter().filter(|link| is_secondary(link)) {
         let device = match port.master {
             Some(master) => bridges
@@ -143,18 +150,25 @@ pub fn devices(links: &[Link], docker: &str) -> BTreeSet<String> {
         };
         names.extend(device.map(|device| device.name.clone()));
     }
+
     names
 }
 
 /// Returns the secondary ports that lead into a container without a weave interface. `links` are all devices of the host.
 #[must_use]
 pub fn orphans(links: &[Link]) -> Vec<&Link> {
-    let ports = links.iter().filter(|link| bridge::is_port(&link.name));
-    let attached = BTreeSet::from_iter(ports.filter_map(|port| port.peer_nsid));
-    let is_orphan = |link: &&Link| {
-        is_secondary(link) && link.peer_nsid.is_some_and(|nsid| !attached.contains(&nsid))
-    };
-    links.iter().filter(is_orphan).collect()
+    let attached: BTreeSet<_> = links
+        .iter()
+        .filter(|link| bridge::is_port(&link.name))
+        .filter_map(|port| port.peer_nsid)
+        .collect();
+
+    links
+        .iter()
+        .filter(|link| {
+            is_secondary(link) && link.peer_nsid.is_some_and(|nsid| !attached.contains(&nsid))
+        })
+        .collect()
 }
 
 /// Returns whether a device leads into a namespace.

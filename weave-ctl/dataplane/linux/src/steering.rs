@@ -19,61 +19,63 @@ enum Selector {
     Tos(u8),
 }
 
+impl Selector {
+    /// Returns a value of the property that a rule's attribute tests, with which to probe the routing.
+    fn from_attribute(attribute: RuleAttribute) -> Option<Self> {
+        match attribute {
+            RuleAttribute::FwMark(mark) => Some(Self::Mark(mark)),
+            // A rule that matches packets without certain bits also affects those that have them, so try the mask as a mark.
+            RuleAttribute::FwMask(mask) if mask != u32::MAX => Some(Self::Mark(mask)),
+            RuleAttribute::SourcePortRange(ports) => Some(Self::SourcePort(match ports.start {
+                0..=FIRST_SOURCE_PORT => ports.end.saturating_add(1).max(FIRST_SOURCE_PORT),
+                start => start,
+            })),
+            _ => None,
+        }
+    }
+}
+
 /// Policies and rules at one moment, or the reason why they are unknown.
 pub struct Steering(Result<(Vec<ForeignPolicy>, BTreeSet<Selector>), NetError>);
 
 impl Steering {
     /// Reads the policies and rules of a host.
     pub async fn read(nl: &Netlink) -> Self {
-        let both = async {
-            let policies = match Xfrm::open(nl.ns()).await {
-                Err(error) if xfrm::is_unsupported(&error) => Vec::new(),
-                xfrm => xfrm?.foreign_policies()?,
-            };
-            let rules = match nl
-                .dump(
-                    "list routing rules",
-                    Message::GetRule(RuleMessage::default()),
-                )
-                .await
-            {
-                Err(error) if error.errno() == Some(libc::EOPNOTSUPP) => Vec::new(),
-                rules => rules?,
-            };
-            let mut attributes = Vec::new();
-            let mut all = BTreeSet::new();
-            for rule in rules {
-                if let Message::NewRule(rule) = rule {
-                    all.extend((rule.header.tos != 0).then_some(Selector::Tos(rule.header.tos)));
-                    attributes.extend(rule.attributes);
-                }
-            }
-            let selectors = attributes
-                .into_iter()
-                .filter_map(|attribute| match attribute {
-                    RuleAttribute::FwMark(mark) => Some(Selector::Mark(mark)),
-                    // A rule for packets without certain bits steers those that have them.
-                    RuleAttribute::FwMask(mask) if mask != u32::MAX => Some(Selector::Mark(mask)),
-                    RuleAttribute::SourcePortRange(ports) => {
-                        Some(Selector::SourcePort(match ports.start {
-                            0..=FIRST_SOURCE_PORT => {
-                                ports.end.saturating_add(1).max(FIRST_SOURCE_PORT)
-                            }
-                            start => start,
-                        }))
-                    }
-                    _ => None,
-                });
-            all.extend(selectors);
-            // A mark may have to pass one rule to reach the next.
-            let bits = all.iter().fold(0, |bits, selector| match selector {
-                Selector::Mark(mark) => bits | mark,
-                _ => bits,
-            });
-            all.extend((bits != 0).then_some(Selector::Mark(bits)));
-            Ok((policies, all))
+        Self(Self::try_read(nl).await)
+    }
+
+    async fn try_read(nl: &Netlink) -> Result<(Vec<ForeignPolicy>, BTreeSet<Selector>), NetError> {
+        let policies = match Xfrm::open(nl.ns()).await {
+            Err(error) if xfrm::is_unsupported(&error) => Vec::new(),
+            xfrm => xfrm?.foreign_policies()?,
         };
-        Self(both.await)
+
+        let request = Message::GetRule(RuleMessage::default());
+        let rules = match nl.dump("list routing rules", request).await {
+            Err(error) if error.errno() == Some(libc::EOPNOTSUPP) => Vec::new(),
+            rules => rules?,
+        };
+
+        let mut selectors = BTreeSet::new();
+        for rule in rules {
+            if let Message::NewRule(rule) = rule {
+                selectors.extend((rule.header.tos != 0).then_some(Selector::Tos(rule.header.tos)));
+                selectors.extend(
+                    rule.attributes
+                        .into_iter()
+                        .filter_map(Selector::from_attribute),
+                );
+            }
+        }
+
+        // A packet may have to match one rule to reach the next, so try all the marks combined as well.
+        let bits = selectors.iter().fold(0, |bits, selector| match selector {
+            Selector::Mark(mark) => bits | mark,
+            _ => bits,
+        });
+        selectors.extend((bits != 0).then_some(Selector::Mark(bits)));
+
+        Ok((policies, selectors))
     }
 
     /// Returns the reason why VXLAN packets of this flow, whose route is `path`, must take the stack. Which marks a
@@ -83,6 +85,7 @@ impl Steering {
             Ok(both) => both,
             Err(error) => return Some(error.to_string()),
         };
+
         let (_, port) = flow.ports?;
         if policies
             .iter()
@@ -90,6 +93,7 @@ impl Steering {
         {
             return Some("an IPsec policy of this host covers the peer".to_owned());
         }
+
         for selector in selectors {
             let (other, text) = match *selector {
                 Selector::Mark(mark) => (
@@ -108,7 +112,8 @@ impl Steering {
                     format!("source port {from}"),
                 ),
             };
-            // Marks for transparent proxies lead to this host, and others nowhere. No heartbeat with them would arrive.
+
+            // Ignore marks that lead to this host (as for a transparent proxy) or have no route: if the tunnel's packets had them, no heartbeat would arrive.
             if let Ok(other) = underlay::path_of(nl, other).await
                 && !other.local
                 && (other.oif, other.gateway) != (path.oif, path.gateway)
@@ -119,6 +124,7 @@ impl Steering {
                 ));
             }
         }
+
         None
     }
 }

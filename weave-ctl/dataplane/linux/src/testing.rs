@@ -53,7 +53,7 @@ pub(crate) async fn sysctl(ns: &Netns, path: &str) -> String {
 
 /// Runs a future on a thread with a private `/run`, so that `ip netns add` does not affect the host.
 pub(crate) fn with_own_run<F: Future<Output = ()>>(make: impl FnOnce() -> F + Send + 'static) {
-    let work = move || {
+    std::thread::spawn(move || {
         unshare(CloneFlags::CLONE_NEWNS).unwrap();
         let nothing = None::<&str>;
         mount(
@@ -72,13 +72,15 @@ pub(crate) fn with_own_run<F: Future<Output = ()>>(make: impl FnOnce() -> F + Se
             nothing,
         )
         .unwrap();
+
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
             .build()
             .unwrap();
         runtime.block_on(make());
-    };
-    std::thread::spawn(work).join().unwrap();
+    })
+    .join()
+    .unwrap();
 }
 
 /// Idle process in a network namespace. Dropping the value kills the process.

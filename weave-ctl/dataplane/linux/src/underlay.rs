@@ -1,4 +1,6 @@
 //! Route lookup for the underlay: device, source address, MTU and next hop of packets to another host.
+//!
+//! A lookup takes the properties of a flow, asks the kernel through netlink, and returns the resulting path. The module also reads and resolves the entries of the neighbour table, which give the next hop's Ethernet address.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -104,13 +106,8 @@ pub async fn path_to(nl: &Netlink, remote: impl Into<IpAddr>) -> Result<Path, Ne
 pub async fn path_of(nl: &Netlink, flow: Flow) -> Result<Path, NetError> {
     let action = format!("find a route to {}", flow.remote);
     let route = look_up(nl, &action, flow).await?;
-    let none = || {
-        NetError::kernel(
-            action.clone(),
-            io::Error::from_raw_os_error(libc::ENETUNREACH),
-        )
-    };
-    let route = route.ok_or_else(none)?;
+    let route = route.ok_or_else(|| unreachable_error(&action))?;
+
     let mut oif = None;
     let mut source = None;
     let mut gateway = None;
@@ -124,8 +121,15 @@ pub async fn path_of(nl: &Netlink, flow: Flow) -> Result<Path, NetError> {
             _ => {}
         }
     }
-    let (oif, source) = oif.zip(flow.local.or(source)).ok_or_else(none)?;
-    let link = nl.link_by_index(oif).await?.ok_or_else(none)?;
+
+    let (oif, source) = oif
+        .zip(flow.local.or(source))
+        .ok_or_else(|| unreachable_error(&action))?;
+    let link = nl
+        .link_by_index(oif)
+        .await?
+        .ok_or_else(|| unreachable_error(&action))?;
+
     Ok(Path {
         oif,
         device: link.name,
@@ -137,25 +141,31 @@ pub async fn path_of(nl: &Netlink, flow: Flow) -> Result<Path, NetError> {
     })
 }
 
+fn unreachable_error(action: &str) -> NetError {
+    NetError::kernel(action, io::Error::from_raw_os_error(libc::ENETUNREACH))
+}
+
 /// Returns the MTU of a route, in bytes, if it has one.
 pub(super) fn mtu(route: &RouteMessage) -> Option<u32> {
-    let metrics = route
+    route
         .attributes
         .iter()
         .flat_map(|attribute| match attribute {
             RouteAttribute::Metrics(metrics) => metrics.as_slice(),
             _ => &[],
-        });
-    metrics.into_iter().find_map(|metric| match metric {
-        RouteMetric::Mtu(mtu) if *mtu != 0 => Some(*mtu),
-        _ => None,
-    })
+        })
+        .find_map(|metric| match metric {
+            RouteMetric::Mtu(mtu) if *mtu != 0 => Some(*mtu),
+            _ => None,
+        })
 }
 
 /// Returns whether the MTU of a route comes from an ICMP error. Such an MTU expires, and a configured one does not.
 fn is_learnt(route: &RouteMessage) -> bool {
-    let expires = |found: &RouteAttribute| matches!(found, RouteAttribute::CacheInfo(info) if info.expires != 0);
-    route.attributes.iter().any(expires)
+    route
+        .attributes
+        .iter()
+        .any(|attribute| matches!(attribute, RouteAttribute::CacheInfo(info) if info.expires != 0))
 }
 
 /// Makes the kernel forget the MTU that it has learnt for a flow, if that is less than `bytes`. Returns that MTU.
@@ -173,6 +183,7 @@ pub async fn forget_mtu_below(
     let (Some(mut route), Some(mtu)) = (learnt, too_small) else {
         return Ok(None);
     };
+
     if flow.remote.is_ipv4() {
         // IPv4 can only forget all that it has learnt. Other paths learn their MTU again from the next large packet.
         nl.ns()
@@ -181,11 +192,12 @@ pub async fn forget_mtu_below(
     } else {
         use RouteAttribute::{Destination, Gateway, Oif, Table};
         route.header.source_prefix_length = 0;
-        route
-            .attributes
-            .retain(|one| matches!(one, Destination(_) | Gateway(_) | Oif(_) | Table(_)));
+        route.attributes.retain(|attribute| {
+            matches!(attribute, Destination(_) | Gateway(_) | Oif(_) | Table(_))
+        });
         nl.change(&action, Message::DelRoute(route)).await?;
     }
+
     Ok(Some(mtu))
 }
 
@@ -211,6 +223,7 @@ pub async fn stays_on_host(
     if route.header.kind == RouteType::Local {
         return Ok(true);
     }
+
     let mut device = None;
     for attribute in route.attributes {
         match attribute {
@@ -219,12 +232,14 @@ pub async fn stays_on_host(
             _ => {}
         }
     }
+
     Ok(device.is_some_and(|device| bridges.contains(device.name.as_str())))
 }
 
 async fn look_up(nl: &Netlink, action: &str, flow: Flow) -> Result<Option<RouteMessage>, NetError> {
     /// `RTA_IP_PROTO`, `RTA_SPORT` and `RTA_DPORT` (Linux 4.17).
     const UDP_ATTRIBUTES: [u16; 3] = [27, 28, 29];
+
     let Flow { remote, zone, .. } = flow;
     let mut message = RouteMessage::default();
     message.header.address_family = family(remote);
@@ -235,29 +250,32 @@ async fn look_up(nl: &Netlink, action: &str, flow: Flow) -> Result<Option<RouteM
     message
         .attributes
         .extend(flow.mark.map(RouteAttribute::Mark));
+
     if let Some(local) = flow.local {
         message.header.source_prefix_length = message.header.destination_prefix_length;
         message
             .attributes
             .push(RouteAttribute::Source(local.into()));
     }
+
     if let Some((from, to)) = flow.ports {
         let values = [
             vec![libc::IPPROTO_UDP as u8],
             from.to_be_bytes().into(),
             to.to_be_bytes().into(),
         ];
-        let attribute = |(kind, value)| RouteAttribute::Other(DefaultNla::new(kind, value));
-        message
-            .attributes
-            .extend(UDP_ATTRIBUTES.into_iter().zip(values).map(attribute));
+        for (kind, value) in UDP_ATTRIBUTES.into_iter().zip(values) {
+            message
+                .attributes
+                .push(RouteAttribute::Other(DefaultNla::new(kind, value)));
+        }
     }
+
     let answers = nl.get(action, Message::GetRoute(message)).await?;
-    let route = answers.into_iter().find_map(|answer| match answer {
+    Ok(answers.into_iter().find_map(|answer| match answer {
         Message::NewRoute(route) => Some(route),
         _ => None,
-    });
-    Ok(route)
+    }))
 }
 
 /// Looks up a neighbour; `None` if the kernel has no entry.
@@ -275,6 +293,7 @@ pub async fn neighbour(
         Err(e) if e.errno() == Some(libc::ENOENT) => return Ok(None),
         answers => answers?,
     };
+
     Ok(answers.into_iter().find_map(|answer| match answer {
         Message::NewNeighbour(message) => Some(read(&message)),
         _ => None,
@@ -288,9 +307,9 @@ pub async fn neighbour(
 pub async fn solicit(nl: &Netlink, oif: u32, address: IpAddr) -> Result<(), NetError> {
     let mut message = request(oif, address);
     message.header.flags = NeighbourFlags::Use;
-    // `Create` fails for an existing entry, which is then updated with `Change`.
     let action = format!("resolve neighbour {address}");
-    // An entry that exists already is only changed by the second request.
+
+    // Adding fails if the entry already exists. In that case, change it instead.
     let message = Message::NewNeighbour(message);
     match nl.add(&action, message.clone()).await {
         Err(e) if e.errno() == Some(libc::EEXIST) => nl.change(&action, message).await,
@@ -306,11 +325,13 @@ pub async fn addresses(nl: &Netlink) -> Result<BTreeSet<(u32, IpAddr)>, NetError
     // `Unspec` lists IPv4 and IPv6.
     let request = Message::GetAddress(AddressMessage::default());
     let answers = nl.dump("list addresses", request).await?;
-    let found = answers.iter().filter_map(|answer| match answer {
-        Message::NewAddress(message) => Some((message.header.index, address(message)?)),
-        _ => None,
-    });
-    Ok(found
+
+    Ok(answers
+        .iter()
+        .filter_map(|answer| match answer {
+            Message::NewAddress(message) => Some((message.header.index, address(message)?)),
+            _ => None,
+        })
         .filter(|(_, address)| !is_link_local(*address))
         .collect())
 }
@@ -331,6 +352,7 @@ pub(super) fn address(message: &AddressMessage) -> Option<IpAddr> {
             AddressAttribute::Address(address) => Some(*address),
             _ => None,
         });
+
     // On point-to-point devices, `Address` is that of the other end.
     local.or(other)
 }
@@ -367,6 +389,7 @@ pub(super) fn read(message: &NeighbourMessage) -> Neighbour {
             NeighbourAttribute::LinkLayerAddress(mac) => Mac::try_from(mac.as_slice()).ok(),
             _ => None,
         });
+
     use NeighbourState::{Delay, Noarp, Permanent, Probe, Reachable, Stale};
     let usable = [Reachable, Stale, Delay, Probe, Permanent, Noarp].contains(&message.header.state);
     Neighbour {

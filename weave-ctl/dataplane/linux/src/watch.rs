@@ -92,6 +92,7 @@ impl Watcher {
         let policies = ns
             .run(|| raw_netlink::subscribe(NETLINK_XFRM, &[POLICY_GROUP]).ok())
             .await?;
+
         // SAFETY: the socket owns its descriptor and is neither replaced nor closed before it is
         // dropped together with the registration.
         let register = |socket| unsafe { AsyncFd::register(socket) }.map_err(|e| failed(e.into()));
@@ -113,16 +114,19 @@ impl Watcher {
             if let Some(change) = self.ready.pop_front() {
                 return Ok(change);
             }
+
             if let Some(until) = self.delay_until {
                 tokio::time::sleep_until(until).await;
                 self.delay_until = None;
             }
+
             let failed = |e| NetError::kernel("read network changes", e);
             let (guard, is_policy) = tokio::select! {
                 guard = self.socket.readable() => (guard, false),
                 Some(guard) = OptionFuture::from(self.policies.as_ref().map(AsyncFd::readable)) => (guard, true),
             };
             let mut guard = guard.map_err(failed)?;
+
             self.buffer.clear();
             match guard.try_io(|socket| socket.get_ref().recv_from(&mut self.buffer, 0)) {
                 Ok(Ok(_)) if is_policy => {
@@ -157,6 +161,7 @@ fn read(datagram: &[u8], into: &mut VecDeque<Change>) {
             into.push_back(Change::Route);
             continue;
         }
+
         // Messages of the bridge family describe ports and their MAC addresses. Each new container causes several,
         // which are not worth decoding. The family follows the header in all messages.
         if raw.body.first().copied().map(AddressFamily::from) != Some(AddressFamily::Bridge)
@@ -215,6 +220,7 @@ fn neighbour_change(message: &NeighbourMessage, mac: Option<Mac>) -> Option<Chan
             NeighbourAttribute::Destination(NeighbourAddress::Inet6(ip)) => Some(IpAddr::V6(*ip)),
             _ => None,
         })?;
+
     Some(Change::Neighbour {
         ip,
         oif: message.header.ifindex,

@@ -1,5 +1,7 @@
 //! IPsec in the kernel (XFRM): the ESP states and policies that protect VXLAN (wire.md 8.9). All of them have weave's
 //! request ID, by which they are found again. Those of other programs are never changed.
+//!
+//! `Xfrm` is the netlink connection through which states and policies are added, listed and deleted. It also reads the policies of other programs, so that the caller can tell whether they cover traffic to a peer.
 
 pub mod device;
 mod entries;
@@ -51,6 +53,7 @@ impl ForeignPolicy {
             XFRM_POLICY_IN => (remote.ip(), local),
             _ => (local, remote.ip()),
         };
+
         contains(selector.saddr, selector.prefixlen_s, from)
             && contains(selector.daddr, selector.prefixlen_d, to)
             && matches!(selector.proto, 0 | UDP)
@@ -69,6 +72,16 @@ fn template_in(message: &[u8]) -> Option<Option<UserTemplate>> {
     }
 }
 
+/// Returns whether a policy belongs to another program, and encrypts or blocks this host's own packets. `message` is the kernel's whole message about it.
+fn is_foreign_restriction(info: &UserPolicyInfo, message: &[u8]) -> bool {
+    matches!(info.direction, XFRM_POLICY_IN | XFRM_POLICY_OUT)
+        && match template_in(message) {
+            Some(Some(template)) => template.reqid != REQUEST_ID,
+            Some(None) => info.action != XFRM_POLICY_ALLOW,
+            None => true,
+        }
+}
+
 /// Returns whether a notification is about a policy that weave has set.
 pub(crate) fn is_own_change(message: &[u8]) -> bool {
     template_in(message)
@@ -85,8 +98,8 @@ impl Xfrm {
     /// # Errors
     /// If the kernel has no IPsec.
     pub async fn open(ns: &Netns) -> Result<Self, NetError> {
-        let open = || Socket::new(NETLINK_XFRM).map(Self);
-        ns.try_run("configure IPsec", open).await
+        ns.try_run("configure IPsec", || Socket::new(NETLINK_XFRM).map(Self))
+            .await
     }
 
     /// Tries whether the kernel has ESP with AES-GCM, with a state that no policy selects.
@@ -104,6 +117,7 @@ impl Xfrm {
             ports: Some([1; 2]),
             spi: REQUEST_ID,
         };
+
         ignore_errno(self.add_state(state, &[0; 36]), libc::EEXIST)?;
         self.delete_state(state)
     }
@@ -116,6 +130,7 @@ impl Xfrm {
     pub fn add_state(&self, state: State, key: &[u8; 36]) -> Result<(), NetError> {
         let mut alg_name = [0; 64];
         alg_name[..ALGORITHM.len()].copy_from_slice(ALGORITHM);
+
         let words = REPLAY_WINDOW / u32::BITS;
         let mut nlas = vec![
             XfrmAttrs::EncryptionAlgAead(AlgAead {
@@ -131,6 +146,7 @@ impl Xfrm {
                 ..ReplayEsn::default()
             }),
         ];
+
         if let Some(ports) = state.ports {
             let [encap_sport, encap_dport] = state.direction.orient(ports);
             nlas.push(XfrmAttrs::EncapsulationTemplate(EncapTmpl {
@@ -140,6 +156,7 @@ impl Xfrm {
                 encap_oa: Address::default(),
             }));
         }
+
         if state.short_id.is_some() {
             nlas.push(XfrmAttrs::IfId(device::INTERFACE_ID));
         } else if state.direction == Direction::In {
@@ -148,11 +165,7 @@ impl Xfrm {
                 XfrmAttrs::MarkMask(DECRYPTED_MARK),
             ]);
         }
-        let add = |nlas| {
-            let user_sa_info = state.info();
-            let message = state::ModifyMessage { user_sa_info, nlas };
-            self.change("add an ESP state", XfrmMessage::AddSa(message))
-        };
+
         // A state that names a device makes the kernel load `esp4_offload` or `esp6_offload`, unless that is forbidden.
         // The loopback device offloads nothing itself, so the state is an ordinary one. With the module, all new states use
         // GSO and GRO, also those of other programs: if there are any, the choice is left to the administrator.
@@ -167,12 +180,20 @@ impl Xfrm {
                 ifindex: 1,
                 flags: 0,
             });
-            match add([nlas.clone(), vec![loopback]].concat()) {
+            match self.send_state(state, [nlas.clone(), vec![loopback]].concat()) {
                 Ok(()) => return Ok(()),
                 Err(error) => tracing::debug!(%error, "ESP has no offloads"),
             }
         }
-        add(nlas)
+
+        self.send_state(state, nlas)
+    }
+
+    /// Asks the kernel to add a state with these attributes.
+    fn send_state(&self, state: State, nlas: Vec<XfrmAttrs>) -> Result<(), NetError> {
+        let user_sa_info = state.info();
+        let message = state::ModifyMessage { user_sa_info, nlas };
+        self.change("add an ESP state", XfrmMessage::AddSa(message))
     }
 
     /// Deletes a state.
@@ -218,6 +239,7 @@ impl Xfrm {
             user_policy_info: policy.info(),
             nlas,
         };
+
         self.change("set an IPsec policy", XfrmMessage::UpdatePolicy(message))
     }
 
@@ -257,15 +279,19 @@ impl Xfrm {
             let info = &message.user_sa_info;
             info.reqid == REQUEST_ID && info.flags & XFRM_STATE_ESN != 0
         });
-        let state = |message: state::ModifyMessage| {
-            let ports = message.nlas.iter().find_map(|attribute| match attribute {
-                XfrmAttrs::EncapsulationTemplate(udp) => Some([udp.encap_sport, udp.encap_dport]),
-                _ => None,
-            });
-            let info = &message.user_sa_info;
-            (State::from_info(info, ports), info.lifetime_cur.packets)
-        };
-        Ok(ours.map(state).collect())
+
+        Ok(ours
+            .map(|message| {
+                let ports = message.nlas.iter().find_map(|attribute| match attribute {
+                    XfrmAttrs::EncapsulationTemplate(udp) => {
+                        Some([udp.encap_sport, udp.encap_dport])
+                    }
+                    _ => None,
+                });
+                let info = &message.user_sa_info;
+                (State::from_info(info, ports), info.lifetime_cur.packets)
+            })
+            .collect())
     }
 
     /// Returns weave's policies, each with the SPI that it selects.
@@ -273,34 +299,34 @@ impl Xfrm {
     /// # Errors
     /// If the kernel does not list the IPsec policies.
     pub fn policies(&self) -> Result<Vec<(Policy, u32)>, NetError> {
-        let policy = |message: policy::ModifyMessage| {
-            let template = template(&message).filter(|template| template.reqid == REQUEST_ID)?;
-            Some((
-                Policy::from_info(&message.user_policy_info),
-                template.id.spi,
-            ))
-        };
-        Ok(self.all_policies()?.filter_map(policy).collect())
+        Ok(self
+            .all_policies()?
+            .filter_map(|message| {
+                let template =
+                    template(&message).filter(|template| template.reqid == REQUEST_ID)?;
+                Some((
+                    Policy::from_info(&message.user_policy_info),
+                    template.id.spi,
+                ))
+            })
+            .collect())
     }
 
     /// Returns the policies of other programs for this host's own packets, except those that only exempt some.
     pub(crate) fn foreign_policies(&self) -> Result<Vec<ForeignPolicy>, NetError> {
         let request = raw_netlink::request(XFRM_MSG_GETPOLICY, NLM_F_DUMP, 0, &[]);
         let mut found = Vec::new();
+
         raw_netlink::exchange(&self.0, &request, |reply| {
             // A policy counts even if its attributes cannot be parsed.
             let info = UserPolicyInfo::parse(reply.body).ok();
-            let has_effect = |info: &UserPolicyInfo| {
-                matches!(info.direction, XFRM_POLICY_IN | XFRM_POLICY_OUT)
-                    && match template_in(reply.whole) {
-                        Some(Some(template)) => template.reqid != REQUEST_ID,
-                        Some(None) => info.action != XFRM_POLICY_ALLOW,
-                        None => true,
-                    }
-            };
-            found.extend(info.filter(has_effect).map(ForeignPolicy));
+            found.extend(
+                info.filter(|info| is_foreign_restriction(info, reply.whole))
+                    .map(ForeignPolicy),
+            );
         })
         .map_err(|e| NetError::kernel("read the IPsec policies", e))?;
+
         Ok(found)
     }
 
@@ -313,6 +339,7 @@ impl Xfrm {
         for (state, _) in self.states()? {
             self.delete_state(state)?;
         }
+
         self.policies()?
             .into_iter()
             .try_for_each(|(policy, _)| self.delete_policy(policy))
@@ -320,19 +347,19 @@ impl Xfrm {
 
     /// Deletes the policies that Weave Net 2 has left, and its states between the same addresses (wire.md 8.9).
     pub(crate) fn clear_weave_net(&self) -> Result<(), NetError> {
-        let is_mark = |attribute: &XfrmAttrs| matches!(attribute, XfrmAttrs::Mark(mark) if [mark.value, mark.mask] == [DECRYPTED_MARK; 2]);
         let mut pairs = Vec::new();
         for message in self.all_policies()? {
             let info = &message.user_policy_info;
             let by_spi = template(&message)
                 .is_some_and(|template| template.reqid == 0 && template.id.spi != 0);
-            let mark: Vec<XfrmAttrs> = message.nlas.into_iter().filter(is_mark).collect();
+            let mark: Vec<XfrmAttrs> = message.nlas.into_iter().filter(is_decrypted_mark).collect();
             if by_spi && info.selector.proto == UDP && !mark.is_empty() {
                 let Selector { saddr, daddr, .. } = info.selector;
                 pairs.extend([(saddr, daddr), (daddr, saddr)]);
                 self.delete_listed_policy(info, mark)?;
             }
         }
+
         self.all_states()?
             .map(|message| message.user_sa_info)
             .filter(|info| info.reqid == 0 && info.flags & XFRM_STATE_ESN != 0)
@@ -361,8 +388,8 @@ impl Xfrm {
     }
 
     fn dump(&self, kind: u16) -> Result<Vec<XfrmMessage>, NetError> {
-        let listed = self.request(XfrmMessage::Other((kind, Vec::new())), NLM_F_DUMP);
-        listed.map_err(|e| NetError::kernel("read the IPsec configuration", e))
+        self.request(XfrmMessage::Other((kind, Vec::new())), NLM_F_DUMP)
+            .map_err(|e| NetError::kernel("read the IPsec configuration", e))
     }
 
     fn change(&self, action: &str, message: XfrmMessage) -> Result<(), NetError> {
@@ -375,8 +402,10 @@ impl Xfrm {
         let mut request = NetlinkMessage::from(message);
         request.header.flags = NLM_F_REQUEST | flags;
         request.finalize();
+
         let mut bytes = vec![0; request.buffer_len()];
         request.serialize(&mut bytes);
+
         let mut answers = Vec::new();
         raw_netlink::exchange(&self.0, &bytes, |reply| {
             // Entries of other programs may have attributes that cannot be parsed.
@@ -386,6 +415,7 @@ impl Xfrm {
                 answers.push(answer);
             }
         })?;
+
         Ok(answers)
     }
 }
@@ -397,6 +427,10 @@ pub fn is_unsupported(error: &NetError) -> bool {
         error.errno(),
         Some(libc::EPROTONOSUPPORT | libc::EAFNOSUPPORT | libc::ENOSYS | libc::ENOENT)
     )
+}
+
+fn is_decrypted_mark(attribute: &XfrmAttrs) -> bool {
+    matches!(attribute, XfrmAttrs::Mark(mark) if [mark.value, mark.mask] == [DECRYPTED_MARK; 2])
 }
 
 fn family(ip: IpAddr) -> u16 {

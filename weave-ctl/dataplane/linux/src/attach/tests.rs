@@ -69,7 +69,8 @@ async fn detach(nl: &Netlink, ns: &Netns, gone: &[&str]) {
     let mut identity = Identity::from_alias(port.alias.as_ref().unwrap()).unwrap();
     identity
         .addrs
-        .retain(|own| gone.iter().all(|one| one.ip() != *own));
+        .retain(|own| gone.iter().all(|removed| removed.ip() != *own));
+
     remove_addresses(nl, &port, Some(ns), &identity, &gone)
         .await
         .unwrap();
@@ -81,6 +82,7 @@ async fn an_attached_container_is_configured_as_specified() {
     let nl = host().await;
     let ns = new_netns();
     let request = request(&ns, "vethwepl1234567", &["10.32.0.1/12", "10.2.1.5/24"]);
+
     let first = attach(&nl, &request).await.unwrap();
     let again = attach(&nl, &request).await.unwrap();
     assert_eq!(again, first);
@@ -127,6 +129,7 @@ async fn options_are_applied() {
         multicast_route: false,
         ..request(&ns, "vethwepl1", &[])
     };
+
     attach(&nl, &custom).await.unwrap();
     assert_eq!(ip_link(&ns, "eth0").await["mtu"], 1400);
     assert_eq!(ip(&ns, "route show 224.0.0.0/4").await, "");
@@ -138,21 +141,23 @@ async fn options_are_applied() {
 #[ignore = "needs root"]
 async fn two_containers_communicate() {
     let nl = host().await;
-    let one = new_netns();
-    let two = new_netns();
-    attach(&nl, &request(&one, "vethwepl1", &["10.32.0.1/12"]))
+    let first_ns = new_netns();
+    let second_ns = new_netns();
+    attach(&nl, &request(&first_ns, "vethwepl1", &["10.32.0.1/12"]))
         .await
         .unwrap();
-    attach(&nl, &request(&two, "vethwepl2", &["10.32.0.2/12"]))
+    attach(&nl, &request(&second_ns, "vethwepl2", &["10.32.0.2/12"]))
         .await
         .unwrap();
+
     let address = SocketAddrV4::new(Ipv4Addr::new(10, 32, 0, 1), 80);
-    let listener = one
+    let listener = first_ns
         .run(move || TcpListener::bind(address).unwrap())
         .await
         .unwrap();
     let server = std::thread::spawn(move || listener.accept().unwrap().0.write_all(b"hello"));
-    let received = two
+
+    let received = second_ns
         .run(move || {
             let mut text = String::new();
             TcpStream::connect(address)
@@ -163,6 +168,7 @@ async fn two_containers_communicate() {
         })
         .await
         .unwrap();
+
     assert_eq!(received, "hello");
     server.join().unwrap().unwrap();
 }
@@ -184,10 +190,12 @@ async fn a_new_address_is_announced() {
         })
         .await
         .unwrap();
+
     let done = attach(&nl, &request(&ns, "vethwepl7", &["10.32.0.9/12"]))
         .await
         .unwrap();
     let expected = arp::gratuitous(done, Ipv4Addr::new(10, 32, 0, 9));
+
     let received = tokio::task::spawn_blocking(move || {
         let mut frame = [0; 64];
         while let Ok(length) = (&socket).read(&mut frame) {
@@ -205,6 +213,7 @@ async fn a_new_address_is_announced() {
 async fn a_failed_attachment_leaves_no_interface() {
     let nl = host().await;
     let ns = new_netns();
+
     // The kernel refuses a multicast address on an interface.
     let error = attach(&nl, &request(&ns, "vethwepl5", &["224.0.0.9/24"]))
         .await
@@ -213,9 +222,11 @@ async fn a_failed_attachment_leaves_no_interface() {
         error.to_string().contains("add 224.0.0.9/24 to ethwe"),
         "{error}"
     );
+
     assert!(nl.find_link("vethwepl5").await.unwrap().is_none());
     let guest = Netlink::open(&ns).await.unwrap();
     assert!(guest.find_link("ethwe").await.unwrap().is_none());
+
     attach(&nl, &request(&ns, "vethwepl5", &["10.32.0.1/12"]))
         .await
         .unwrap();
@@ -237,6 +248,7 @@ async fn errors_name_the_cause() {
         text(no_bridge).await,
         "bridge \"none\" not present; did you launch weave?"
     );
+
     ip(nl.ns(), "link add vethwepl1 type veth peer name x").await;
     let taken = text(request(&ns, "vethwepl1", &[])).await;
     assert!(
@@ -262,6 +274,7 @@ async fn detaching_keeps_the_other_addresses_of_a_subnet() {
         let all = ps::attached(&nl, "weave", &ns).await.unwrap();
         all.into_iter().map(|i| i.cidrs).collect::<Vec<_>>()
     };
+
     detach(&nl, &ns, &["10.2.1.1/24", "10.9.9.9/24"]).await;
     let mut left = shown().await;
     for l in &mut left {
@@ -275,17 +288,24 @@ async fn detaching_keeps_the_other_addresses_of_a_subnet() {
 #[ignore = "needs root"]
 async fn containers_are_listed_and_get_a_new_mtu() {
     let nl = host().await;
-    let one = new_netns();
-    let two = new_netns();
-    let first = Sleeper::in_ns(&one).await;
-    let second = Sleeper::in_ns(&two).await;
-    let attached = attach(&nl, &request(&one, "vethwepl1", &["10.32.0.1/12"]))
+    let first_ns = new_netns();
+    let second_ns = new_netns();
+    let first = Sleeper::in_ns(&first_ns).await;
+    let second = Sleeper::in_ns(&second_ns).await;
+
+    let attached = attach(&nl, &request(&first_ns, "vethwepl1", &["10.32.0.1/12"]))
         .await
         .unwrap();
-    assert!(ps::attached(&nl, "weave", &two).await.unwrap().is_empty());
-    attach(&nl, &request(&two, "vethwepl2", &["10.32.0.2/12"]))
+    assert!(
+        ps::attached(&nl, "weave", &second_ns)
+            .await
+            .unwrap()
+            .is_empty()
+    );
+    attach(&nl, &request(&second_ns, "vethwepl2", &["10.32.0.2/12"]))
         .await
         .unwrap();
+
     // An interface whose host end is not a port of the bridge is ignored.
     ip(
         nl.ns(),
@@ -313,10 +333,11 @@ async fn containers_are_listed_and_get_a_new_mtu() {
 
     assert_eq!(ps::set_guest_mtu(&nl, "weave", 1300).await.unwrap(), 2);
     assert_eq!(ps::set_guest_mtu(&nl, "weave", 1300).await.unwrap(), 0);
-    for ns in [&one, &two] {
+    for ns in [&first_ns, &second_ns] {
         assert_eq!(ip_link(ns, "ethwe").await["mtu"], 1300);
     }
-    assert_eq!(ip_link(&one, "eth9").await["mtu"], 1500);
+    assert_eq!(ip_link(&first_ns, "eth9").await["mtu"], 1500);
+
     let error = ps::list_attached(&nl, "absent").await.unwrap_err();
     assert_eq!(error.to_string(), "Link not found");
 }
@@ -330,6 +351,7 @@ fn all_spellings_of_a_named_namespace_have_the_same_id() {
         let web = resolve("netns:web").unwrap().unwrap();
         let holder = Sleeper::in_ns(&web.ns).await;
         let pid = format!("pid:{}", holder.pid());
+
         for text in [
             "netns:/run/netns/web",
             "netns:/var/run/netns/web",
@@ -343,9 +365,11 @@ fn all_spellings_of_a_named_namespace_have_the_same_id() {
             );
             assert_eq!(same.display, text);
         }
+
         let port = web.port();
         let web_request = request(&web.ns, &port, &["10.32.0.3/12"]);
         let attached = attach(&nl, &web_request).await.unwrap();
+
         let listed = ps::list_attached(&nl, "weave").await.unwrap();
         let expected = ps::AttachedContainer {
             netns_id: nl.nsid_of(&web.ns).await.unwrap().unwrap(),
@@ -370,18 +394,21 @@ async fn the_alias_contains_the_assigned_addresses() {
         let alias = nl.link("vethwepl1").await.unwrap().alias.unwrap();
         Identity::from_alias(&alias).unwrap()
     };
+
     let attached = attach(
         &nl,
         &request(&ns, "vethwepl1", &["10.32.0.1/12", "10.2.1.1/24"]),
     )
     .await
     .unwrap();
+
     ip(&ns, "link set ethwe name evil0").await;
     ip(&ns, "link set evil0 address 02:00:00:00:00:99").await;
     ip(&ns, "addr add 10.32.0.77/12 dev evil0").await;
     attach(&nl, &request(&ns, "vethwepl1", &["10.2.2.1/24"]))
         .await
         .unwrap();
+
     let identity =
         |texts: &[&str]| Identity::new(attached, addresses(texts).iter().map(IpNetwork::ip));
     assert_eq!(
@@ -409,6 +436,7 @@ async fn containers_get_ipv6_addresses_derived_from_their_ipv4_addresses() {
     let ranges = ["fd77::/64", "fd78::/64"];
     let [old, new] =
         ranges.map(|prefix| Some(Ipv6Range::new(cidrs(&["10.32.0.0/12"])[0], prefix).unwrap()));
+
     ipv6::store_range(&nl, &nl.link("weave").await.unwrap(), old)
         .await
         .unwrap();
@@ -419,6 +447,7 @@ async fn containers_get_ipv6_addresses_derived_from_their_ipv4_addresses() {
         let all = ps::attached(&nl, "weave", &ns).await.unwrap();
         all.iter().flat_map(|i| i.addresses()).collect::<Vec<_>>()
     };
+
     let given = [
         "10.32.0.1/12",
         "10.32.1.1/24",
@@ -432,6 +461,7 @@ async fn containers_get_ipv6_addresses_derived_from_their_ipv4_addresses() {
         let ipv6 = ["fd00:1::5/64", "fd77::1/64", "fd77::101/120"];
         assert_eq!(shown().await, addresses(&[&given[..3], &ipv6[..]].concat()));
     }
+
     let listed = ip(&ns, "-6 addr show ethwe").await;
     assert!(
         !listed.contains("fe80") && !listed.contains("tentative"),
@@ -446,6 +476,7 @@ async fn containers_get_ipv6_addresses_derived_from_their_ipv4_addresses() {
         ipv6,
         addresses(&["fd00:1::5/64", "fd78::1/64", "fd78::101/120"])
     );
+
     ipv6::store_range(&nl, &nl.link("weave").await.unwrap(), new)
         .await
         .unwrap();
@@ -468,11 +499,13 @@ async fn a_pair_that_its_runtime_takes_back_is_not_created_again() {
     attach(&nl, &request(&ns, "vethwepl1", &["10.32.0.1/12"]))
         .await
         .unwrap();
+
     let request = request(&ns, "vethwepl1", &["10.32.0.2/12"]);
     let take_back = |port| {
         let nl = &nl;
         async move { nl.delete(&port).await }
     };
+
     for moment in ["during the call", "before the call"] {
         let result = reconfigure(&nl, &request, take_back).await;
         assert!(
@@ -480,5 +513,6 @@ async fn a_pair_that_its_runtime_takes_back_is_not_created_again() {
             "{moment}: {result:?}"
         );
     }
+
     assert!(nl.find_link("vethwepl1").await.unwrap().is_none());
 }

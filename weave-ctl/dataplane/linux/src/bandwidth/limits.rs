@@ -67,6 +67,7 @@ impl Limit {
         if burst > MAX_BURST {
             return Err(InvalidLimit::BurstOutOfRange);
         }
+
         Ok(Self { rate, burst })
     }
 
@@ -107,11 +108,13 @@ impl Limits {
         if rate == NONE {
             return Ok(Self::default());
         }
+
         // "mbps" is refused on purpose: tc reads it as megabytes, and most people as megabits.
         let rate = parse(rate, &BIT_UNITS).ok_or_else(|| InvalidLimit::Rate(rate.to_owned()))?;
         let burst = burst.map_or(Ok(0), |text| {
             parse(text, &BYTE_UNITS).ok_or_else(|| InvalidLimit::Burst(text.to_owned()))
         })?;
+
         let limit = Limit::new(rate, burst)?;
         Ok(Self {
             ingress: limit,

@@ -39,13 +39,22 @@ const ETHERNET_HEADER: u32 = 18;
 
 /// Returns the limits that are stored in the alternative names of a device. The newest name takes precedence.
 pub(crate) fn stored(names: &[Prop]) -> Limits {
-    let decode = |name: &Prop| match name {
-        Prop::AltIfName(name) => {
-            Limits::decode(name.strip_prefix(IFB_PREFIX)?.split_once(SEPARATOR)?.1)
-        }
-        _ => None,
-    };
-    names.iter().rev().find_map(decode).unwrap_or_default()
+    names
+        .iter()
+        .rev()
+        .find_map(|name| match name {
+            Prop::AltIfName(name) => {
+                Limits::decode(name.strip_prefix(IFB_PREFIX)?.split_once(SEPARATOR)?.1)
+            }
+            _ => None,
+        })
+        .unwrap_or_default()
+}
+
+/// Returns the alternative name in which a port stores these limits.
+fn alt_name(port: &Link, limits: Limits) -> Vec<Prop> {
+    let name = format!("{}{SEPARATOR}{}", ifb_name(port), limits.encode());
+    vec![Prop::AltIfName(name)]
 }
 
 fn ifb_name(port: &Link) -> String {
@@ -65,10 +74,7 @@ pub async fn set(nl: &Netlink, port: &Link, limits: Limits) -> Result<(), NetErr
     if limits == port.bandwidth {
         return Ok(());
     }
-    let name = |limits: Limits| {
-        let name = format!("{}{SEPARATOR}{}", ifb_name(port), limits.encode());
-        vec![Prop::AltIfName(name)]
-    };
+
     let action = format!("store the bandwidth limit of {}", port.name);
     // The daemon repairs what the name describes, so the name may exist only while its qdiscs and filters do.
     if limits.is_set() {
@@ -77,15 +83,18 @@ pub async fn set(nl: &Netlink, port: &Link, limits: Limits) -> Result<(), NetErr
             let _ = install(nl, port, port.bandwidth).await;
             return Err(error);
         }
-        nl.add_names(&action, port.index, name(limits)).await?;
+        nl.add_names(&action, port.index, alt_name(port, limits))
+            .await?;
     }
+
     if port.bandwidth.is_set() {
-        nl.remove_names(&action, port.index, name(port.bandwidth))
+        nl.remove_names(&action, port.index, alt_name(port, port.bandwidth))
             .await?;
     }
     if !limits.is_set() {
         install(nl, port, limits).await?;
     }
+
     Ok(())
 }
 
@@ -98,22 +107,26 @@ async fn install(nl: &Netlink, port: &Link, limits: Limits) -> Result<(), NetErr
     let frame = guest
         .map_or(0, |guest| guest.mtu + ETHERNET_HEADER)
         .max(JUMBO_FRAME);
+
     if limits.ingress.is_set() {
         tc::set_bucket(nl, port, limits.ingress, frame).await?
     } else {
         tc::remove_bucket(nl, port).await?
     }
+
     let found = nl.find_link(&ifb_name(port)).await?;
     if found.is_none() || !limits.egress.is_set() {
         // A redirection to a deleted device drops all frames.
         tc::remove_redirection(nl, port).await?;
     }
+
     let ifb = match (found, limits.egress.is_set()) {
         (Some(ifb), true) => ifb,
         (None, true) => create_ifb(nl, &ifb_name(port)).await?,
         (Some(ifb), false) => return nl.delete(&ifb).await,
         (None, false) => return Ok(()),
     };
+
     tc::set_bucket(nl, &ifb, limits.egress, frame).await?;
     nl.set_up(&ifb).await?;
     if !tc::has_redirection(nl, port).await? {
@@ -143,6 +156,7 @@ pub async fn reconcile(nl: &Netlink, links: &[Link]) -> Result<Vec<String>, NetE
             nl.delete(ifb).await?;
         }
     }
+
     let limited: Vec<&Link> = links
         .iter()
         .filter(|link| link.bandwidth.is_set())
@@ -151,6 +165,7 @@ pub async fn reconcile(nl: &Netlink, links: &[Link]) -> Result<Vec<String>, NetE
     if limited.is_empty() {
         return Ok(restored);
     }
+
     let buckets = tc::devices_with_bucket(nl).await?;
     for port in limited {
         let Limits { ingress, egress } = port.bandwidth;
@@ -158,8 +173,9 @@ pub async fn reconcile(nl: &Netlink, links: &[Link]) -> Result<Vec<String>, NetE
         let has_ifb = links
             .iter()
             .any(|ifb| ifb.name == name && ifb.up && buckets.contains(&ifb.index));
-        let is_damaged = ingress.is_set() && !buckets.contains(&port.index)
-            || egress.is_set() && !(has_ifb && tc::has_redirection(nl, port).await?);
+        let is_damaged = (ingress.is_set() && !buckets.contains(&port.index))
+            || (egress.is_set() && !(has_ifb && tc::has_redirection(nl, port).await?));
+
         // The port or its limits may have been removed since `links` was read.
         if is_damaged
             && let Some(port) = nl
@@ -171,5 +187,6 @@ pub async fn reconcile(nl: &Netlink, links: &[Link]) -> Result<Vec<String>, NetE
             restored.push(port.name);
         }
     }
+
     Ok(restored)
 }

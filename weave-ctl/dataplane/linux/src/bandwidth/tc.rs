@@ -55,21 +55,25 @@ pub(super) async fn set_bucket(
         given => given,
     };
     let queue = (rate * QUEUE_MS / 1000 + QUEUE_ROOM).min(MAX_QUEUE);
-    let u32_bytes = |value: u64| u32::try_from(value).unwrap_or(u32::MAX).to_ne_bytes();
+
     // `struct tc_tbf_qopt`: rate, no peak rate, queue length, and two times that the kernel computes from the burst.
     let parameters: [&[u8]; 5] = [
         &[0, TC_LINKLAYER_ETHERNET, 0, 0, 0, 0, 0, 0],
-        &u32_bytes(rate),
+        &saturated_u32_bytes(rate),
         &[0; 12],
-        &u32_bytes(queue),
+        &saturated_u32_bytes(queue),
         &[0; 8],
     ];
     let options = [
         (TCA_TBF_PARMS, parameters.concat()),
         (TCA_TBF_RATE64, rate.to_ne_bytes().to_vec()),
-        (TCA_TBF_BURST, u32_bytes(burst.max(frame.into())).to_vec()),
+        (
+            TCA_TBF_BURST,
+            saturated_u32_bytes(burst.max(frame.into())).to_vec(),
+        ),
     ];
     let options = options.map(|(kind, value)| TcOption::Other(DefaultNla::new(kind, value)));
+
     let mut qdisc = message(link, TcHandle::ROOT, HANDLE);
     qdisc.attributes = vec![
         TcAttribute::Kind("tbf".to_owned()),
@@ -83,11 +87,16 @@ pub(super) async fn set_bucket(
         .await
 }
 
+fn saturated_u32_bytes(value: u64) -> [u8; 4] {
+    u32::try_from(value).unwrap_or(u32::MAX).to_ne_bytes()
+}
+
 /// Removes the limit of [`set_bucket`], if there is one.
 pub(super) async fn remove_bucket(nl: &Netlink, link: &Link) -> Result<(), NetError> {
     if !devices_with_bucket(nl).await?.contains(&link.index) {
         return Ok(());
     }
+
     let request = Message::DelQueueDiscipline(message(link, TcHandle::ROOT, HANDLE));
     let action = format!("remove the rate limit of {}", link.name);
     nl.change(&action, request).await
@@ -124,6 +133,7 @@ pub(super) async fn redirect(nl: &Netlink, port: &Link, to: &Link) -> Result<(),
     match_all.flags = TcU32SelectorFlags::Terminal;
     match_all.nkeys = 1;
     match_all.keys = vec![TcU32Key::default()];
+
     let mut mirror = TcMirror::default();
     mirror.generic.action = TcActionType::Stolen;
     mirror.eaction = TcMirrorActionType::EgressRedir;
@@ -135,6 +145,7 @@ pub(super) async fn redirect(nl: &Netlink, port: &Link, to: &Link) -> Result<(),
             mirror,
         ))]),
     ];
+
     let options = [
         TcFilterU32Option::Selector(match_all),
         TcFilterU32Option::Action(vec![mirred]),
@@ -152,6 +163,7 @@ pub(super) async fn remove_redirection(nl: &Netlink, port: &Link) -> Result<(), 
     if !has_redirection(nl, port).await? {
         return Ok(());
     }
+
     let action = format!("remove the redirection of {}", port.name);
     nl.change(
         &action,

@@ -1,5 +1,7 @@
 //! Finds nftables chains of other programs that drop weave traffic, by evaluating their rules for sample packets. A
 //! condition that cannot be evaluated counts as not matching.
+//!
+//! A [`Ruleset`] is read from the JSON output of `nft`. Each kind of weave traffic is represented by a [`Packet`], and every base chain that drops one is reported as a [`BlockingChain`], with a command that fixes it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -57,6 +59,17 @@ async fn list(nl: &Netlink) -> Option<Value> {
 
 /// Returns the chains with a rule that names this port, and limits, records or changes single packets.
 pub async fn watching(nl: &Netlink, port: u16) -> BTreeSet<String> {
+    let rules = list(nl).await.unwrap_or_default();
+
+    Ruleset::read(&rules)
+        .rules
+        .into_iter()
+        .filter(|(_, rules)| rules.iter().any(|rule| watches_port(rule, port)))
+        .map(|(name, _)| name.join(" "))
+        .collect()
+}
+
+fn watches_port(rule: &[Value], port: u16) -> bool {
     // Statements of nftables, and extensions of iptables.
     const KINDS: [&str; 12] = [
         "limit",
@@ -72,20 +85,10 @@ pub async fn watching(nl: &Netlink, port: u16) -> BTreeSet<String> {
         "tee",
         "classify",
     ];
-    let rules = list(nl).await.unwrap_or_default();
-    let watches = |rule: &&[Value]| {
-        let text = Value::from(*rule).to_string().to_ascii_lowercase();
-        let has = |wanted: &str| {
-            text.split(|c: char| !c.is_ascii_alphanumeric())
-                .any(|word| word == wanted)
-        };
-        has(&port.to_string()) && KINDS.into_iter().any(has)
-    };
-    let chains = Ruleset::read(&rules).rules.into_iter();
-    chains
-        .filter(|(_, rules)| rules.iter().any(watches))
-        .map(|(name, _)| name.join(" "))
-        .collect()
+
+    let text = Value::from(rule).to_string().to_ascii_lowercase();
+    let words: BTreeSet<&str> = text.split(|c: char| !c.is_ascii_alphanumeric()).collect();
+    words.contains(port.to_string().as_str()) && KINDS.into_iter().any(|kind| words.contains(kind))
 }
 
 /// Networks between which this host forwards weave traffic.
@@ -107,16 +110,19 @@ impl Routes {
             Some(bridge) => expose::addresses(nl, bridge).await?,
             None => Vec::new(),
         };
+
         // Listing the rules takes two runs of `nft`.
         if !addresses.is_empty() {
             let rules = gateway::rules(nl.ns()).await.unwrap_or_default();
-            let is_routed =
-                |one: &IpNetwork| gateway::listed_uses(&rules, *one).last() != Some(&Use::Service);
-            let addresses = addresses.into_iter().filter(is_routed);
-            subnets.extend(
-                addresses.filter_map(|one| IpNetwork::new(one.network(), one.prefix()).ok()),
-            );
+            let routed = addresses
+                .into_iter()
+                .filter(|address| {
+                    gateway::listed_uses(&rules, *address).last() != Some(&Use::Service)
+                })
+                .filter_map(|address| IpNetwork::new(address.network(), address.prefix()).ok());
+            subnets.extend(routed);
         }
+
         let ipv6 = bridge.and_then(ipv6::range_of).is_some();
         if subnets.is_empty() {
             return Ok(Self {
@@ -124,15 +130,17 @@ impl Routes {
                 ipv6,
             });
         }
+
         let mut devices = mesh_ports::external_devices(nl, &links, &traffic.bridge).await;
         devices.remove("lo");
         let external = nl.ns().run(move || {
-            let all = subnets
+            subnets
                 .iter()
-                .flat_map(|subnet| devices.iter().map(|device| (device.clone(), *subnet)));
-            all.filter(|(device, subnet)| is_forwarded(device, *subnet))
+                .flat_map(|subnet| devices.iter().map(|device| (device.clone(), *subnet)))
+                .filter(|(device, subnet)| is_forwarded(device, *subnet))
                 .collect()
         });
+
         Ok(Self {
             external: external.await?,
             ipv6,
@@ -185,10 +193,14 @@ struct Ruleset<'a> {
     rules: BTreeMap<Name<'a>, Vec<&'a [Value]>>,
 }
 
+/// Returns a string field of a JSON object, or an empty string if it is missing.
+fn text<'a>(object: &'a Value, key: &str) -> &'a str {
+    object[key].as_str().unwrap_or_default()
+}
+
 impl<'a> Ruleset<'a> {
     fn read(listed: &'a Value) -> Self {
         let mut all = Self::default();
-        let text = |object: &'a Value, key: &str| object[key].as_str().unwrap_or_default();
         for item in listed["nftables"].as_array().into_iter().flatten() {
             if let Some(chain) = item.get("chain").filter(|chain| chain["type"] == "filter") {
                 let name = [
@@ -205,6 +217,7 @@ impl<'a> Ruleset<'a> {
                     });
                 }
             }
+
             if let Some(rule) = item.get("rule")
                 && let Some(parts) = rule["expr"].as_array()
             {
@@ -216,6 +229,7 @@ impl<'a> Ruleset<'a> {
                 all.rules.entry(name).or_default().push(parts);
             }
         }
+
         all
     }
 
@@ -227,6 +241,7 @@ impl<'a> Ruleset<'a> {
                 {
                     continue;
                 }
+
                 let verdict = self.verdict(*name, &packet, MAX_DEPTH);
                 if verdict == Some(Verdict::Drop) || (verdict.is_none() && *drops) {
                     let dropped = found.entry((*name, packet.traffic)).or_default();
@@ -234,6 +249,7 @@ impl<'a> Ruleset<'a> {
                 }
             }
         }
+
         let chains = found
             .into_iter()
             .map(|((name, description), packets)| BlockingChain {
@@ -258,32 +274,34 @@ impl<'a> Ruleset<'a> {
     /// Returns the commands that assign bridges to a firewalld zone that accepts the packets. For the weave bridge,
     /// removal from its current zone is sufficient: the daemon then assigns the correct one.
     fn change_zone(&self, traffic: &Traffic, packets: &[Packet<'_>]) -> String {
-        let bridges = packets.iter().map(|packet| match packet.port {
-            Some(_) => packet.from,
-            None => &traffic.bridge,
-        });
-        let command = |bridge: &&str| match self.zone(bridge) {
-            Some(zone) if *bridge == traffic.bridge => {
-                format!(
-                    "firewall-cmd --permanent --zone={zone} --remove-interface={bridge} && firewall-cmd --reload"
-                )
-            }
-            _ => format!("firewall-cmd --zone=trusted --change-interface={bridge}"),
-        };
-        Vec::from_iter(BTreeSet::from_iter(bridges).iter().map(command)).join(" && ")
+        let bridges: BTreeSet<&str> = packets
+            .iter()
+            .map(|packet| match packet.port {
+                Some(_) => packet.from,
+                None => traffic.bridge.as_str(),
+            })
+            .collect();
+
+        let commands: Vec<String> = bridges.into_iter().map(|bridge| match self.zone(bridge) {
+Some(zone) if bridge == traffic.bridge => {
+format!(
+"firewall-cmd --permanent --zone={zone} --remove-interface={bridge} && firewall-cmd --reload"
+)
+}
+_ => format!("firewall-cmd --zone=trusted --change-interface={bridge}"),
+}).collect();
+        commands.join(" && ")
     }
 
     /// Returns the firewalld zone of an interface.
     fn zone(&self, interface: &str) -> Option<&str> {
-        let rules_of = |chain| self.rules.get(&["inet", "firewalld", chain]);
-        let rules = firewalld::ZONE_CHAINS.into_iter().find_map(rules_of)?;
-        let comes_from_it = |part: &Value| {
-            let condition = &part["match"];
-            condition["left"]["meta"]["key"] == "iifname" && condition["right"] == interface
-        };
+        let rules = firewalld::ZONE_CHAINS
+            .into_iter()
+            .find_map(|chain| self.rules.get(&["inet", "firewalld", chain]))?;
+
         rules
             .iter()
-            .filter(|rule| rule.iter().any(comes_from_it))
+            .filter(|rule| rule.iter().any(|part| is_from_interface(part, interface)))
             .filter_map(|rule| {
                 let verdict = rule.last()?;
                 let target = verdict.get("goto").or(verdict.get("jump"))?["target"].as_str()?;
@@ -301,6 +319,7 @@ impl<'a> Ruleset<'a> {
                 else {
                     break;
                 };
+
                 match kind.as_str() {
                     "match" if packet.matches(value) => {}
                     "counter" | "log" => {}
@@ -324,8 +343,15 @@ impl<'a> Ruleset<'a> {
                 }
             }
         }
+
         None
     }
+}
+
+/// Returns whether a part of a rule matches the packets that arrive at this interface.
+fn is_from_interface(part: &Value, interface: &str) -> bool {
+    let condition = &part["match"];
+    condition["left"]["meta"]["key"] == "iifname" && condition["right"] == interface
 }
 
 /// Returns a sample packet for each kind of traffic that the firewall must accept.
@@ -337,6 +363,7 @@ fn packets<'a>(traffic: &'a Traffic, routes: &'a Routes) -> Vec<Packet<'a>> {
         traffic: "packets between containers on the weave bridge",
         ..Packet::default()
     };
+
     let routed = routes.external.iter().flat_map(|(device, subnet)| {
         let ipv6 = subnet.is_ipv6();
         let (inbound, outbound) = if ipv6 {
@@ -367,56 +394,69 @@ fn packets<'a>(traffic: &'a Traffic, routes: &'a Routes) -> Vec<Packet<'a>> {
             },
         ]
     });
-    let dns_query = |(port, bridge)| Packet {
+
+    let dns_queries = traffic.dns_sources().map(|(port, bridge)| Packet {
         hook: "input",
         from: bridge,
         port: Some(port),
         traffic: "queries of containers to WeaveDNS",
         ..Packet::default()
-    };
+    });
+
     let mut all = vec![bridged.clone()];
     all.extend(routes.ipv6.then(|| Packet {
         ipv6: true,
         ..bridged.clone()
     }));
-    all.extend(routed.chain(traffic.dns_sources().map(dns_query)));
+    all.extend(routed.chain(dns_queries));
     all
 }
 
 /// Returns the shell command that inserts a rule which accepts the packets.
 fn rule([family, table, chain]: Name<'_>, packets: &[Packet<'_>]) -> String {
-    let all = |what: &str, value: &dyn Fn(&Packet<'_>) -> Option<String>| -> String {
-        let values: BTreeSet<String> = packets.iter().filter_map(value).collect();
-        let values: Vec<String> = values.into_iter().collect();
-        if values.is_empty() {
-            String::new()
-        } else {
-            format!("{what} {{ {} }} ", values.join(", "))
-        }
-    };
-    let quoted = |name: &str| Some(format!("\"{name}\""));
     // In tables of the bridge family, `iifname` is the port and `ibrname` the bridge.
     let (from, to) = match family {
         "bridge" => ("ibrname", "obrname"),
         _ => ("iifname", "oifname"),
     };
+
     // Packets with addresses are all of one family.
     let ip = nft::family(packets.iter().any(|packet| packet.ipv6));
     let conditions = [
-        all(from, &|packet| quoted(packet.from)),
-        all(to, &|packet| packet.to.and_then(quoted)),
-        all(&format!("{ip} saddr"), &|packet| {
+        set_condition(from, packets, |packet| Some(quoted(packet.from))),
+        set_condition(to, packets, |packet| packet.to.map(quoted)),
+        set_condition(&format!("{ip} saddr"), packets, |packet| {
             Some(packet.source?.to_string())
         }),
-        all(&format!("{ip} daddr"), &|packet| {
+        set_condition(&format!("{ip} daddr"), packets, |packet| {
             Some(packet.destination?.to_string())
         }),
-        all("meta l4proto { tcp, udp } th dport", &|packet| {
+        set_condition("meta l4proto { tcp, udp } th dport", packets, |packet| {
             Some(packet.port?.to_string())
         }),
-    ];
-    let conditions = conditions.concat();
+    ]
+    .concat();
+
     format!("nft 'insert rule {family} {table} {chain} {conditions}accept'")
+}
+
+/// Returns a condition that matches `field` against the values of all packets, or nothing if no packet has a value.
+fn set_condition(
+    field: &str,
+    packets: &[Packet<'_>],
+    value: impl Fn(&Packet<'_>) -> Option<String>,
+) -> String {
+    let values: BTreeSet<String> = packets.iter().filter_map(value).collect();
+    if values.is_empty() {
+        return String::new();
+    }
+
+    let values: Vec<String> = values.into_iter().collect();
+    format!("{field} {{ {} }} ", values.join(", "))
+}
+
+fn quoted(name: &str) -> String {
+    format!("\"{name}\"")
 }
 
 impl Packet<'_> {
@@ -438,6 +478,7 @@ impl Packet<'_> {
         if protocol == Some(nft::family(!self.ipv6)) {
             return false;
         }
+
         let end = match (protocol, field) {
             (Some("ip" | "ip6"), Some("saddr")) => Some(self.source),
             (Some("ip" | "ip6"), Some("daddr")) => Some(self.destination),
@@ -447,16 +488,17 @@ impl Packet<'_> {
             let Some((end, wanted)) = end.map(range_of).zip(ranges(&condition["right"])) else {
                 return false;
             };
-            let covers =
-                |one: &RangeInclusive<_>| one.start() <= end.start() && end.end() <= one.end();
-            let overlaps =
-                |one: &RangeInclusive<_>| one.start() <= end.end() && end.start() <= one.end();
             return match condition["op"].as_str() {
-                Some("==" | "in") => wanted.iter().any(covers),
-                Some("!=") => !wanted.iter().any(overlaps),
+                Some("==" | "in") => wanted
+                    .iter()
+                    .any(|range| range.start() <= end.start() && end.end() <= range.end()),
+                Some("!=") => !wanted
+                    .iter()
+                    .any(|range| range.start() <= end.end() && end.start() <= range.end()),
                 _ => false,
             };
         }
+
         let value = match (meta, protocol, field) {
             (Some("iifname" | "iif" | "ibrname"), ..) => Value::from(self.from),
             (Some("oifname" | "oif" | "obrname"), ..) if self.to.is_some() => Value::from(self.to),
@@ -468,6 +510,7 @@ impl Packet<'_> {
             _ if left["ct"]["key"] == "state" => Value::from("new"),
             _ => return false,
         };
+
         let is_match = matches_value(&condition["right"], &value);
         match condition["op"].as_str() {
             Some("==" | "in") => is_match,
@@ -483,18 +526,23 @@ fn ranges(wanted: &Value) -> Option<Vec<RangeInclusive<IpAddr>>> {
         let all: Option<Vec<Vec<_>>> = all.iter().map(ranges).collect();
         return Some(all?.concat());
     }
-    let address = |value: &Value| value.as_str()?.parse::<IpAddr>().ok();
+
     if let Some([first, last]) = wanted["range"].as_array().map(Vec::as_slice) {
-        return Some(vec![address(first)?..=address(last)?]);
+        return Some(vec![parse_address(first)?..=parse_address(last)?]);
     }
+
     let prefix = &wanted["prefix"];
     let subnet = match prefix["len"].as_u64() {
         Some(length) => {
-            IpNetwork::new(address(&prefix["addr"])?, u8::try_from(length).ok()?).ok()?
+            IpNetwork::new(parse_address(&prefix["addr"])?, u8::try_from(length).ok()?).ok()?
         }
-        None => address(wanted)?.into(),
+        None => parse_address(wanted)?.into(),
     };
     Some(vec![range_of(subnet)])
+}
+
+fn parse_address(value: &Value) -> Option<IpAddr> {
+    value.as_str()?.parse().ok()
 }
 
 /// Returns the first and last address of a subnet.
@@ -505,16 +553,19 @@ fn range_of(subnet: IpNetwork) -> RangeInclusive<IpAddr> {
 /// Returns whether a value equals, or is contained in, a value, list, set, range or name pattern.
 fn matches_value(wanted: &Value, value: &Value) -> bool {
     if let Some(all) = wanted.as_array().or_else(|| wanted["set"].as_array()) {
-        return all.iter().any(|one| matches_value(one, value));
+        return all.iter().any(|member| matches_value(member, value));
     }
     if let Some([from, to]) = wanted["range"].as_array().map(Vec::as_slice) {
         return (from.as_u64()..=to.as_u64()).contains(&value.as_u64());
     }
-    let matches_wildcard = |wanted: &str| {
-        let start = wanted.strip_suffix('*');
-        start.is_some_and(|start| value.as_str().is_some_and(|value| value.starts_with(start)))
-    };
-    wanted == value || wanted.as_str().is_some_and(matches_wildcard)
+
+    let prefix = wanted
+        .as_str()
+        .and_then(|pattern| pattern.strip_suffix('*'));
+    let matches_wildcard = prefix
+        .zip(value.as_str())
+        .is_some_and(|(prefix, name)| name.starts_with(prefix));
+    wanted == value || matches_wildcard
 }
 
 #[cfg(test)]

@@ -43,20 +43,30 @@ impl Encrypted {
 
     /// Returns the chains to which the rules jump. A new neighbour changes them only if it is in a trusted subnet.
     pub(super) fn chains(&self) -> String {
-        let chain = |hook: &str, field: &str| {
-            let rule = |address: String, verdict: &str| {
-                let family = if address.contains(':') { "ip6" } else { "ip" };
-                format!("{family} {field} {address} {verdict}\n")
-            };
-            // A neighbour in a trusted subnet uses ESP if it does not trust this host in return.
-            let addresses = self.neighbours.iter().map(SocketAddr::ip);
-            let distrusting = addresses.filter(|ip: &IpAddr| self.trusted.contains(*ip));
-            let rules: String = distrusting
-                .map(|ip| rule(ip.to_string(), "drop"))
-                .chain(self.trusted.texts().map(|subnet| rule(subnet, "return")))
-                .collect();
-            format!("chain clear_{hook} {{\n{rules}drop\n}}\n")
-        };
-        chain("input", "saddr") + &chain("output", "daddr")
+        self.chain("input", "saddr") + &self.chain("output", "daddr")
     }
+
+    /// Returns the chain for one hook. `field` is the address of the other host: `saddr` or `daddr`.
+    fn chain(&self, hook: &str, field: &str) -> String {
+        // A neighbour in a trusted subnet uses ESP if it does not trust this host in return.
+        let rules: String = self
+            .neighbours
+            .iter()
+            .map(SocketAddr::ip)
+            .filter(|ip: &IpAddr| self.trusted.contains(*ip))
+            .map(|ip| rule(field, &ip.to_string(), "drop"))
+            .chain(
+                self.trusted
+                    .texts()
+                    .map(|subnet| rule(field, &subnet, "return")),
+            )
+            .collect();
+
+        format!("chain clear_{hook} {{\n{rules}drop\n}}\n")
+    }
+}
+
+fn rule(field: &str, address: &str, verdict: &str) -> String {
+    let family = if address.contains(':') { "ip6" } else { "ip" };
+    format!("{family} {field} {address} {verdict}\n")
 }

@@ -66,9 +66,11 @@ fn script(traffic: &Traffic, port: u16) -> Result<String, NetError> {
     if !nft::is_safe_name(bridge) {
         return Err(NetError::BadName(bridge.clone()));
     }
+
     // The addresses of the weave bridge are weave's: a server that merely listens on all addresses does not get them.
     let is_ours = format!("iifname \"{bridge}\" fib daddr . iif type local socket wildcard 1");
-    // A translation that changes nothing forestalls that of a published port. It turns connection tracking on, as an
+
+    // A connection is translated only once, so this no-op DNAT keeps a published port 53 from taking the query. It turns connection tracking on, as an
     // address of the bridge does anyway.
     let pin = if traffic.subnets.is_empty() {
         String::new()
@@ -80,6 +82,7 @@ fn script(traffic: &Traffic, port: u16) -> Result<String, NetError> {
             }}"
         )
     };
+
     let delete = nft::delete_table(FAMILY, TABLE);
     Ok(format!(
         "{delete}table {FAMILY} {TABLE} {{

@@ -34,6 +34,7 @@ pub async fn add_bridge(ns: &Netns, bridge: &str) -> Result<bool, NetError> {
     if rules.contains(&format!("iifname \"{bridge}\" ")) {
         return Ok(false);
     }
+
     let runtime = match zone(ns, &[PERMANENT], bridge).await {
         // The administrator has assigned another zone in the permanent configuration.
         Some(zone) if zone != ZONE => zone,
@@ -51,6 +52,7 @@ pub async fn add_bridge(ns: &Netns, bridge: &str) -> Result<bool, NetError> {
             TRUSTED.to_owned()
         }
     };
+
     let change = [
         format!("--zone={runtime}"),
         format!("--add-interface={bridge}"),
@@ -72,6 +74,7 @@ pub(crate) async fn remove_bridge(ns: &Netns, bridge: &str) -> Result<(), NetErr
     if chosen.as_ref().is_some_and(|zone| zone != ZONE) {
         return Ok(());
     }
+
     let runtime = zone(ns, &[], bridge).await;
     if let Some(zone) = runtime.filter(|zone| [ZONE, TRUSTED].contains(&zone.as_str())) {
         let change = [
@@ -80,9 +83,11 @@ pub(crate) async fn remove_bridge(ns: &Netns, bridge: &str) -> Result<(), NetErr
         ];
         command(ns, &change.each_ref().map(String::as_str)).await?;
     }
+
     if chosen.is_none() {
         return Ok(());
     }
+
     let has_no_pending_changes = has_no_pending_changes(ns).await;
     command(ns, &[PERMANENT, &format!("--delete-policy={POLICY}")]).await?;
     command(ns, &[PERMANENT, &format!("--delete-zone={ZONE}")]).await?;
@@ -107,6 +112,7 @@ async fn zone_rules(ns: &Netns) -> Option<String> {
 async fn add_zone(ns: &Netns, bridge: &str) -> Result<(), NetError> {
     let zone = format!("--zone={ZONE}");
     let policy = format!("--policy={POLICY}");
+
     for (scope, change) in [
         ("", format!("--new-zone={ZONE}")),
         (&zone, "--set-target=ACCEPT".to_owned()),
@@ -125,6 +131,7 @@ async fn add_zone(ns: &Netns, bridge: &str) -> Result<(), NetError> {
             done => done.map(drop)?,
         }
     }
+
     Ok(())
 }
 
@@ -151,16 +158,16 @@ async fn has_no_pending_changes(ns: &Netns) -> bool {
 
 /// Returns the lines of a zone list that do not depend on interfaces.
 fn settings(listed: &str) -> impl Iterator<Item = &str> {
-    let lines = listed
+    listed
         .lines()
-        .filter(|line| !line.starts_with("  interfaces:"));
-    lines.map(|line| {
-        let states = [" (active)", " (default)", " (default, active)"];
-        let name = states
-            .into_iter()
-            .find_map(|state| line.strip_suffix(state));
-        name.unwrap_or(line)
-    })
+        .filter(|line| !line.starts_with("  interfaces:"))
+        .map(|line| {
+            let states = [" (active)", " (default)", " (default, active)"];
+            let name = states
+                .into_iter()
+                .find_map(|state| line.strip_suffix(state));
+            name.unwrap_or(line)
+        })
 }
 
 async fn command(ns: &Netns, args: &[&str]) -> Result<String, NetError> {

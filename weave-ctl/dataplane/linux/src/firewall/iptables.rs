@@ -1,6 +1,8 @@
 //! Chains of weave in the `filter` tables of iptables, and the jumps to them (control.md 7.3). A host has up to four
 //! such tables: for IPv4 and IPv6, each with the nftables and the legacy back end. A packet that one of them drops
 //! cannot be accepted by another, so each needs the rules. Tables that drop nothing are not changed.
+//!
+//! [`Chains`] remembers what it has installed in each [`Table`], so that it can tell a repair from a first installation.
 
 use std::fmt::Write as _;
 use std::path::Path;
@@ -107,6 +109,7 @@ impl Chains {
     ) -> Result<bool, NetError> {
         let mut repaired = false;
         let mut failed = None;
+
         for (table, installed) in TABLES.iter().zip(&mut self.0) {
             if backends == Backends::Legacy && !table.legacy {
                 continue;
@@ -116,6 +119,7 @@ impl Chains {
                 Err(error) => failed = failed.or(Some(error)),
             }
         }
+
         failed.map_or(Ok(repaired), Err)
     }
 }
@@ -151,6 +155,7 @@ pub(crate) async fn clear(ns: &Netns) -> Result<(), NetError> {
         };
         failed = failed.or(cleared.await.err());
     }
+
     failed.map_or(Ok(()), Err)
 }
 
@@ -161,6 +166,14 @@ pub(super) async fn restore(
 ) -> Result<(), NetError> {
     let args = [&WAIT_FOR_LOCK[..], &["--noflush"]].concat();
     nft::run_program(ns, program, &args, script).await.map(drop)
+}
+
+impl Programs {
+    /// Returns the rules of the table in the format of `iptables -S`.
+    async fn list_rules(self, ns: &Netns) -> Result<String, NetError> {
+        let args = [&WAIT_FOR_LOCK[..], &["-S"]].concat();
+        nft::run_program(ns, self.list, &args, String::new()).await
+    }
 }
 
 impl Table {
@@ -178,9 +191,11 @@ impl Table {
         if jumps.is_empty() {
             return Ok(false);
         }
+
         let chains = self.chains(&jumps, traffic)?;
-        let missing = jumps.iter().filter(|jump| !jump.exists);
-        let missing: String = missing
+        let missing: String = jumps
+            .iter()
+            .filter(|jump| !jump.exists)
             .map(|jump| {
                 format!(
                     "-I {} {} -j {}\n",
@@ -190,14 +205,20 @@ impl Table {
                 )
             })
             .collect();
+
         let known = previous.filter(|previous| previous.script == chains);
-        let is_intact = |known: &Installed| known.listed_rules == rules.weave_rules();
-        if missing.is_empty() && known.as_ref().is_some_and(is_intact) {
+        if missing.is_empty()
+            && known
+                .as_ref()
+                .is_some_and(|known| known.listed_rules == rules.weave_rules())
+        {
             *installed = known;
             return Ok(false);
         }
+
         let script = format!("*filter\n{chains}{missing}COMMIT\n");
         restore(ns, programs.restore, script).await?;
+
         let now = self.rules(ns).await?;
         *installed = Some(Installed {
             script: chains,
@@ -205,6 +226,7 @@ impl Table {
                 .map(|(_, rules)| rules.weave_rules())
                 .unwrap_or_default(),
         });
+
         // The change counts as a repair only if the same rules had been installed before.
         Ok(known.is_some())
     }
@@ -221,11 +243,8 @@ impl Table {
         if is_missing {
             return Ok(None);
         }
-        let args = [&WAIT_FOR_LOCK[..], &["-S"]].concat();
-        let list = async |programs: Programs| {
-            nft::run_program(ns, programs.list, &args, String::new()).await
-        };
-        let (programs, listed) = match list(self.programs).await {
+
+        let (programs, listed) = match self.programs.list_rules(ns).await {
             Err(NetError::NoProgram(_)) => {
                 // Some distributions have only the programs without a suffix, of either kind.
                 let (list_program, restore) = if self.ipv6 {
@@ -238,9 +257,10 @@ impl Table {
                     restore,
                 };
                 let version = nft::run_program(ns, plain.list, &["-V"], String::new()).await;
-                let is_ours = |version: &String| version.contains("nf_tables") != self.legacy;
                 match version {
-                    Ok(version) if is_ours(&version) => (plain, list(plain).await),
+                    Ok(version) if version.contains("nf_tables") != self.legacy => {
+                        (plain, plain.list_rules(ns).await)
+                    }
                     _ if self.legacy => return Err(NetError::NoProgram(self.programs.list)),
                     // Without the program no rules of iptables can exist.
                     _ => return Ok(None),
@@ -248,6 +268,7 @@ impl Table {
             }
             listed => (self.programs, listed),
         };
+
         match listed {
             Ok(listed) => Ok(Some((programs, Rules(listed)))),
             // The kernel has no IPv6, or no IPv6 `filter` table.
@@ -271,44 +292,57 @@ impl Table {
         if let Some(bad) = names.find(|name| !nft::is_safe_name(name)) {
             return Err(NetError::BadName(bad.clone()));
         }
+
         let mut text = String::new();
         for chain in jumps.iter().map(|jump| jump.to) {
             let _ = writeln!(text, ":{chain} - [0:0]");
-            let accept = |what: &str| format!("-A {chain} {what} -j ACCEPT\n");
+
             let services = traffic.services.iter();
             for (address, protocol) in
                 services.filter(|(address, _)| address.is_ipv6() == self.ipv6)
             {
                 let ip = address.ip();
                 let port = address.port();
-                text += &accept(&format!(
-                    "-m conntrack --ctstate DNAT --ctproto {protocol} --ctorigdst {ip} --ctorigdstport {port}"
-                ));
+                text += &accept(
+                    chain,
+                    &format!(
+                        "-m conntrack --ctstate DNAT --ctproto {protocol} --ctorigdst {ip} --ctorigdstport {port}"
+                    ),
+                );
             }
+
             if chain == INPUT {
                 if !self.ipv6 {
                     for (port, bridge) in traffic.dns_sources() {
-                        text += &accept(&format!("-i {bridge} -p udp -m udp --dport {port}"));
-                        text += &accept(&format!("-i {bridge} -p tcp -m tcp --dport {port}"));
+                        text +=
+                            &accept(chain, &format!("-i {bridge} -p udp -m udp --dport {port}"));
+                        text +=
+                            &accept(chain, &format!("-i {bridge} -p tcp -m tcp --dport {port}"));
                     }
                 }
                 continue;
             }
-            text += &accept(&format!("-i {weave} -o {weave}"));
+
+            text += &accept(chain, &format!("-i {weave} -o {weave}"));
             // Docker's own rules decide what may leave its bridges, as some are internal.
             let _ = writeln!(
                 text,
                 ":{EXPOSE} - [0:0]\n-A {chain} ! -i br-+ -o {weave} -j {EXPOSE}"
             );
-            let mut routed = Vec::from_iter(traffic.routed());
-            routed.retain(|subnet| subnet.network.is_ipv6() == self.ipv6);
+
+            let routed: Vec<_> = traffic
+                .routed()
+                .filter(|subnet| subnet.network.is_ipv6() == self.ipv6)
+                .collect();
             if routed.is_empty() {
                 continue;
             }
-            text += &accept(&format!("-i {weave} ! -o {weave}"));
-            text += &accept(&format!(
-                "-o {weave} -m conntrack --ctstate RELATED,ESTABLISHED"
-            ));
+
+            text += &accept(chain, &format!("-i {weave} ! -o {weave}"));
+            text += &accept(
+                chain,
+                &format!("-o {weave} -m conntrack --ctstate RELATED,ESTABLISHED"),
+            );
             for subnet in routed {
                 let only = match subnet.access {
                     Use::Expose => "",
@@ -317,8 +351,14 @@ impl Table {
                 let _ = writeln!(text, "-A {EXPOSE} -d {}{only} -j ACCEPT", subnet.network);
             }
         }
+
         Ok(text)
     }
+}
+
+/// Returns the command that appends a rule to accept the packets which match `condition`.
+fn accept(chain: &str, condition: &str) -> String {
+    format!("-A {chain} {condition} -j ACCEPT\n")
 }
 
 /// Rules of a table in the format of `iptables -S`.
@@ -334,16 +374,29 @@ struct Jump {
 impl Rules {
     /// Returns the required jumps: from chains that may drop packets, and to chains of weave that exist already.
     fn jumps(&self) -> Vec<Jump> {
-        let lines = |start: String| self.0.lines().filter(move |line| line.starts_with(&start));
-        let jump = |(from, to)| {
-            let jump = format!("-A {from} -j {to}");
-            let drops = self.0.lines().any(|line| line == format!("-P {from} DROP"));
-            let has_rules = lines(format!("-A {from} ")).any(|line| line != jump);
-            let has_chain = self.0.lines().any(|line| line == format!("-N {to}"));
-            let exists = self.0.lines().any(|line| line == jump);
-            (drops || has_rules || has_chain).then_some(Jump { from, to, exists })
-        };
-        JUMPS.into_iter().filter_map(jump).collect()
+        JUMPS
+            .into_iter()
+            .filter_map(|(from, to)| self.required_jump(from, to))
+            .collect()
+    }
+
+    fn required_jump(&self, from: &'static str, to: &'static str) -> Option<Jump> {
+        let jump = format!("-A {from} -j {to}");
+        let rule_start = format!("-A {from} ");
+
+        let drops = self.has_line(&format!("-P {from} DROP"));
+        let has_rules = self
+            .0
+            .lines()
+            .any(|line| line.starts_with(&rule_start) && line != jump);
+        let has_chain = self.has_line(&format!("-N {to}"));
+        let exists = self.has_line(&jump);
+
+        (drops || has_rules || has_chain).then_some(Jump { from, to, exists })
+    }
+
+    fn has_line(&self, wanted: &str) -> bool {
+        self.0.lines().any(|line| line == wanted)
     }
 
     /// Returns the rule number for a jump from a built-in chain.
@@ -377,17 +430,23 @@ impl Rules {
 
     /// Returns the rules in the chains of weave.
     fn weave_rules(&self) -> Vec<String> {
-        let ours = |line: &&str| {
-            let chain = line.split(' ').nth(1);
-            chain.is_some_and(|chain| CHAINS.contains(&chain))
-        };
-        self.0.lines().filter(ours).map(str::to_owned).collect()
+        self.0
+            .lines()
+            .filter(|line| {
+                line.split(' ')
+                    .nth(1)
+                    .is_some_and(|chain| CHAINS.contains(&chain))
+            })
+            .map(str::to_owned)
+            .collect()
     }
 
     /// Returns input for `iptables-restore` that removes the chains of weave; `None` if there are none.
     fn removal_script(&self) -> Option<String> {
-        let is_defined = |chain: &&str| self.0.lines().any(|line| line == format!("-N {chain}"));
-        let chains: Vec<&str> = CHAINS.into_iter().filter(is_defined).collect();
+        let chains: Vec<&str> = CHAINS
+            .into_iter()
+            .filter(|chain| self.has_line(&format!("-N {chain}")))
+            .collect();
         removal_script("filter", &self.0, &chains, &[])
     }
 }
@@ -409,6 +468,7 @@ pub(super) fn removal_script(
     if chains.is_empty() {
         return None;
     }
+
     let mut text = format!("*{table}\n");
     for rule in listed.lines().filter_map(|line| line.strip_prefix("-A ")) {
         let is_jump = chains
@@ -418,6 +478,7 @@ pub(super) fn removal_script(
             let _ = writeln!(text, "-D {rule}");
         }
     }
+
     for action in ["-F", "-X"] {
         text.extend(chains.iter().map(|chain| format!("{action} {chain}\n")));
     }

@@ -82,7 +82,7 @@ impl ManagedTable {
         }
     }
 
-    /// Takes the tables of an earlier daemon for correct until the next [`Self::set`]. Returns whether there are any.
+    /// Assumes that the tables of an earlier daemon are correct until the next [`Self::set`]. Returns whether there are any.
     pub async fn adopt(&mut self, ns: &Netns) -> bool {
         if let Some(listed) = self.tables.list(ns).await {
             self.state = State::Installed(Some(listed));
@@ -103,6 +103,7 @@ impl ManagedTable {
         if is_current {
             return Ok(false);
         }
+
         // A program that fails, or is cancelled, may have changed the tables nevertheless.
         self.invalidate();
         self.script.clone_from(&script);
@@ -113,6 +114,7 @@ impl ManagedTable {
             self.tables.remove(ns).await?;
             self.state = State::Absent;
         }
+
         Ok(true)
     }
 
@@ -124,6 +126,7 @@ impl ManagedTable {
         if listed.is_some() && self.tables.list(ns).await == *listed {
             return false;
         }
+
         self.invalidate();
         true
     }

@@ -59,10 +59,13 @@ pub struct Ports {
 /// Returns the `nft` script that creates the table.
 pub async fn script(nl: &Netlink, links: &[Link], ports: &Ports) -> String {
     let mut external = find_external(nl, links, &ports.bridge).await;
-    let is_candidate = |link: &&Link| {
-        !external.devices.contains(&link.name) && may_lead_to_peers(link, links, &ports.bridge)
-    };
-    let candidates: Vec<&Link> = links.iter().filter(is_candidate).collect();
+    let candidates: Vec<&Link> = links
+        .iter()
+        .filter(|link| {
+            !external.devices.contains(&link.name) && may_lead_to_peers(link, links, &ports.bridge)
+        })
+        .collect();
+
     // Most hosts have no such interface, and need no look-ups.
     if !candidates.is_empty() {
         for peer in &ports.given {
@@ -77,15 +80,19 @@ pub async fn script(nl: &Netlink, links: &[Link], ports: &Ports) -> String {
             }
         }
     }
+
     script_text(ports, &external)
 }
 
 /// Returns whether the route to a given peer makes an interface external. An empty bridge may get containers later.
 fn may_lead_to_peers(link: &Link, links: &[Link], bridge: &str) -> bool {
-    let ports = || links.iter().filter(|port| port.master == Some(link.index));
     match link.kind.as_deref() {
         Some("bridge") => {
-            link.name != bridge && ports().next().is_some() && !ports().any(Link::is_pair)
+            let ports: Vec<&Link> = links
+                .iter()
+                .filter(|port| port.master == Some(link.index))
+                .collect();
+            link.name != bridge && !ports.is_empty() && !ports.iter().any(|port| port.is_pair())
         }
         Some("veth" | "netkit" | "tun") => !is_bridge_port(link, links),
         _ => false,
@@ -161,6 +168,7 @@ fn external(links: &[Link], bridge: &str, default_devices: &[u32]) -> External {
         if is_ours || link.name == xfrm::device::NAME || is_bridge_port(link, links) {
             continue;
         }
+
         let is_external = match link.kind.as_deref() {
             _ if default_devices.contains(&link.index) => true,
             Some("bridge") => links
@@ -176,24 +184,28 @@ fn external(links: &[Link], bridge: &str, default_devices: &[u32]) -> External {
             _ => is_external && external.devices.insert(link.name.clone()),
         };
     }
+
     external
 }
 
 /// Returns whether a device is hardware, is built on hardware, or has a name like hardware: `eth0`, `enp3s0`.
 fn is_network_card(link: &Link) -> bool {
-    let named = |start: &str, next: &[u8]| {
-        let rest = link
-            .name
-            .strip_prefix(start)
-            .and_then(|rest| rest.bytes().next());
-        rest.is_some_and(|byte| next.contains(&byte))
-    };
     match link.kind.as_deref() {
         None | Some("bond" | "team" | "vlan") => true,
         // `eni` is not matched: Amazon's CNI plugin gives this prefix to the interfaces of containers.
-        Some("veth" | "netkit" | "tun") => named("eth", b"0123456789") || named("en", b"opPsx"),
+        Some("veth" | "netkit" | "tun") => {
+            is_named(link, "eth", b"0123456789") || is_named(link, "en", b"opPsx")
+        }
         _ => false,
     }
+}
+
+/// Returns whether a device's name begins with `prefix`, followed by one of the bytes in `next`.
+fn is_named(link: &Link, prefix: &str, next: &[u8]) -> bool {
+    link.name
+        .strip_prefix(prefix)
+        .and_then(|rest| rest.bytes().next())
+        .is_some_and(|byte| next.contains(&byte))
 }
 
 /// Returns the rules that close the ports of the weave bridge. A bridge hands frames for the group addresses of IEEE 802.1D to
@@ -207,42 +219,76 @@ fn bridge_port_rules() -> String {
     )
 }
 
-fn script_text(ports: &Ports, external: &External) -> String {
+/// Returns the elements of a set of interfaces, which always includes the loopback interface.
+fn interface_set<'a>(names: impl Iterator<Item = &'a String>) -> String {
+    // Names that are unsafe in a script are ignored; they do not occur in practice.
+    names
+        .filter(|name| nft::is_safe_name(name) && *name != "lo")
+        .fold("\"lo\"".to_owned(), |set, name| {
+            format!("{set}, \"{name}\"")
+        })
+}
+
+/// Returns a rule for each subnet of peers behind this host. `address` is `saddr` or `daddr`.
+fn behind_rules(ports: &Ports, prefix: &str, address: &str, verdict: &str) -> String {
+    ports
+        .behind
+        .texts()
+        .map(|subnet| {
+            let family = nft::family(subnet.contains(':'));
+            format!("{prefix}{family} {address} {subnet} {verdict}\n")
+        })
+        .collect()
+}
+
+/// Returns the elements of the set of VXLAN ports.
+fn vxlan_ports(ports: &Ports) -> String {
+    // The kernel encrypts whatever goes to the VXLAN port of a neighbour, which may differ from that of this host.
+    let all: BTreeSet<String> = ports
+        .encrypted
+        .iter()
+        .flat_map(|encrypted| &encrypted.neighbours)
+        .map(SocketAddr::port)
+        .chain([ports.mesh.saturating_add(1)])
+        .map(|port| port.to_string())
+        .collect();
+
+    all.into_iter().collect::<Vec<_>>().join(", ")
+}
+
+/// Returns a chain that judges packets to the mesh ports.
+fn chain(name: &str, rules: &str) -> String {
     /// Accepts TCP replies to clients on other hosts whose local port equals the mesh port, because replies open no
     /// connection. A fragment too short to contain the flags does not match.
     const ACCEPT_REPLIES: &str = "tcp flags & (ack | rst) != 0x0 return";
-    let set = |names: &mut dyn Iterator<Item = &String>| {
-        // Names that are unsafe in a script are ignored; they do not occur in practice.
-        let names = names.filter(|name| nft::is_safe_name(name) && *name != "lo");
-        names.fold("\"lo\"".to_owned(), |set, name| {
-            format!("{set}, \"{name}\"")
-        })
-    };
-    let devices = set(&mut external.devices.iter());
-    let with_vrfs = set(&mut external.devices.iter().chain(&external.vrfs));
-    let behind = |prefix: &str, address: &str, verdict: &str| -> String {
-        let family = |subnet: &str| if subnet.contains(':') { "ip6" } else { "ip" };
-        let rule =
-            |subnet: String| format!("{prefix}{} {address} {subnet} {verdict}\n", family(&subnet));
-        ports.behind.texts().map(rule).collect()
-    };
-    let from_behind = behind("", "saddr", "return");
-    let to_behind = behind("", "daddr", "counter drop");
+
+    format!("chain {name} {{\n{ACCEPT_REPLIES}\n{rules}}}\n")
+}
+
+/// Returns a chain that keeps other rules from translating packets to the mesh ports. A connection is translated only once, and this translation changes nothing. Those of kube-proxy come at priority -110 or later.
+fn pin_chain(name: &str, condition: &str, mesh: u16, vxlan: &str) -> String {
+    let rules = [("ipv4", "ip"), ("ipv6", "ip6")].map(|(family, ip)| {
+        let verdict = format!("meta nfproto {family} {condition}dnat {ip} to {ip} daddr");
+        format!("udp dport {{ {mesh}, {vxlan} }} {verdict}\ntcp dport {mesh} {verdict}\n")
+    });
+
+    format!(
+        "chain pin_{name} {{\ntype nat hook {name} priority -150; policy accept;\n{}}}\n",
+        rules.concat()
+    )
+}
+
+fn script_text(ports: &Ports, external: &External) -> String {
+    let devices = interface_set(external.devices.iter());
+    let with_vrfs = interface_set(external.devices.iter().chain(&external.vrfs));
+    let from_behind = behind_rules(ports, "", "saddr", "return");
+    let to_behind = behind_rules(ports, "", "daddr", "counter drop");
     // After NAT only connection tracking has the original address. The rule is omitted if not needed, because
     // connection tracking costs performance.
-    let from_behind_before_nat = behind("ct original ", "saddr", "return");
-    let chain = |name: &str, rules: &str| format!("chain {name} {{\n{ACCEPT_REPLIES}\n{rules}}}\n");
-    // The kernel encrypts whatever goes to the VXLAN port of a neighbour, which may differ from that of this host.
-    let neighbours = ports
-        .encrypted
-        .iter()
-        .flat_map(|encrypted| &encrypted.neighbours);
-    let vxlan = neighbours
-        .map(SocketAddr::port)
-        .chain([ports.mesh.saturating_add(1)]);
-    let vxlan = BTreeSet::from_iter(vxlan.map(|port| port.to_string()));
+    let from_behind_before_nat = behind_rules(ports, "ct original ", "saddr", "return");
+
     let mesh = ports.mesh;
-    let vxlan = Vec::from_iter(vxlan).join(", ");
+    let vxlan = vxlan_ports(ports);
     let hook = |name: &str, priority: i32, first: &str, chain: &str, last: &str| {
         format!(
             "chain {name} {{\ntype filter hook {name} priority {priority}; policy accept;\n{first}\
@@ -253,10 +299,11 @@ fn script_text(ports: &Ports, external: &External) -> String {
         Some(_) => rules.replace("PORTS", &vxlan),
         None => String::new(),
     };
+
     // Each segment of ESP passes the hooks, so there is one chain for each, which the overlay's packets leave early.
     // VXLAN packets of the kernel belong to the sender of the inner packet, and are recognised by their priority.
     let accept_own = format!("meta priority {:x}:0 accept\n", VXLAN_PRIORITY >> 16);
-    let cards = set(&mut external.devices.iter().filter(|name| *name != DATAPATH));
+    let cards = interface_set(external.devices.iter().filter(|name| *name != DATAPATH));
     let mut arriving = String::new();
     if !ports.has_tenants {
         arriving += &format!("udp dport {mesh} iifname {{ {cards} }} accept\n");
@@ -264,20 +311,11 @@ fn script_text(ports: &Ports, external: &External) -> String {
     arriving += &if_encrypted(&format!("meta l4proto 50 iifname {{ {cards} }} accept\n"));
     arriving += &bridge_port_rules();
     let leaving = if_encrypted(clear_vxlan::OUTGOING) + &accept_own;
-    // The first translation of a connection is its only one, and these change nothing. kube-proxy's come at -110 or later.
-    let pin = |name: &str, condition: &str| {
-        let rules = [("ipv4", "ip"), ("ipv6", "ip6")].map(|(family, ip)| {
-            let verdict = format!("meta nfproto {family} {condition}dnat {ip} to {ip} daddr");
-            format!("udp dport {{ {mesh}, {vxlan} }} {verdict}\ntcp dport {mesh} {verdict}\n")
-        });
-        format!(
-            "chain pin_{name} {{\ntype nat hook {name} priority -150; policy accept;\n{}}}\n",
-            rules.concat()
-        )
-    };
+
     let (pinned, translated) = if ports.has_tenants {
         (
-            pin("prerouting", "fib daddr type local ") + &pin("output", ""),
+            pin_chain("prerouting", "fib daddr type local ", mesh, &vxlan)
+                + &pin_chain("output", "", mesh, &vxlan),
             format!(
                 "ct status dnat oifname != \"{}\" counter drop\n",
                 ports.bridge
@@ -286,6 +324,7 @@ fn script_text(ports: &Ports, external: &External) -> String {
     } else {
         Default::default()
     };
+
     [
         nft::delete_table(FAMILY, TABLE),
         format!("table {FAMILY} {TABLE} {{\n"),

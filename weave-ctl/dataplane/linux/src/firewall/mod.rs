@@ -60,20 +60,19 @@ impl Traffic {
     /// an attached container.
     pub fn set_dns_bridges(&mut self, links: &[Link], docker: &str) {
         let with_attached = secondary::devices(links, docker);
-        let has_clients = |bridge: &&Link| {
-            bridge.is_gateway
-                || [docker, gwbridge::NAME].contains(&bridge.name.as_str())
-                || with_attached.contains(&bridge.name)
-        };
-
-        let bridges = container_bridges(links, docker).filter(has_clients);
-        let names = bridges
-            .map(|bridge| bridge.name.as_str())
-            .chain([self.bridge.as_str()]);
 
         // Names that are unsafe in a script are ignored; they do not occur in practice.
-        let safe = names.filter(|name| nft::is_safe_name(name));
-        self.dns_bridges = safe.map(str::to_owned).collect();
+        self.dns_bridges = container_bridges(links, docker)
+            .filter(|bridge| {
+                bridge.is_gateway
+                    || [docker, gwbridge::NAME].contains(&bridge.name.as_str())
+                    || with_attached.contains(&bridge.name)
+            })
+            .map(|bridge| bridge.name.as_str())
+            .chain([self.bridge.as_str()])
+            .filter(|name| nft::is_safe_name(name))
+            .map(str::to_owned)
+            .collect();
     }
 }
 
@@ -89,6 +88,7 @@ pub async fn clear(ns: &Netns, bridge: &str) -> Result<(), NetError> {
     let policy = policy_table::TABLES.remove(ns).await;
     let dns = dns_redirect::clear(ns).await;
     let gateways = crate::named_bridge::rules::TABLES.remove(ns).await;
+
     mesh_ports
         .and(gateways)
         .and(policy)

@@ -2,7 +2,7 @@
 
 use std::io::{self, ErrorKind};
 use std::process::Stdio;
-use std::sync::{Mutex, PoisonError};
+use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use netlink_sys::Socket;
@@ -51,12 +51,14 @@ pub(crate) async fn run_program(
         .stdout(Stdio::piped())
         .stderr(Stdio::piped());
     command.process_group(0).kill_on_drop(true);
+
     let runtime = tokio::runtime::Handle::current();
     let child = ns.run(move || {
         let _entered = runtime.enter();
         command.spawn()
     });
     let child = child.await?;
+
     let done = async { output(program, child?, &input).await }.await;
     done.map_err(|source| match source.kind() {
         ErrorKind::NotFound => NetError::NoProgram(program),
@@ -74,6 +76,7 @@ pub(crate) async fn list(
     if lacks_table(ns, family, table).await {
         return None;
     }
+
     let args: &[&str] = match chain {
         Some(chain) => &["list", "chain", family, table, chain],
         None => &["list", "table", family, table],
@@ -107,6 +110,7 @@ fn is_missing(family: &str, table: &str) -> io::Result<bool> {
         "bridge" => libc::NFPROTO_BRIDGE,
         _ => return Err(ErrorKind::InvalidInput.into()),
     };
+
     Ok(!nfnetlink::has_table(
         &Socket::new(NETLINK_NETFILTER)?,
         family as u8,
@@ -127,6 +131,7 @@ pub(crate) async fn remove_table(
     if lacks_table(ns, family, table).await {
         return Ok(());
     }
+
     match run_script(ns, delete_table(family, table)).await {
         Err(NetError::NoProgram(_)) => Ok(()),
         other => other,
@@ -140,8 +145,14 @@ pub(crate) fn delete_table(family: &str, table: &str) -> String {
 
 /// Returns whether a name can be used in a script without quoting.
 pub(crate) fn is_safe_name(name: &str) -> bool {
-    let is_safe = |b: u8| b.is_ascii_alphanumeric() || b"-_.".contains(&b);
-    !name.is_empty() && name.bytes().all(is_safe)
+    !name.is_empty()
+        && name
+            .bytes()
+            .all(|b| b.is_ascii_alphanumeric() || b"-_.".contains(&b))
+}
+
+fn hung_at() -> MutexGuard<'static, Option<Instant>> {
+    HUNG_AT.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Writes the input of a program and returns its output. At the time limit, the program is killed with its children.
@@ -154,7 +165,7 @@ async fn output(program: &str, mut child: Child, input: &str) -> io::Result<Stri
         Some(())
     };
     let mut run = std::pin::pin!(async { tokio::join!(write, child.wait_with_output()).1 });
-    let hung_at = || HUNG_AT.lock().unwrap_or_else(PoisonError::into_inner);
+
     let is_hurried = hung_at().is_some_and(|at| at.elapsed() < SHORT_LIMIT_LASTS);
     let limit = if is_hurried {
         SHORT_LIMIT
@@ -171,11 +182,13 @@ async fn output(program: &str, mut child: Child, input: &str) -> io::Result<Stri
         }
         Err(_) => Err(format!("{program} does not answer")),
     };
+
     let out = out.map_err(|why| {
         // The process has not been waited for, so the ID is still its own.
         let _ = group.map(|group| killpg(group, Signal::SIGKILL));
         io::Error::new(ErrorKind::TimedOut, why)
     })??;
+
     if out.status.success() {
         return Ok(String::from_utf8_lossy(&out.stdout).into_owned());
     }

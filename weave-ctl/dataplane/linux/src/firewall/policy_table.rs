@@ -34,6 +34,7 @@ pub async fn flush(ns: &Netns, chain: &str) -> Result<(), NetError> {
         0,
         &attributes,
     );
+
     let flushed = nfnetlink::send(
         ns,
         "flush a chain of the nftables table weave-policy",

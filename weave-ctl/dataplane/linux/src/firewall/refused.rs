@@ -20,20 +20,20 @@ const SETS: [(&str, &str, &str); 2] = [
 
 /// Returns the declarations of the sets. A sender stays for longer than a peer pauses between two attempts.
 pub(super) fn sets() -> String {
-    let set = |(name, _, kind)| {
+    SETS.map(|(name, _, kind)| {
         format!(
             "set {name} {{ type ifname . {kind}; size 16; flags dynamic, timeout; timeout 10m; }}\n"
         )
-    };
-    SETS.map(set).concat()
+    })
+    .concat()
 }
 
 /// Returns the rules that record a packet's sender, unless that is a container on the weave `bridge`.
 pub(super) fn rules(bridge: &str) -> String {
-    let rule = |(name, ip, _)| {
+    SETS.map(|(name, ip, _)| {
         format!("iifname != \"{bridge}\" update @{name} {{ iifname . {ip} saddr }}\n")
-    };
-    SETS.map(rule).concat()
+    })
+    .concat()
 }
 
 /// Removes the sets from a listing of the table, in which their elements are no change of the rules.
@@ -55,11 +55,12 @@ pub async fn senders(ns: &Netns) -> Vec<(IpAddr, String)> {
 }
 
 fn read(set: &str) -> io::Result<Vec<(IpAddr, String)>> {
-    const GET_ELEMENTS: u16 = (libc::NFNL_SUBSYS_NFTABLES << 8 | libc::NFT_MSG_GETSETELEM) as u16;
+    const GET_ELEMENTS: u16 = ((libc::NFNL_SUBSYS_NFTABLES << 8) | libc::NFT_MSG_GETSETELEM) as u16;
     // Attributes `NFTA_SET_ELEM_LIST_…` of `linux/netfilter/nf_tables.h`.
     let table = 1;
     let name = 2;
     let elements = 3;
+
     let names = [nfnetlink::text(table, TABLE), nfnetlink::text(name, set)];
     let request = nfnetlink::message(
         GET_ELEMENTS,
@@ -68,6 +69,7 @@ fn read(set: &str) -> io::Result<Vec<(IpAddr, String)>> {
         0,
         &names,
     );
+
     let mut found = Vec::new();
     raw_netlink::exchange(&Socket::new(NETLINK_NETFILTER)?, &request, |message| {
         // The attributes follow a `struct nfgenmsg`.

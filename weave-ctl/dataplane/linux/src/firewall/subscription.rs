@@ -24,12 +24,14 @@ impl Subscription {
     /// # Errors
     /// If the namespace cannot be entered, or the netlink socket cannot be opened.
     pub async fn subscribe(ns: &Netns) -> Result<Self, NetError> {
-        let failed = |e| NetError::kernel("watch the packet filter", e);
-        let subscribe = || raw_netlink::subscribe(NETLINK_NETFILTER, &[NFTABLES]);
-        let socket = ns.run(subscribe).await?.map_err(failed)?;
+        let socket = ns
+            .run(|| raw_netlink::subscribe(NETLINK_NETFILTER, &[NFTABLES]))
+            .await?
+            .map_err(cannot_watch)?;
+
         // SAFETY: the socket owns its descriptor and is neither replaced nor closed before it is dropped together
         // with the registration.
-        let socket = unsafe { AsyncFd::register(socket) }.map_err(|e| failed(e.into()))?;
+        let socket = unsafe { AsyncFd::register(socket) }.map_err(|e| cannot_watch(e.into()))?;
         Ok(Self(socket))
     }
 
@@ -44,12 +46,14 @@ impl Subscription {
             let received = self
                 .0
                 .async_io(Interest::READABLE, |socket| socket.recv(&mut datagram, 0));
-            received
-                .await
-                .map_err(|e| NetError::kernel("watch the packet filter", e))?;
+            received.await.map_err(cannot_watch)?;
         }
         Ok(())
     }
+}
+
+fn cannot_watch(error: std::io::Error) -> NetError {
+    NetError::kernel("watch the packet filter", error)
 }
 
 /// Returns false for a change that can neither damage weave's rules nor call for new ones. Docker makes several for each container.
@@ -57,6 +61,7 @@ fn concerns_weave(change: &Message<'_>) -> bool {
     // The attributes follow `struct nfgenmsg`.
     let attributes = change.body.get(4..).unwrap_or_default();
     let name = |kind| raw_netlink::find(attributes, kind)?.strip_suffix(&[0]);
+
     match change.kind {
         kernel::NEW_GENERATION => false,
         kernel::NEW_RULE | kernel::DELETE_RULE if name(nfta::RULE_CHAIN) == Some(b"DOCKER") => {

@@ -59,6 +59,7 @@ pub async fn lacks_masquerade(ns: &Netns, address: IpNetwork) -> bool {
     for (save, _) in PROGRAMS {
         saved += &list(ns, save).await;
     }
+
     let subnet = network_of(address);
     saved.contains("\n:WEAVE ")
         && !saved.contains(&format!("-A WEAVE -s {subnet} ! -d {subnet} -j MASQUERADE"))
@@ -85,13 +86,22 @@ fn has_restriction(saved: &str) -> bool {
         return lines
             .any(|rule| rule.starts_with("-A WEAVE-EXPOSE ") && !rule.ends_with(" -j ACCEPT"));
     }
-    let refuses = |rule: &str| rule.ends_with(" -j DROP") || rule.contains(" -j REJECT");
+
+    lines.any(|rule| rule.starts_with(":FORWARD DROP") || refuses_forwarding(rule))
+}
+
+fn refuses_forwarding(rule: &str) -> bool {
+    let refuses = rule.ends_with(" -j DROP") || rule.contains(" -j REJECT");
     // Docker before 28 keeps the containers of some bridges apart there.
-    let is_of_docker = |rule: &str| rule.contains(" -o docker") || rule.contains(" -o br-");
-    lines.any(|rule| {
-        rule.starts_with(":FORWARD DROP")
-            || rule.starts_with("-A FORWARD ") && refuses(rule) && !is_of_docker(rule)
-    })
+    let is_of_docker = rule.contains(" -o docker") || rule.contains(" -o br-");
+
+    rule.starts_with("-A FORWARD ") && refuses && !is_of_docker
+}
+
+fn is_weave_net_chain(chain: &str) -> bool {
+    ["WEAVE", "WEAVE-CANARY"].contains(&chain)
+        || chain.starts_with("WEAVE-NPC")
+        || chain.starts_with("WEAVE-IPSEC")
 }
 
 impl Installation<'_> {
@@ -111,12 +121,14 @@ impl Installation<'_> {
                 tracing::info!("removed the iptables rules of Weave Net");
             }
         }
+
         let names = run_program(ns, "ipset", &["list", "-name"], String::new())
             .await
             .unwrap_or_default();
         let sets = names.lines().filter(|name| {
             (self.is_kubernetes && name.starts_with("weave-")) || *name == "weaver-no-masq-local"
         });
+
         // Sets contain other sets, so all are emptied first.
         for action in ["flush", "destroy"] {
             for set in sets.clone() {
@@ -129,28 +141,31 @@ impl Installation<'_> {
     /// Returns input for `iptables-restore` from one table in the output of `iptables-save`; `None` if the table is clean.
     fn script(self, saved: &str) -> Option<String> {
         let table = saved.lines().find_map(|line| line.strip_prefix('*'))?;
-        let chains = saved
+        let chains: Vec<_> = saved
             .lines()
-            .filter_map(|line| line.strip_prefix(':')?.split(' ').next());
-        let is_weave_net = |chain: &&str| {
-            ["WEAVE", "WEAVE-CANARY"].contains(chain)
-                || chain.starts_with("WEAVE-NPC")
-                || chain.starts_with("WEAVE-IPSEC")
-        };
-        let chains = Vec::from_iter(chains.filter(is_weave_net));
-        let rules = saved.lines().filter_map(|line| line.strip_prefix("-A "));
-        let rules = Vec::from_iter(rules.filter(|rule| self.has_added(rule)));
+            .filter_map(|line| line.strip_prefix(':')?.split(' ').next())
+            .filter(|chain| is_weave_net_chain(chain))
+            .collect();
+        let rules: Vec<_> = saved
+            .lines()
+            .filter_map(|line| line.strip_prefix("-A "))
+            .filter(|rule| self.has_added(rule))
+            .collect();
+
         iptables::removal_script(table, saved, &chains, &rules)
+    }
+
+    /// Returns the end of a rule for packets from Docker's bridge to a port.
+    fn docker_rule(self, protocol: &str, port: u16, verdict: &str) -> String {
+        let docker = self.docker_bridge;
+        format!("-i {docker} -p {protocol} -m {protocol} --dport {port} -j {verdict}")
     }
 
     /// Returns whether a rule in a built-in chain is one of Weave Net's.
     fn has_added(self, rule: &str) -> bool {
         let docker = self.docker_bridge;
-        let from_docker = |protocol: &str, port: u16, verdict: &str| {
-            format!("-i {docker} -p {protocol} -m {protocol} --dport {port} -j {verdict}")
-        };
         let admits_dns = ["tcp", "udp"].into_iter().any(|protocol| {
-            rule.strip_prefix("INPUT ") == Some(&from_docker(protocol, 53, "ACCEPT"))
+            rule.strip_prefix("INPUT ") == Some(&self.docker_rule(protocol, 53, "ACCEPT"))
         });
         let guards_mesh = [
             ("tcp", self.port),
@@ -159,8 +174,10 @@ impl Installation<'_> {
         ]
         .into_iter()
         .any(|(protocol, port)| {
-            rule.starts_with("INPUT -d ") && rule.ends_with(&from_docker(protocol, port, "DROP"))
+            rule.starts_with("INPUT -d ")
+                && rule.ends_with(&self.docker_rule(protocol, port, "DROP"))
         });
+
         admits_dns
             || guards_mesh
             || FIXED_RULES.contains(&rule)

@@ -56,8 +56,11 @@ pub async fn take_over(nl: &Netlink, bridge: &Link, mac: Mac) -> Result<(), NetE
     check_name(&bridge.name)?;
 
     // The host may have a further address of the network on the weave bridge, which this one must neither answer for nor use.
-    let setting = |name: &str| format!("net/ipv4/conf/{}/{name}", bridge.name);
-    let settings = vec![(setting("arp_ignore"), "1"), (setting("arp_announce"), "2")];
+    let directory = format!("net/ipv4/conf/{}", bridge.name);
+    let settings = vec![
+        (format!("{directory}/arp_ignore"), "1"),
+        (format!("{directory}/arp_announce"), "2"),
+    ];
     nl.ns().sysctl(settings).await?;
 
     nl.set_mac(bridge, mac).await?;

@@ -38,19 +38,17 @@ impl HostRoute {
 
     /// Returns the routes to the subnet of an address of the weave bridge. As two halves, they take precedence over Docker's.
     pub fn to_subnet(own: IpNetwork, weave_bridge: u32) -> impl Iterator<Item = Self> {
-        let half_with = move |address| {
-            let around = IpNetwork::new(address, own.prefix() + 1).ok()?;
-
-            Some(Self {
-                destination: IpNetwork::new(around.network(), around.prefix()).ok()?,
-                device: weave_bridge,
-                source: Some(own.ip()),
-            })
-        };
-
         [own.network(), own.broadcast()]
             .into_iter()
-            .filter_map(half_with)
+            .filter_map(move |address| {
+                let around = IpNetwork::new(address, own.prefix() + 1).ok()?;
+
+                Some(Self {
+                    destination: IpNetwork::new(around.network(), around.prefix()).ok()?,
+                    device: weave_bridge,
+                    source: Some(own.ip()),
+                })
+            })
     }
 
     fn from_message(message: &RouteMessage) -> Option<Self> {

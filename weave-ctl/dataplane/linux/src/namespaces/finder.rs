@@ -31,6 +31,7 @@ impl Finder {
             // Only that process may have ended.
             _ => self.by_nsid.remove(&nsid),
         };
+
         let mut finder = std::mem::take(self);
         let (found, finder) = nl
             .ns()
@@ -52,6 +53,7 @@ impl Finder {
             .into_iter()
             .rev()
             .map(|pid| PathBuf::from(path_of_pid(pid)));
+
         let mut seen = BTreeSet::new();
         for path in processes.chain(super::named().map(|(_, path)| path)) {
             if fs::metadata(&path).is_ok_and(|file| !seen.contains(&NetnsId::of(&file)))
@@ -65,6 +67,7 @@ impl Finder {
                 }
             }
         }
+
         self.is_complete = true;
         None
     }
@@ -76,9 +79,11 @@ fn nsid_of(socket: &Socket, ns: &Netns) -> Option<i32> {
     const NETNSA_FD: u16 = 3;
     /// `struct rtgenmsg` with its padding.
     const HEADER: [u8; 4] = [0; 4];
+
     let mut body = HEADER.to_vec();
     raw_netlink::push_attribute(&mut body, NETNSA_FD, &ns.as_fd().as_raw_fd().to_ne_bytes());
     let request = raw_netlink::request(libc::RTM_GETNSID, NLM_F_ACK, 0, &body);
+
     let mut nsid = None;
     let answered = raw_netlink::exchange(socket, &request, |answer| {
         nsid = raw_netlink::find_array(
@@ -86,6 +91,7 @@ fn nsid_of(socket: &Socket, ns: &Netns) -> Option<i32> {
             NETNSA_NSID,
         );
     });
+
     answered.ok()?;
     nsid.map(i32::from_ne_bytes).filter(|nsid| *nsid >= 0)
 }

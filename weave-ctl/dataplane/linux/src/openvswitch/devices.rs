@@ -27,12 +27,13 @@ pub(crate) async fn change(
     name: &'static str,
     work: fn(&mut Client) -> io::Result<()>,
 ) -> Result<bool, NetError> {
-    let work = move || match Client::open(name) {
-        Err(error) if error.kind() == io::ErrorKind::Unsupported => Ok(false),
-        client => work(&mut client?).map(|()| true),
-    };
-    let done = nl.ns().run(work).await?;
-    done.map_err(|e| NetError::kernel(format!("change the Open vSwitch datapath {name}"), e))
+    nl.ns()
+        .run(move || match Client::open(name) {
+            Err(error) if error.kind() == io::ErrorKind::Unsupported => Ok(false),
+            client => work(&mut client?).map(|()| true),
+        })
+        .await?
+        .map_err(|e| NetError::kernel(format!("change the Open vSwitch datapath {name}"), e))
 }
 
 /// Returns whether a device is that of weave's datapath.
@@ -55,6 +56,7 @@ async fn ensure(nl: &Netlink, bridge: &Link) -> Result<Link, NetError> {
     if !is_datapath(&link) {
         return Err(NetError::wrong_kind(&link, KIND));
     }
+
     bridge::add_overlay_port(nl, &link, bridge, FLAGS).await
 }
 
@@ -72,12 +74,14 @@ pub async fn ensure_vxlan(
 ) -> Result<Link, NetError> {
     let datapath = ensure(nl, bridge).await?;
     let link = bridge::ensure_vxlan_for(nl, name, port, &datapath, None).await?;
+
     nl.set_alias(
         &format!("set the alias of {name}"),
         link.index,
         ALIAS.to_owned(),
     )
     .await?;
+
     Ok(link)
 }
 
@@ -89,6 +93,7 @@ pub async fn prepare_port(nl: &Netlink, link: &Link) -> Result<(), NetError> {
     if link.port.is_some() {
         bridge::remove_port(nl, link).await?;
     }
+
     bridge::set_max_mtu(nl, link).await?;
     bridge::bring_up(nl, link).await.map(drop)
 }
@@ -99,8 +104,10 @@ pub fn port_fault(found: Option<&Link>, bridge: &Link, links: &[Link]) -> Option
     let Some(found) = found else {
         return Some(MISSING);
     };
+
     let datapath = links.iter().find(|link| is_datapath(link));
     let is_cut_off = bridge_check::port_fault(datapath, bridge, Some(FLAGS)).is_some();
+
     first_fault(&[
         (
             datapath.is_none_or(|datapath| found.master != Some(datapath.index)),
@@ -127,5 +134,6 @@ pub async fn remove(nl: &Netlink) -> Result<(), NetError> {
             nl.delete(&link).await?;
         }
     }
+
     Ok(())
 }

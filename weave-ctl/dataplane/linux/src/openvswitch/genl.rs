@@ -72,6 +72,7 @@ impl Socket {
         let port = socket.bind_auto()?.port_number();
         // A connected socket receives only from the kernel.
         socket.connect(&SocketAddr::new(0, 0))?;
+
         Ok(Self {
             socket,
             port,
@@ -84,12 +85,12 @@ impl Socket {
     pub(super) fn family(&mut self, name: &str) -> io::Result<Option<u16>> {
         let name = Attributes::text(FAMILY_NAME, name);
         let mut id = None;
-        let read = |reply: &[u8]| id = find_array(reply.get(4..).unwrap_or_default(), FAMILY_ID);
+
         match self.request(
             CONTROL,
             Replies::Single,
             &[&GET_FAMILY, name.as_ref()],
-            read,
+            |reply| id = find_array(reply.get(4..).unwrap_or_default(), FAMILY_ID),
         ) {
             Err(error) if error.raw_os_error() != Some(libc::ENOENT) => Err(error),
             _ => Ok(id.map(u16::from_ne_bytes)),
@@ -111,10 +112,12 @@ impl Socket {
         } else {
             NLM_F_ACK
         };
+
         self.socket.send(
             &raw_netlink::request(family, flags, sequence, &parts.concat()),
             0,
         )?;
+
         loop {
             // The kernel has already replied when `send` returns, so there is nothing to wait for.
             for message in self

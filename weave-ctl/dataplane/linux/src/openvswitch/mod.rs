@@ -1,6 +1,8 @@
 //! Datapaths of the kernel's Open vSwitch module, through generic netlink (linux/openvswitch.h): ports, flows and
 //! upcalls. An upcall passes a frame to userspace, usually a *miss*: a frame that matches no flow. Sockets belong to
 //! the network namespace of the thread that opens them.
+//!
+//! A client sends the requests about one datapath, and a separate socket receives its upcalls.
 
 pub mod devices;
 pub mod genl;
@@ -14,7 +16,7 @@ use weave_types::sockopt;
 
 use crate::raw_netlink::{find, find_array, ignore_errno};
 
-/// Whether a list of flows has their keys.
+/// Whether a listing of flows includes their keys.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FlowKeys {
     /// IDs, counters and keys.
@@ -135,11 +137,13 @@ impl Client {
         let mut socket = Socket::open()?;
         let mut families = [0; 4];
         let missing = "the kernel has no Open vSwitch: install its module, so that `modprobe openvswitch` works";
+
         for (id, (family, _)) in families.iter_mut().zip(FAMILIES) {
             *id = socket
                 .family(family)?
                 .ok_or_else(|| io::Error::new(io::ErrorKind::Unsupported, missing))?;
         }
+
         Ok(Self {
             socket,
             families,
@@ -167,6 +171,7 @@ impl Client {
             &self.index.to_ne_bytes(),
             attributes.as_ref(),
         ];
+
         self.socket.request(id, replies, &parts, |reply| {
             read(reply.get(HEADERS_LEN..).unwrap_or_default())
         })
@@ -183,6 +188,7 @@ impl Client {
         self.exchange(family, command, attributes, |attributes| {
             reply = attributes.to_vec()
         })?;
+
         Ok(reply)
     }
 
@@ -212,7 +218,8 @@ impl Client {
     /// If the datapath is missing, or the kernel refuses its settings.
     pub fn direct_misses(&mut self, upcalls: u32) -> io::Result<()> {
         self.index = nix::net::if_::if_nametoindex(self.name)?;
-        // `ovs-dpctl` may switch a datapath to sockets by CPU, even if it only reads. Misses must arrive then, too.
+
+        // `ovs-dpctl` may switch a datapath to per-CPU sockets, even if it only reads. Register the socket for that mode as well, so that misses still arrive.
         let by_cpu = self
             .with_features(BY_CPU)
             .with(DATAPATH_UPCALLS_BY_CPU, upcalls.to_ne_bytes());
@@ -221,6 +228,7 @@ impl Client {
             libc::EOPNOTSUPP,
         )?;
         self.check()?;
+
         let port = Attributes::of(PORT_NUMBER, LOCAL_PORT.to_ne_bytes());
         self.put_port(SET, port, upcalls)
     }
@@ -244,6 +252,7 @@ impl Client {
         if find_array(&reply, DATAPATH_FEATURES) != Some(BY_PORT.to_ne_bytes()) {
             self.request(Family::Datapath, SET, &self.with_features(BY_PORT))?;
         }
+
         let [hit, missed, lost] = counters(&reply, DATAPATH_STATS);
         Ok(Lookups { hit, missed, lost })
     }
@@ -262,16 +271,19 @@ impl Client {
     ) -> io::Result<()> {
         let by_number = Attributes::of(PORT_NUMBER, number.to_ne_bytes());
         let by_name = Attributes::text(PORT_NAME, name);
+
         let found = self
             .request(Family::Port, GET, &by_number)
             .unwrap_or_default();
         if find_array(&found, PORT_IFINDEX) == Some(ifindex.to_ne_bytes()) {
             return self.put_port(SET, by_number, upcalls);
         }
-        // The kernel removes the port of a deleted device with a delay.
+
+        // The kernel removes the port of a deleted device with a delay, so a stale port may still have this number or name.
         for stale in [&by_number, &by_name] {
             ignore_errno(self.request(Family::Port, DELETE, stale), libc::ENODEV)?;
         }
+
         let port = by_name.with(PORT_NUMBER, number.to_ne_bytes());
         self.put_port(NEW, port.with(PORT_TYPE, NETDEV.to_ne_bytes()), upcalls)
     }
@@ -289,8 +301,9 @@ impl Client {
     ) -> io::Result<()> {
         let flow = Attributes::of(FLOW_ID, id)
             .with(FLOW_KEY, key)
-            .with(FLOW_MASK, mask);
-        let flow = flow.with(FLOW_ACTIONS, actions);
+            .with(FLOW_MASK, mask)
+            .with(FLOW_ACTIONS, actions);
+
         let put = match self.request(Family::Flow, NEW, &flow) {
             // The flow exists, but the kernel has also compared fields that the mask excludes.
             Err(error) if error.raw_os_error() == Some(libc::ENOENT) => {
@@ -318,13 +331,12 @@ impl Client {
     /// # Errors
     /// If the datapath is missing, or the netlink request fails.
     pub fn flows(&mut self, keys: FlowKeys) -> io::Result<Vec<ListedFlow>> {
-        let omitted = OMIT_MASK_AND_ACTIONS
-            | if keys == FlowKeys::Include {
-                0
-            } else {
-                OMIT_KEY
-            };
+        let omitted = match keys {
+            FlowKeys::Include => OMIT_MASK_AND_ACTIONS,
+            FlowKeys::Omit => OMIT_MASK_AND_ACTIONS | OMIT_KEY,
+        };
         let request = Attributes::of(FLOW_OMIT, omitted.to_ne_bytes());
+
         let mut flows = Vec::new();
         self.exchange(Family::Flow, GET, &request, |flow| {
             let [id, key] =
@@ -332,6 +344,7 @@ impl Client {
             let used = counters(flow, FLOW_STATS);
             flows.push(ListedFlow { id, key, used });
         })?;
+
         Ok(flows)
     }
 
@@ -345,13 +358,10 @@ impl Client {
         key: &Attributes,
         actions: &Attributes,
     ) -> io::Result<()> {
-        let packet = Attributes::of(PACKET_FRAME, frame).with(PACKET_KEY, key);
-        self.request(
-            Family::Packet,
-            EXECUTE,
-            &packet.with(PACKET_ACTIONS, actions),
-        )
-        .map(drop)
+        let packet = Attributes::of(PACKET_FRAME, frame)
+            .with(PACKET_KEY, key)
+            .with(PACKET_ACTIONS, actions);
+        self.request(Family::Packet, EXECUTE, &packet).map(drop)
     }
 }
 

@@ -25,13 +25,16 @@ fn is_exiting_in(proc: &Path, pid: i32) -> bool {
     if leader.is_zombie {
         return leader.threads > 1;
     }
+
     leader.is_exiting || leader.is_killed || threads(&process).any(|task| task.is_killed)
 }
 
 fn threads(process: &Path) -> impl Iterator<Item = Task> {
-    let tasks = fs::read_dir(process.join("task"));
-    let tasks = tasks.into_iter().flatten().flatten();
-    tasks.filter_map(|task| Task::read(&task.path()))
+    fs::read_dir(process.join("task"))
+        .into_iter()
+        .flatten()
+        .flatten()
+        .filter_map(|task| Task::read(&task.path()))
 }
 
 /// State of one thread (proc(5)).
@@ -46,9 +49,11 @@ impl Task {
     fn read(directory: &Path) -> Option<Self> {
         let status = fs::read_to_string(directory.join("status")).ok()?;
         let stat = fs::read_to_string(directory.join("stat")).ok()?;
+
         // The process name may contain brackets. Fields after the last one: state, ppid, pgrp, session, tty_nr, tpgid,
         // flags.
         let flags = stat.rsplit(')').next()?.split_whitespace().nth(6);
+
         Some(Self {
             is_zombie: field(&status, "State")?.starts_with(['Z', 'X']),
             is_exiting: flags?.parse::<u64>().ok()? & PF_EXITING != 0,
@@ -63,8 +68,9 @@ impl Task {
 }
 
 fn field<'a>(status: &'a str, name: &str) -> Option<&'a str> {
-    let mut lines = status.lines();
-    lines.find_map(|line| Some(line.strip_prefix(name)?.strip_prefix(':')?.trim()))
+    status
+        .lines()
+        .find_map(|line| Some(line.strip_prefix(name)?.strip_prefix(':')?.trim()))
 }
 
 #[cfg(test)]

@@ -59,13 +59,15 @@ impl HelperProcess {
         // An ended process keeps its name until it is reaped, but has no command line.
         let is_alive = fs::read(format!("/proc/{pid}/cmdline")).is_ok_and(|line| !line.is_empty())
             || super::exiting::is_exiting(pid);
+
         is_alive && name.is_ok_and(|name| name.trim_ascii_end() == self.process.to_bytes())
     }
 
     /// Terminates the running process, if any, and removes the PID file.
     pub fn end(&self, run_dir: &Path) {
         let running = self.pid(run_dir);
-        // The file goes first, so that nobody takes the end for a crash.
+
+        // Remove the PID file first, so that the termination is not mistaken for a crash.
         let _ = fs::remove_file(run_dir.join(self.pid_file));
         if let Some(pid) = running {
             self.terminate(pid);
@@ -80,6 +82,7 @@ impl HelperProcess {
                 // The process may have ended since the check.
                 let _ = kill(Pid::from_raw(pid), signal);
             }
+
             while self.has_process_name(pid) && Instant::now() < until {
                 std::thread::sleep(Duration::from_millis(5));
             }

@@ -19,9 +19,11 @@ pub async fn kill_if<F: Future<Output = bool>>(
         Ok(fd) if fd >= 0 => unsafe { OwnedFd::from_raw_fd(fd) },
         _ => return ignore_missing(io::Error::last_os_error()),
     };
+
     if !is_target().await {
         return Ok(());
     }
+
     let fd = process.as_raw_fd();
     let none = std::ptr::null::<libc::siginfo_t>();
     // SAFETY: the descriptor is open; the null pointer asks for the usual information.

@@ -58,6 +58,7 @@ impl Lock {
             source,
         };
         fs::create_dir_all(run_dir).map_err(failed)?;
+
         loop {
             let mut file = OpenOptions::new()
                 .read(true)
@@ -67,6 +68,7 @@ impl Lock {
                 .mode(0o600)
                 .open(&path)
                 .map_err(failed)?;
+
             match fcntl(&file, FcntlArg::F_OFD_SETLK(&byte(EXCLUSION))) {
                 Ok(_) => {}
                 Err(Errno::EAGAIN | Errno::EACCES) if !is_locked(&file, EXCLUSION) => {
@@ -78,19 +80,22 @@ impl Lock {
                 }
                 Err(e) => return Err(failed(e.into())),
             }
+
             // `weave reset` may have deleted the file since it was opened.
-            let same = match (fs::metadata(&path), file.metadata()) {
+            let is_same_file = match (fs::metadata(&path), file.metadata()) {
                 (Ok(a), Ok(b)) => (a.dev(), a.ino()) == (b.dev(), b.ino()),
                 _ => false,
             };
-            if !same {
+            if !is_same_file {
                 continue;
             }
+
             // Overwriting the old PID needs no free space on a full disk.
             let number = format!("{}\n", std::process::id());
-            let written = file.write_all(number.as_bytes());
-            let truncated = written.and_then(|()| file.set_len(number.len() as u64));
-            truncated.map_err(failed)?;
+            file.write_all(number.as_bytes())
+                .and_then(|()| file.set_len(number.len() as u64))
+                .map_err(failed)?;
+
             match fcntl(&file, FcntlArg::F_OFD_SETLK(&byte(PID_VALID))) {
                 Ok(_) => {}
                 Err(Errno::EAGAIN | Errno::EACCES) => {
@@ -99,6 +104,7 @@ impl Lock {
                 }
                 Err(e) => return Err(failed(e.into())),
             }
+
             file.set_permissions(fs::Permissions::from_mode(0o644))
                 .map_err(failed)?;
             return Ok(Self { file });
@@ -112,19 +118,20 @@ impl Lock {
         if !is_locked(&file, PID_VALID) {
             return None;
         }
+
         read_pid(file)
     }
 
     /// Returns whether the process with this PID has the lock file open.
     #[must_use]
     pub fn is_open_in(run_dir: &Path, pid: i32) -> bool {
-        let identity = |path: PathBuf| fs::metadata(path).ok().map(|file| (file.dev(), file.ino()));
-        let lock = identity(lock_path(run_dir));
+        let lock = file_identity(lock_path(run_dir));
         let mut open = fs::read_dir(format!("/proc/{pid}/fd"))
             .into_iter()
             .flatten()
             .flatten();
-        lock.is_some() && open.any(|descriptor| identity(descriptor.path()) == lock)
+
+        lock.is_some() && open.any(|descriptor| file_identity(descriptor.path()) == lock)
     }
 
     /// Returns the PID of the last holder if it was killed but has not exited completely. Such a process may use ports
@@ -134,6 +141,11 @@ impl Lock {
         let last = read_pid(File::open(lock_path(run_dir)).ok()?);
         last.filter(|pid| is_exiting(*pid))
     }
+}
+
+/// Returns the device and inode numbers of a file.
+fn file_identity(path: PathBuf) -> Option<(u64, u64)> {
+    fs::metadata(path).ok().map(|file| (file.dev(), file.ino()))
 }
 
 fn read_pid(file: File) -> Option<i32> {

@@ -63,15 +63,15 @@ pub async fn list(
     ns: &Netns,
     is_wanted: impl Fn(&Flow) -> bool + Send + 'static,
 ) -> Result<Vec<Flow>, NetError> {
-    let list = move || {
+    ns.try_run("list tracked connections", move || {
         let mut flows = Vec::new();
         sweep(|flow| {
             flows.extend(Some(flow).filter(&is_wanted));
             false
         })?;
         Ok(flows)
-    };
-    ns.try_run("list tracked connections", list).await
+    })
+    .await
 }
 
 /// Deletes the flows for which `is_stale` returns true. Their next packet passes the NAT rules again.
@@ -88,24 +88,27 @@ pub async fn delete(
 
 /// Like [`delete`], in the calling thread's network namespace.
 pub(crate) fn sweep(mut is_stale: impl FnMut(Flow) -> bool) -> io::Result<()> {
-    // A listing walks the table of all namespaces, and most containers track nothing.
+    // A dump walks the table of all namespaces, so skip it if this namespace tracks nothing, as most containers do.
     let count = std::fs::read_to_string("/proc/sys/net/netfilter/nf_conntrack_count");
     if !count.is_ok_and(|count| count.trim() != "0") {
         return Ok(());
     }
+
     let lister = Socket::new(NETLINK_NETFILTER)?;
     let deleter = Socket::new(NETLINK_NETFILTER)?;
     let request = raw_netlink::request(IPCTNL_MSG_CT_GET, NLM_F_DUMP, 0, &ALL_FAMILIES);
+
     let mut deleted = Ok(0);
     raw_netlink::exchange(&lister, &request, |entry| {
         if deleted.is_ok() && flow(entry.body).is_some_and(&mut is_stale) {
-            // The entry identifies itself. Errors of the kernel, such as for an expired flow, stay unread.
+            // The dumped entry serves as the key of the deletion. The kernel's errors, such as for an expired flow, are never read.
             deleted = deleter.send(
                 &raw_netlink::request(IPCTNL_MSG_CT_DELETE, 0, 0, entry.body),
                 0,
             );
         }
     })?;
+
     deleted.map(drop)
 }
 
@@ -113,6 +116,7 @@ fn flow(entry: &[u8]) -> Option<Flow> {
     let attributes = entry.get(ALL_FAMILIES.len()..)?;
     let (protocol, client, frontend) = tuple(find(attributes, CTA_TUPLE_ORIG)?)?;
     let (_, destination, seen_as) = tuple(find(attributes, CTA_TUPLE_REPLY)?)?;
+
     Some(Flow {
         frontend: (frontend, protocol),
         destination,
@@ -129,6 +133,7 @@ fn tuple(attributes: &[u8]) -> Option<(Protocol, SocketAddr, SocketAddr)> {
     let protocol = Protocol::ALL
         .into_iter()
         .find(|protocol| number == [*protocol as u8])?;
+
     let [source, destination] = ENDS.map(|[ipv4, ipv6, port]| {
         let ip = match find(ips, ipv4) {
             Some(bytes) => IpAddr::from(*bytes.first_chunk::<4>()?),
@@ -139,5 +144,6 @@ fn tuple(attributes: &[u8]) -> Option<(Protocol, SocketAddr, SocketAddr)> {
             u16::from_be_bytes(find_array(ports, port)?),
         ))
     });
+
     Some((protocol, source?, destination?))
 }

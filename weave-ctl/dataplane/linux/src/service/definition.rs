@@ -139,31 +139,38 @@ impl FromStr for Listen {
     type Err = InvalidService;
 
     fn from_str(text: &str) -> Result<Self, InvalidService> {
-        let parse = || {
-            let named = |name| Protocol::ALL.into_iter().find(|p| p.to_string() == name);
-            let (rest, protocol) = match text.split_once('/') {
-                Some((rest, name)) => (rest, Some(named(name)?)),
-                None => (text, None),
-            };
-            let (place, number) = match rest.rsplit_once(':') {
-                None => (ListenScope::Bridge, rest),
-                Some(("*", number)) => (ListenScope::Everywhere, number),
-                Some((name, number)) => match rest.parse::<SocketAddr>() {
-                    Ok(address) => (ListenScope::Address(address.ip()), number),
-                    Err(_) if is_safe_name(name) && check_name(name).is_ok() => {
-                        (ListenScope::Interface(name.to_owned()), number)
-                    }
-                    Err(_) => return None,
-                },
-            };
-            Some(Self {
-                place,
-                port: port(number)?,
-                protocol,
-            })
-        };
-        parse().ok_or_else(|| InvalidService::Listen(text.to_owned()))
+        parse_listen(text).ok_or_else(|| InvalidService::Listen(text.to_owned()))
     }
+}
+
+fn parse_listen(text: &str) -> Option<Listen> {
+    let (rest, protocol) = match text.split_once('/') {
+        Some((rest, name)) => {
+            let protocol = Protocol::ALL
+                .into_iter()
+                .find(|protocol| protocol.to_string() == name)?;
+            (rest, Some(protocol))
+        }
+        None => (text, None),
+    };
+
+    let (place, number) = match rest.rsplit_once(':') {
+        None => (ListenScope::Bridge, rest),
+        Some(("*", number)) => (ListenScope::Everywhere, number),
+        Some((name, number)) => match rest.parse::<SocketAddr>() {
+            Ok(address) => (ListenScope::Address(address.ip()), number),
+            Err(_) if is_safe_name(name) && check_name(name).is_ok() => {
+                (ListenScope::Interface(name.to_owned()), number)
+            }
+            Err(_) => return None,
+        },
+    };
+
+    Some(Listen {
+        place,
+        port: port(number)?,
+        protocol,
+    })
 }
 
 impl fmt::Display for Listen {
@@ -174,6 +181,7 @@ impl fmt::Display for Listen {
             ListenScope::Interface(name) => write!(f, "{name}:{}", self.port),
             ListenScope::Address(ip) => write!(f, "{}", SocketAddr::new(*ip, self.port)),
         }?;
+
         self.protocol
             .map_or(Ok(()), |protocol| write!(f, "/{protocol}"))
     }
@@ -192,27 +200,30 @@ impl FromStr for Target {
     type Err = InvalidService;
 
     fn from_str(text: &str) -> Result<Self, InvalidService> {
-        let parse = || {
-            let (host, number) = text.rsplit_once(':')?;
-            let container = host.strip_prefix("netns:").or(host.strip_prefix("pid:"));
-            let name = container.unwrap_or(host);
-            let host = match text.parse::<SocketAddr>() {
-                Ok(address) => address.ip().to_canonical().to_string(),
-                Err(_) if is_safe_name(name) && name.len() <= MAX_NAME => host.to_owned(),
-                Err(_) => return None,
-            };
-            Some(Self {
-                host,
-                port: port(number)?,
-            })
-        };
-        let target = parse().ok_or_else(|| InvalidService::Target(text.to_owned()))?;
+        let target = parse_target(text).ok_or_else(|| InvalidService::Target(text.to_owned()))?;
         target
             .host
             .parse()
             .map_or(Ok(()), weave_types::usable::server)?;
         Ok(target)
     }
+}
+
+fn parse_target(text: &str) -> Option<Target> {
+    let (host, number) = text.rsplit_once(':')?;
+    let container = host.strip_prefix("netns:").or(host.strip_prefix("pid:"));
+    let name = container.unwrap_or(host);
+
+    let host = match text.parse::<SocketAddr>() {
+        Ok(address) => address.ip().to_canonical().to_string(),
+        Err(_) if is_safe_name(name) && name.len() <= MAX_NAME => host.to_owned(),
+        Err(_) => return None,
+    };
+
+    Some(Target {
+        host,
+        port: port(number)?,
+    })
 }
 
 impl fmt::Display for Target {

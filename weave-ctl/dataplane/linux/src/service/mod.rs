@@ -12,13 +12,14 @@ use crate::{NetError, Netlink, Netns};
 
 /// Returns whether the kernel forwards IPv4 and IPv6 packets between interfaces.
 pub async fn forwarding(ns: &Netns) -> [bool; 2] {
-    let is_on = |family| {
-        let value = std::fs::read_to_string(format!("/proc/sys/net/{family}/conf/all/forwarding"));
-        value.is_ok_and(|value| value.trim() != "0")
-    };
-    ns.run(move || ["ipv4", "ipv6"].map(is_on))
+    ns.run(|| ["ipv4", "ipv6"].map(is_forwarding))
         .await
         .unwrap_or_default()
+}
+
+fn is_forwarding(family: &str) -> bool {
+    std::fs::read_to_string(format!("/proc/sys/net/{family}/conf/all/forwarding"))
+        .is_ok_and(|value| value.trim() != "0")
 }
 
 /// Removes the rules of all services from the host and from its containers.
@@ -29,6 +30,7 @@ pub async fn clear(nl: &Netlink) -> Result<(), NetError> {
     if rules::TABLES.list(nl.ns()).await.is_none() {
         return Ok(());
     }
+
     rules::TABLES.remove(nl.ns()).await?;
     reply_route::clear(nl).await
 }

@@ -38,35 +38,39 @@ pub async fn ensure(
     let Some((owner, index)) = owner.zip(port.peer) else {
         return Ok(false);
     };
+
     let guest = Netlink::open(&owner.ns).await?;
     let gateway = underlay::path_to(nl, server.ip()).await?.source;
     if !is_conflict_free(&guest, index, gateway, protocol).await? {
         return Ok(false);
     }
+
     let action = format!("route the replies of {server}");
     let invalid = |error| NetError::kernel(&action, io::Error::other(error));
     let table = FIRST_TABLE.wrapping_add(index);
-    let route = || {
-        RouteMessageBuilder::<IpAddr>::new()
-            .table_id(table)
-            .output_interface(index)
-    };
+
     let mut routes = Vec::new();
     for address in guest.all_addresses_in(None, index).await? {
-        let subnet = route().destination_prefix(address.network(), address.prefix());
+        let subnet =
+            route_through(table, index).destination_prefix(address.network(), address.prefix());
         routes.push(subnet.map_err(invalid)?.scope(RouteScope::Link));
     }
+
     let any = match gateway {
         IpAddr::V4(_) => IpAddr::from([0_u8; 4]),
         IpAddr::V6(_) => IpAddr::from([0_u8; 16]),
     };
-    let default = route().destination_prefix(any, 0).map_err(invalid)?;
+    let default = route_through(table, index)
+        .destination_prefix(any, 0)
+        .map_err(invalid)?;
     routes.push(default.gateway(gateway).map_err(invalid)?);
+
     for route in routes {
         guest
             .replace(&action, Message::NewRoute(route.build()))
             .await?;
     }
+
     let mut rule = rule(underlay::family(server.ip()));
     let ports = RulePortRange {
         start: server.port(),
@@ -77,13 +81,22 @@ pub async fn ensure(
         RuleAttribute::IpProtocol(IpProtocol::from(protocol as u8)),
         RuleAttribute::SourcePortRange(ports),
     ]);
+
     // The rule for UDP cannot match the source address: most UDP servers have none until the route is chosen.
     if protocol == Protocol::Tcp {
         rule.header.src_len = if server.is_ipv4() { 32 } else { 128 };
         rule.attributes.push(RuleAttribute::Source(server.ip()));
     }
+
     guest.create(&action, Message::NewRule(rule)).await?;
     Ok(true)
+}
+
+/// Begins a route in `table` through the interface with this index.
+fn route_through(table: u32, index: u32) -> RouteMessageBuilder<IpAddr> {
+    RouteMessageBuilder::<IpAddr>::new()
+        .table_id(table)
+        .output_interface(index)
 }
 
 /// Returns whether the routing rule would divert no replies that must take another route. It would do so if the interface
@@ -95,10 +108,10 @@ async fn is_conflict_free(
     protocol: Protocol,
 ) -> Result<bool, NetError> {
     let routes = guest.routes(gateway, RouteHeader::RT_TABLE_MAIN).await?;
-    let is_other_router = |attribute: &RouteAttribute| matches!(attribute, RouteAttribute::Gateway(router) if *router != gateway.into());
+
     Ok(routes.iter().all(|route| {
         if route.attributes.contains(&RouteAttribute::Oif(index)) {
-            !route.attributes.iter().any(is_other_router)
+!route.attributes.iter().any(|attribute| matches!(attribute, RouteAttribute::Gateway(router) if *router != gateway.into()))
         } else {
             protocol == Protocol::Tcp
         }
@@ -117,16 +130,22 @@ fn rule(family: AddressFamily) -> RuleMessage {
 pub(super) async fn clear(nl: &Netlink) -> Result<(), NetError> {
     let known = namespaces::by_nsid(nl).await;
     let links = nl.links().await?;
+
     for port in links.iter().filter(|link| bridge::is_port(&link.name)) {
         let Some(owner) = known.open(port.peer_nsid).await else {
             continue;
         };
+
         let guest = Netlink::open(&owner.ns).await?;
         for family in [AddressFamily::Inet, AddressFamily::Inet6] {
             // Each request deletes one rule, until the kernel finds none.
-            let delete = || guest.change("delete a rule", Message::DelRule(rule(family)));
-            while delete().await.is_ok() {}
+            while guest
+                .change("delete a rule", Message::DelRule(rule(family)))
+                .await
+                .is_ok()
+            {}
         }
     }
+
     Ok(())
 }

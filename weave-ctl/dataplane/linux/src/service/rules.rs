@@ -66,14 +66,7 @@ impl Chains {
             ..
         } = forward;
         let ip = nft::family(address.is_ipv6());
-        let to = |address: &SocketAddr| {
-            format!(
-                "{ip} daddr {} {protocol} dport {}",
-                address.ip(),
-                address.port()
-            )
-        };
-        let to_frontend = to(address);
+        let to_frontend = match_destination(address, *protocol, ip);
         let to_relay = format!("dnat {ip} to {relay}");
         let translated = format!(
             "meta l4proto {protocol} ct status dnat ct original {ip} daddr {} ct original proto-dst {}",
@@ -86,6 +79,7 @@ impl Chains {
             "{translated} meta priority set {} return",
             Text(SERVICE)
         );
+
         let _ = writeln!(self.balancers, "chain frontend{number} {{");
         for (done, destination) in forward.destinations.iter().enumerate() {
             // Each rule takes its share of the connections that the rules before it have left.
@@ -105,6 +99,7 @@ impl Chains {
                 );
             }
         }
+
         let _ = writeln!(self.balancers, "meta l4proto {protocol} {to_relay}\n}}");
         let _ = writeln!(
             self.postrouting,
@@ -112,11 +107,12 @@ impl Chains {
             relay.ip()
         );
 
-        let names = forward
+        let names: Vec<String> = forward
             .interfaces
             .iter()
-            .filter(|name| nft::is_safe_name(name));
-        let names: Vec<String> = names.map(|name| format!("\"{name}\"")).collect();
+            .filter(|name| nft::is_safe_name(name))
+            .map(|name| format!("\"{name}\""))
+            .collect();
         if !names.is_empty() {
             let _ = writeln!(
                 self.prerouting,
@@ -124,14 +120,17 @@ impl Chains {
                 names.join(", ")
             );
         }
+
         if forward.is_public {
-            let shut = forward
+            let others: String = forward
                 .shut_interfaces
                 .iter()
-                .filter(|name| nft::is_safe_name(name));
-            let others: String = shut.map(|name| format!("iifname != \"{name}\" ")).collect();
+                .filter(|name| nft::is_safe_name(name))
+                .map(|name| format!("iifname != \"{name}\" "))
+                .collect();
             let _ = writeln!(self.prerouting, "{to_frontend} {others}{to_relay}");
         }
+
         // While no daemon runs, any user can bind the relay's port. Only root's socket may answer the clients.
         let _ = writeln!(
             self.sent,
@@ -155,9 +154,18 @@ impl Chains {
         let _ = writeln!(
             self.input,
             "{} ct state new {condition} reject {reset}",
-            to(relay)
+            match_destination(relay, *protocol, ip)
         );
     }
+}
+
+/// Returns the expression that matches packets to this address and port. `ip` is the name of the address family in nftables.
+fn match_destination(address: &SocketAddr, protocol: Protocol, ip: &str) -> String {
+    format!(
+        "{ip} daddr {} {protocol} dport {}",
+        address.ip(),
+        address.port()
+    )
 }
 
 /// The table.
@@ -170,18 +178,21 @@ pub fn script(forwards: &[Forward]) -> String {
     for (number, forward) in forwards.iter().enumerate() {
         chains.add(number, forward);
     }
+
     let mut script = nft::delete_table(FAMILY, TABLE);
     let _ = write!(
         script,
         "table {FAMILY} {TABLE} {{\n{}chain priority_mark {{\n{}}}\n",
         chains.balancers, chains.marks
     );
+
     let mark = "ct status dnat ct direction original jump priority_mark\n".to_owned();
-    // The relay takes a client with an address of this host for one of its processes.
     let service = Text(SERVICE);
+    // The relay treats a client with one of this host's addresses as a local process, so drop such packets if they come from outside.
     let borrowed = format!("meta priority {service} iifname != \"lo\" fib saddr type local drop\n");
-    // IP_FREEBIND lets any user send from the IPv6 address of a container.
+    // IP_FREEBIND lets any user send from the IPv6 address of a container, so allow only root to use a foreign source address.
     let forged = format!("meta priority {service} meta skuid != 0 fib saddr type != local drop\n");
+
     // The first chain that translates a connection decides. These run just before those of iptables and `weave expose`.
     let input = format!("{mark}{borrowed}{}", chains.input);
     let sent = format!("{mark}{forged}{}", chains.sent);
@@ -198,5 +209,6 @@ pub fn script(forwards: &[Forward]) -> String {
             "chain {name} {{\ntype {kind} hook {hook} priority {priority}; policy accept;\n{rules}}}"
         );
     }
+
     script + "}\n"
 }

@@ -23,10 +23,12 @@ pub async fn ensure(nl: &Netlink) -> Result<Link, NetError> {
             .build();
         nl.create_link(&format!("create {NAME}"), message).await?;
     }
+
     let link = nl.link(NAME).await?;
     if !link.is(&InfoKind::Xfrm) {
         return Err(NetError::wrong_kind(&link, "xfrm"));
     }
+
     bridge::bring_up(nl, &link).await
 }
 

@@ -46,6 +46,7 @@ impl State {
             Direction::In => (remote, local),
             Direction::Out => (local, remote),
         };
+
         // In mode BEET, decrypted packets get the addresses of the selector. Their destination is 0.0.0.0, so the stack
         // silently drops them if the device or its program is missing.
         let address = self
@@ -56,6 +57,7 @@ impl State {
             selector.sport = source_port(self.slot, 0);
             selector.sport_mask = !(LANES - 1);
         }
+
         UserSaInfo {
             selector,
             mode: if self.short_id.is_some() {
@@ -84,6 +86,7 @@ impl State {
             Direction::Out => (info.saddr, info.id.daddr),
         };
         let short_id = short_id_of(info.selector.saddr.to_ipv4().octets());
+
         Self {
             direction,
             local: ip(info.family, local),
@@ -140,6 +143,7 @@ impl Policy {
             direction: XFRM_POLICY_OUT,
             ..UserPolicyInfo::default()
         };
+
         // The lowest priority value wins.
         match self.packets {
             Packets::Out { slot: 0, lane } => {
@@ -163,6 +167,7 @@ impl Policy {
                 info.selector = selector(Direction::In, self.remote);
             }
         }
+
         info
     }
 
@@ -177,6 +182,7 @@ impl Policy {
                 lane: info.selector.sport % LANES,
             },
         };
+
         Self { remote, packets }
     }
 }
@@ -192,6 +198,7 @@ fn selector(direction: Direction, remote: SocketAddr) -> Selector {
         dport_mask: u16::MAX,
         ..Selector::default()
     };
+
     match direction {
         Direction::In => Selector {
             saddr: address,

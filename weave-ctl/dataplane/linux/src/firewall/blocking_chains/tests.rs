@@ -48,6 +48,7 @@ async fn blocking_chains_are_found_and_the_remedy_works() {
         dns_bridges: ["weave".to_owned()].into(),
         ..Traffic::default()
     };
+
     let forward = FORWARD.iter().map(|case| ("forward", case));
     for (hook, (rules, drops)) in forward.chain(INPUT.iter().map(|case| ("input", case))) {
         let script = format!(
@@ -55,8 +56,10 @@ async fn blocking_chains_are_found_and_the_remedy_works() {
              chain c {{ type filter hook {hook} priority 0; policy drop; {rules}; }}\n}}\n"
         );
         nft::run_script(ns, script).await.unwrap();
+
         let found = find(&nl, &traffic).await;
         assert_eq!(found.len(), usize::from(*drops), "{rules}: {found:?}");
+
         for blocking in found {
             assert_eq!(blocking.chain, "inet f c");
             // Removes the quotes, as a shell does.
@@ -82,15 +85,20 @@ async fn only_chains_of_other_programs_are_reported() {
         bridge: "weave".to_owned(),
         ..Traffic::default()
     };
+
     let table = |name| {
         format!("table ip {name} {{ chain c {{ type filter hook forward priority 0; drop; }}; }}\n")
     };
     nft::run_script(nl.ns(), table(gateway::TABLE) + &table("other"))
         .await
         .unwrap();
+
     let found = find(&nl, &traffic).await;
     assert_eq!(
-        Vec::from_iter(found.iter().map(|one| &one.chain)),
+        found
+            .iter()
+            .map(|blocking| &blocking.chain)
+            .collect::<Vec<_>>(),
         ["ip other c"]
     );
 }
@@ -158,6 +166,7 @@ async fn blocked_ipv6_traffic_of_exposed_subnets_is_found_and_the_remedy_works()
             &["to"],
         ),
     ];
+
     for (family, cases) in [
         ("ip6", &cases[..]),
         ("inet", &mixed),
@@ -184,6 +193,7 @@ async fn check_routed(
     ] {
         ip(ns, args).await;
     }
+
     let traffic = Traffic {
         bridge: "weave".to_owned(),
         ..Traffic::default()
@@ -193,18 +203,21 @@ async fn check_routed(
             .await
             .unwrap();
     };
+
     for &(rules, dropped) in cases {
         let script = format!(
             "flush ruleset\ntable {family} f {{\nchain c {{ type filter hook forward priority 0; policy drop; \
              {rules}; }}\n}}\n"
         );
         nft::run_script(ns, script).await.unwrap();
+
         forward("0").await;
         let found = find(&nl, &traffic).await;
         assert!(
             found.iter().all(|blocking| !blocking.routed),
             "{rules}: {found:?}"
         );
+
         forward("1").await;
         let found = find(&nl, &traffic).await;
         let routed: Vec<&BlockingChain> = found.iter().filter(|blocking| blocking.routed).collect();
@@ -219,6 +232,7 @@ async fn check_routed(
             })
             .collect();
         assert_eq!(directions, dropped, "{rules}: {found:?}");
+
         for blocking in found {
             let args = blocking.remedy.strip_prefix("nft '").unwrap();
             let args = args.strip_suffix('\'').unwrap();
@@ -247,6 +261,7 @@ fn the_zone_of_an_interface_is_found_with_firewalld_1_and_2() {
                 {verb: {"target": target}},
             ]}})
         });
+
         let listed = json!({"nftables": rules});
         let ruleset = Ruleset::read(&listed);
         assert_eq!(ruleset.zone("weave"), Some("work"), "{chain}");
