@@ -25,7 +25,7 @@ const MAX_RETRIES: usize = 3;
 
 /// Maximum number of waiting messages of other peers.
 const MAX_UNICASTS: usize = 1024;
-/// Number of waiting messages from which those above 16 KiB are dropped.
+/// Once this many messages are waiting, new ones of more than 16 KiB are dropped.
 const MAX_LARGE_UNICASTS: usize = 64;
 
 type Unicast = (PeerName, Vec<u8>);
@@ -68,6 +68,7 @@ pub fn channel() -> (NodeHandle, Inbox) {
     let zone = Zone::default();
     let networks = watch::Sender::default();
     let (unicasts, unicast_receiver) = mpsc::channel(MAX_UNICASTS);
+
     let handle = NodeHandle {
         queue: sender,
         zone: zone.clone(),
@@ -82,6 +83,7 @@ pub fn channel() -> (NodeHandle, Inbox) {
         zone,
         networks,
     };
+
     (handle, inbox)
 }
 
@@ -122,8 +124,8 @@ impl Inbox {
 
     /// Passes on the message of another peer, unless too many wait.
     pub fn deliver(&self, from: PeerName, message: Vec<u8>) {
-        if message.len() <= 16 << 10 || MAX_UNICASTS - self.unicasts.capacity() < MAX_LARGE_UNICASTS
-        {
+        let is_small = message.len() <= 16 << 10;
+        if is_small || MAX_UNICASTS - self.unicasts.capacity() < MAX_LARGE_UNICASTS {
             let _ = self.unicasts.try_send((from, message));
         }
     }
@@ -206,12 +208,14 @@ impl NodeHandle {
             .queue
             .send((Input::Request(id, request), Some(answer)))
             .await;
+
         let mut guard = CancelOnDrop {
             node: self,
             pending: Some(id),
         };
         let reply = reply.await;
         guard.pending = None;
+
         reply.unwrap_or(Err(RequestError::Stopping))?.try_into()
     }
 
@@ -229,11 +233,13 @@ impl NodeHandle {
                 Err(RequestError::NotSaved(_)) => {}
                 result => return result,
             }
+
             match self.ask::<()>(Request::RetryDisk).await {
                 Err(error) if tries > 0 => return Err(error),
                 _ => {}
             }
         }
+
         self.ask(request()).await
     }
 }

@@ -1,5 +1,7 @@
 //! Peer addresses as users write them, `host[:port]` (wire.md 5.1), and their resolution. Commas separate several addresses
 //! of one peer, as a token has them.
+//!
+//! `ParsedPeers` separates IP addresses from host names without any DNS query. `resolve` and `resolve_again` look the names up, and if there are several addresses, choose the one that accepts a connection first.
 
 use std::net::{IpAddr, Ipv6Addr, SocketAddr, SocketAddrV6};
 use std::time::Duration;
@@ -60,6 +62,7 @@ impl ParsedPeers {
     /// Classifies peers without DNS queries.
     pub fn new(peers: &[String], our_port: u16) -> Self {
         let mut parsed = Self::default();
+
         for text in peers {
             let all: Result<Vec<_>, _> = text
                 .split(',')
@@ -71,27 +74,31 @@ impl ParsedPeers {
                 Err(error) => parsed.errors.push(error.to_string()),
             }
         }
+
         parsed
     }
 }
 
 /// Checks one address of the peer `text`. Returns `None` for a host name.
 fn classify(text: &str, part: &str, our_port: u16) -> Result<Option<ResolvedPeer>, PeerError> {
-    // Peers are logged, shown to all users and sent to DNS servers.
+    // Reject secrets that were given by mistake, because peers are logged, shown to all users and sent to DNS servers.
     if text.contains(TOKEN_PREFIX) {
         return Err(PeerError::Token);
     }
     if text.contains(RECOVERY_PREFIX) {
         return Err(PeerError::RecoveryKey);
     }
+
     let (host, port) = split(part)?;
     let Some(ip) = parse_ip(host) else {
         return Ok(None);
     };
+
     if is_link_local(ip) {
         return Err(PeerError::NoInterface(text.to_owned(), ip));
     }
     usable::server(ip)?;
+
     Ok(Some(resolved(text, ip, port, our_port)))
 }
 
@@ -126,6 +133,7 @@ pub async fn resolve(
 ) -> Result<ResolvedPeer, PeerError> {
     let found = candidates(text, our_port, from, FIRST_LOOKUP_TIMEOUT).await?;
     let fastest = first_to_answer(&found, None, from).await;
+
     fastest
         .or(found.into_iter().next())
         .ok_or_else(|| PeerError::Unresolved {
@@ -145,11 +153,13 @@ pub async fn resolve_again(
     let found = candidates(text, our_port, from, LOOKUP_TIMEOUT)
         .await
         .ok()?;
+
     let peer = match first_to_answer(&found, Some(known), from).await {
         Some(peer) => peer,
         None if found.iter().any(|peer| peer.addr == known) => return None,
         None => found.into_iter().next()?,
     };
+
     (peer.addr != known).then_some(peer)
 }
 
@@ -162,6 +172,7 @@ async fn candidates(
 ) -> Result<Vec<ResolvedPeer>, PeerError> {
     let mut all: Vec<ResolvedPeer> = Vec::new();
     let mut failure = None;
+
     for part in text.split(',') {
         let (host, port) = split(part)?;
         match addresses_of_host(host, port.unwrap_or(our_port), from, limit).await {
@@ -173,6 +184,7 @@ async fn candidates(
             Err(error) => failure = Some(error),
         }
     }
+
     match failure {
         Some(error) if all.is_empty() => Err(error),
         _ => Ok(all),
@@ -189,15 +201,19 @@ async fn addresses_of_host(
         host: host.to_owned(),
         why,
     };
+
     if let Some((ip, interface)) = split_zone(host) {
         // An interface that is created again has another index.
         let zone = interface.parse().or_else(|_| if_nametoindex(interface));
         let zone = zone.map_err(|_| failed(format!("this host has no interface {interface}")))?;
         return Ok(vec![SocketAddrV6::new(ip, port, 0, zone).into()]);
     }
-    let found = tokio::time::timeout(limit, lookup(host, from)).await;
-    let found = found.map_err(|_| failed("the name servers do not answer".to_owned()))?;
-    let found = found.map_err(|error| failed(error.to_string()))?;
+
+    let found = tokio::time::timeout(limit, lookup(host, from))
+        .await
+        .map_err(|_| failed("the name servers do not answer".to_owned()))?
+        .map_err(|error| failed(error.to_string()))?;
+
     Ok(found
         .into_iter()
         .map(|ip| SocketAddr::new(ip, port))
@@ -207,15 +223,17 @@ async fn addresses_of_host(
 /// Returns the addresses of a name that can be dialled from the address `from`, in the order in which the C library
 /// recommends them (RFC 6724).
 async fn lookup(host: &str, from: Option<IpAddr>) -> std::io::Result<Vec<IpAddr>> {
-    let is_dialable =
-        |ip: &IpAddr| !is_link_local(*ip) && from.is_none_or(|from| from.is_ipv4() == ip.is_ipv4());
     let found = tokio::net::lookup_host((host, 0)).await?;
+
     let mut addresses: Vec<IpAddr> = Vec::new();
     for ip in found.map(|address| address.ip().to_canonical()) {
-        if is_dialable(&ip) && !addresses.contains(&ip) {
+        let is_dialable =
+            !is_link_local(ip) && from.is_none_or(|from| from.is_ipv4() == ip.is_ipv4());
+        if is_dialable && !addresses.contains(&ip) {
             addresses.push(ip);
         }
     }
+
     Ok(addresses)
 }
 
@@ -230,18 +248,21 @@ async fn first_to_answer(
     if found.len() < 2 {
         return None;
     }
+
     let mut ordered = found.to_vec();
     ordered.sort_by_key(|peer| (Some(peer.addr) != known, peer.addr.is_ipv4()));
     ordered.truncate(MAX_ADDRESSES);
+
     let mut attempts = JoinSet::new();
     for peer in ordered {
         attempts.spawn(async move {
             let stream = transport::dial(peer.addr, from).await.ok()?;
-            // Another site may use the same private subnet, and this host may have the peer's address in it.
+            // Another site may use the same private subnet, so this host may have the peer's address itself. Ignore such a connection.
             let is_own =
                 stream.local_addr().ok()?.ip() == peer.addr.ip() && !peer.addr.ip().is_loopback();
             (!is_own).then_some(peer)
         });
+
         // A failure starts the next attempt at once.
         if let Ok(Some(Ok(Some(peer)))) =
             tokio::time::timeout(ATTEMPT_DELAY, attempts.join_next()).await
@@ -249,11 +270,13 @@ async fn first_to_answer(
             return Some(peer);
         }
     }
+
     while let Some(attempt) = attempts.join_next().await {
         if let Ok(Some(peer)) = attempt {
             return Some(peer);
         }
     }
+
     None
 }
 
@@ -274,9 +297,11 @@ fn split(text: &str) -> Result<(&str, Option<u16>), PeerError> {
             None => (text, None),
         },
     };
+
     if host.is_empty() || host.contains(char::is_whitespace) {
         return Err(invalid());
     }
+
     let port = port
         .map(str::parse::<u16>)
         .transpose()

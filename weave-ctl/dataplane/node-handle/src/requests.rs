@@ -1,5 +1,7 @@
 //! One method for each [`Request`]. This is the only place that pairs a request with the type of its reply, so a caller
 //! cannot ask for the wrong one. Besides its own errors, each fails with [`RequestError::Stopping`] once the node ends.
+//!
+//! The methods are grouped by subject: peers, named networks, address allocation, DNS names, cluster membership and network policy. Most of those that write to the disk retry after a failed save.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -87,8 +89,10 @@ impl NodeHandle {
             names,
             replace: existing == Existing::Replace,
         };
+
         self.ask_with_retry::<()>(|| Request::Connect(targets.clone()))
             .await?;
+
         if errors.is_empty() {
             Ok(())
         } else {
@@ -115,7 +119,7 @@ impl NodeHandle {
     ) -> Result<Network, RequestError> {
         let mut routes = weave_types::routes::read().map_err(RequestError::internal)?;
 
-        // Docker's bridge for this network is there before the hold. Docker creates no second one with its subnet.
+        // Docker has already created its bridge for this network, so ignore that bridge's route. It can't belong to another network, as Docker never gives two bridges the same subnet.
         if matches!(
             (&holder, spec.gateway),
             (Holder::Docker(_), GatewayChoice::At(_))
@@ -129,7 +133,7 @@ impl NodeHandle {
             .await
     }
 
-    /// Takes a holder from the networks that it keeps, if any.
+    /// Removes a holder from all networks that it holds, if any.
     ///
     /// # Errors
     /// If the disk fails.
@@ -276,7 +280,7 @@ impl NodeHandle {
         .await
     }
 
-    /// Takes an address for no owner, if it is free in this host's space and its subnet has plenty. Returns whether it did.
+    /// Takes an address without assigning an owner, if it is free in this host's space and its subnet has plenty of free addresses. Returns whether it did.
     ///
     /// # Errors
     /// If allocation is disabled, or the disk fails.
