@@ -53,7 +53,7 @@ impl Aggregates {
         })
     }
 
-    /// Returns a descriptor that is readable after a new connection that no reading has had.
+    /// Returns a descriptor that becomes readable when there is a new connection since the last reading.
     ///
     /// # Errors
     /// If the descriptor cannot be duplicated.
@@ -67,7 +67,7 @@ impl Aggregates {
         self.known.is_empty()
     }
 
-    /// Reads all entries, removes unused ones, and has bytes counted from now on if `is_watched`.
+    /// Reads all entries, removes unused ones, and turns the counting of bytes on or off according to `is_watched`.
     ///
     /// # Errors
     /// If one of the BPF maps involved cannot be read or updated.
@@ -75,15 +75,19 @@ impl Aggregates {
         while self.events.next().is_some() {}
         self.flags.set(WATCHED, u32::from(is_watched), 0)?;
         self.flags.set(ARMED, 1, 0)?;
+
         let now = Instant::now();
         let mut reading = Reading::default();
         let mut used = BTreeMap::<u32, u64>::new();
         let quotas: BTreeMap<u32, AggregateQuota> = self.quotas.iter().flatten().collect();
         let mut earlier = std::mem::take(&mut self.known);
-        for key in Vec::from_iter(self.aggregates.keys().flatten()) {
+
+        let keys: Vec<_> = self.aggregates.keys().flatten().collect();
+        for key in keys {
             let Ok(counts) = self.aggregates.get(&key, 0) else {
                 continue;
             };
+
             let (old, mut changed) = earlier
                 .remove(&key)
                 .unwrap_or((AggregateCounts::default(), now));
@@ -97,16 +101,19 @@ impl Aggregates {
                 reading.counted.push((key, added));
                 changed = now;
             }
+
             let is_crowded = quotas
                 .get(&key.quota())
                 .is_some_and(|quota| quota.used > key.limit() / 2);
-            if now - changed < if is_crowded { IDLE.1 } else { IDLE.0 } {
+            let max_idle = if is_crowded { IDLE.1 } else { IDLE.0 };
+            if now - changed < max_idle {
                 self.known.insert(key, (counts, changed));
                 *used.entry(key.quota()).or_default() += 1;
             } else {
                 self.aggregates.remove(&key)?;
             }
         }
+
         for (index, earlier) in quotas {
             let used = used.get(&index).copied().unwrap_or(0);
             if (earlier.used, earlier.lost) != (used, 0) {
@@ -120,6 +127,7 @@ impl Aggregates {
                 self.quotas.remove(&index)?;
             }
         }
+
         Ok(reading)
     }
 }

@@ -114,6 +114,7 @@ pub(crate) fn address(peer: u8) -> [u8; 4] {
 /// Returns the tables of the fast path.
 pub(crate) fn tables() -> Tables {
     let mut tables = Tables::default();
+
     for (peer, via) in ROUTES {
         let hop = NextHop {
             flags: NextHop::USABLE | NextHop::HAS_MACS,
@@ -137,6 +138,7 @@ pub(crate) fn tables() -> Tables {
         );
     }
     tables.peers.insert(5, NextHop::default());
+
     for (origin, from, hops) in [(1, 0, &[2, 3][..]), (2, 2, &[3])] {
         let mut tree = FloodHops {
             from,
@@ -146,6 +148,7 @@ pub(crate) fn tables() -> Tables {
         tree.hops[..hops.len()].copy_from_slice(hops);
         tables.floods.insert(origin, tree);
     }
+
     tables
 }
 
@@ -167,6 +170,7 @@ fn frame([src, dst]: [Mac; 2], is_ipv4: bool) -> Vec<u8> {
 fn check_bpf(with_shortcut: bool) {
     const NEXT: u32 = u32::MAX;
     const OUTER: usize = 50;
+
     let dir = format!(
         "/sys/fs/bpf/weave-test-{}-decisions-{with_shortcut}",
         std::process::id()
@@ -178,6 +182,7 @@ fn check_bpf(with_shortcut: bool) {
     std::fs::remove_dir_all(dir).unwrap();
     let mut ebpf = loaded.unwrap().ebpf;
     let mut maps = maps.unwrap();
+
     let tables = tables();
     let mut config = Config {
         flags: Config::ENABLED,
@@ -190,6 +195,7 @@ fn check_bpf(with_shortcut: bool) {
     maps.set_config(config).unwrap();
     maps.sync_peers(&tables.peers).unwrap();
     maps.sync_senders(&tables.senders).unwrap();
+
     // Test runs take place on the interface with index 1.
     for (ifindex, mac) in (1..).zip(CONTAINERS) {
         let entry = MacEntry {
@@ -211,6 +217,7 @@ fn check_bpf(with_shortcut: bool) {
         )
         .unwrap();
     }
+
     let mut pass = |hook, packet: &[u8]| {
         let program: &mut SchedClassifier = loader::program(&mut ebpf, hook).unwrap();
         let mut out = vec![0; 512];
@@ -223,6 +230,7 @@ fn check_bpf(with_shortcut: bool) {
         out.truncate(result.data_size_out as usize);
         (result.return_value, out)
     };
+
     check(|origin, macs| {
         let inner = frame(macs, with_shortcut);
         let (verdict, out) = match origin {
@@ -264,6 +272,7 @@ fn check_bpf(with_shortcut: bool) {
                 )
             }
         };
+
         match verdict {
             2 => Dropped,
             7 if out.len() == inner.len() + OUTER => Sent(out[33], out[48], out[47] >> 4),
@@ -305,6 +314,7 @@ fn name(peer: u8) -> PeerName {
 fn start_sleeve() -> engine::Engine {
     std::fs::write("/proc/sys/net/ipv6/conf/default/disable_ipv6", "1").ok();
     run("ip", "link set lo up");
+
     let own_name = name(OWN);
     let source = sleeve::FrameSource::Bridge;
     let tap = "sleeve".to_owned();
@@ -319,6 +329,7 @@ fn start_sleeve() -> engine::Engine {
     };
     let engine = engine::Engine::start(config, Arc::new(|_, _| {})).unwrap();
     run("ip", "link set sleeve up");
+
     for peer in [2, 3] {
         let connection = sleeve::SleeveConnection {
             session_ids: None,
@@ -345,6 +356,7 @@ fn start_sleeve() -> engine::Engine {
             },
         );
     }
+
     let hop =
         |via: u8| sleeve::NextHop::Sleeve(SessionId::Connection(weave_mesh::ConnId(via.into())));
     let tree = |from: Option<u8>, to: &[u8]| sleeve::FloodTree {
@@ -363,6 +375,7 @@ fn start_sleeve() -> engine::Engine {
         ..sleeve::Tables::default()
     });
     engine.set_container_macs(CONTAINERS.into());
+
     engine
 }
 
@@ -378,6 +391,7 @@ fn sleeve_decides_by_the_table() {
                 UdpSocket::bind((std::net::Ipv4Addr::from(address(peer)), PORT)).unwrap(),
             )
         });
+
         let decide = |origin, macs| {
             let send = |bytes: &[u8]| match origin {
                 Container => drop(nix::unistd::write(&tap, bytes).unwrap()),
@@ -386,6 +400,7 @@ fn sleeve_decides_by_the_table() {
                     socket.send_to(bytes, ("127.0.0.1", PORT)).unwrap();
                 }
             };
+
             // Markers follow the frame one by one. The thread drops the last of them after the frame's batch.
             let mut bytes = frame(macs, true);
             let mut marker = frame([A, sleeve::SPANNING_TREE], true);
@@ -394,11 +409,13 @@ fn sleeve_decides_by_the_table() {
                 packet::append_record(&mut bytes, name(src), name(dst), &inner).unwrap();
                 marker = vec![0];
             }
+
             let before = engine.counters();
             let start = Instant::now();
             let markers = |counters: &sleeve::counters::Counters| {
                 counters.drop_spanning_tree + counters.drop_malformed
             };
+
             send(&bytes);
             for count in 1..=3 {
                 send(&marker);
@@ -411,6 +428,7 @@ fn sleeve_decides_by_the_table() {
                     std::thread::yield_now();
                 }
             }
+
             let mut sent = Vec::new();
             for (via, socket) in &neighbours {
                 let mut buffer = [0; 200];
@@ -420,6 +438,7 @@ fn sleeve_decides_by_the_table() {
                     sent.push(Sent(*via, buffer[11], buffer[17]));
                 }
             }
+
             let after = engine.counters();
             match sent[..] {
                 [_, ..] if after.flood_copies > before.flood_copies => Flooded,
@@ -434,6 +453,7 @@ fn sleeve_decides_by_the_table() {
                 _ => panic!("{sent:?}"),
             }
         };
+
         // Sleeve learns local addresses from their frames.
         decide(Container, [B, ALL]);
         check(decide);

@@ -117,6 +117,7 @@ impl Fixture {
         let loaded = loader::load(&dir.0, loader::HostNat::Off, 1024)
             .unwrap_or_else(|error| panic!("{error}"));
         let mut maps = Maps::open(&dir.0).unwrap();
+
         let mut config = Config {
             flags: Config::ENABLED | Config::XDP_RELAY,
             short_id: OUR_ID,
@@ -127,6 +128,7 @@ impl Fixture {
         config.ports[0] = PORT;
         config.local_ips[0] = ipv4_mapped(OUR_IP);
         maps.set_config(config).unwrap();
+
         let hop = |remote_ip| NextHop {
             flags: NextHop::USABLE | NextHop::HAS_MACS,
             via: THEIR_ID,
@@ -143,6 +145,7 @@ impl Fixture {
         };
         maps.sync_peers(&[(THEIR_ID, hop(THEIR_IP)), (OTHER_ID, hop(OTHER_IP))].into())
             .unwrap();
+
         let sender = |short_id| Sender {
             ifindex: 1,
             short_id,
@@ -156,6 +159,7 @@ impl Fixture {
             .into(),
         )
         .unwrap();
+
         Self { loaded, maps, dir }
     }
 
@@ -207,6 +211,7 @@ impl Fixture {
             .unwrap()
             .try_into()
             .unwrap();
+
         // In `struct __sk_buff`, the priority is the ninth word.
         let mut after = [0; 192];
         let run = TestRunOptions {
@@ -230,6 +235,7 @@ impl Fixture {
             .unwrap()
             .try_into()
             .unwrap();
+
         // In `struct __sk_buff`, `gso_segs` is at byte 164.
         let mut context = [0; 192];
         context[164..168].copy_from_slice(&segments.to_ne_bytes());
@@ -252,6 +258,7 @@ impl Fixture {
         };
         peers.insert(peer, hop);
         self.maps.sync_peers(&peers).unwrap();
+
         let config = self.maps.config().unwrap();
         self.maps
             .set_config(Config {
@@ -316,6 +323,7 @@ fn vxlan(from: [u8; 4], to: [u8; 4], dst: u32, src: u32, ttl: u8, inner: &[u8]) 
     ip.extend(to);
     let sum = checksum(&ip);
     ip[10..12].copy_from_slice(&sum.to_be_bytes());
+
     packet.extend(ip);
     packet.extend([0xc0, 0x01]);
     packet.extend(PORT.to_be_bytes());

@@ -85,6 +85,7 @@ fn open_tap() -> File {
         .write(true)
         .open("/dev/net/tun")
         .unwrap();
+
     // SAFETY: zero is a valid value for each field of `ifreq`.
     let mut request: libc::ifreq = unsafe { std::mem::zeroed() };
     for (to, from) in request.ifr_name.iter_mut().zip(TAP.bytes()) {
@@ -92,6 +93,7 @@ fn open_tap() -> File {
     }
     request.ifr_ifru.ifru_flags = (libc::IFF_TAP | libc::IFF_NO_PI | libc::IFF_VNET_HDR) as i16;
     let offloads = libc::TUN_F_CSUM | libc::TUN_F_TSO4 | libc::TUN_F_TSO6;
+
     // SAFETY: the first request takes a pointer to `ifreq`, valid for the call, the second a number.
     let results = unsafe {
         [
@@ -101,6 +103,40 @@ fn open_tap() -> File {
     };
     assert_eq!(results, [0, 0]);
     tap
+}
+
+/// Returns the tables of the host with short ID `own`, which reaches `peers` through sleeve.
+fn sleeve_tables(own: u16, peers: &[u16]) -> Tables {
+    let mut tables = Tables::default();
+    let mut flood = FloodHops {
+        count: 1,
+        ..FloodHops::default()
+    };
+    flood.hops[0] = FLOOD_SLEEVE;
+    tables.floods.insert(own.into(), flood);
+
+    for peer in peers {
+        let hop = NextHop {
+            flags: NextHop::USABLE | NextHop::SLEEVE,
+            via: (*peer).into(),
+            mtu: 1400,
+            ..NextHop::default()
+        };
+        tables.peers.insert((*peer).into(), hop);
+        flood.from = NEIGHBOUR.into();
+        tables.floods.insert((*peer).into(), flood);
+    }
+
+    for (address, short_id) in [([127, 0, 0, 1], NEIGHBOUR.into()), ([127, 0, 0, 2], 0xeee)] {
+        let sender = Sender {
+            ifindex: 1,
+            short_id,
+            mark: 0,
+        };
+        tables.senders.insert(ipv4_mapped(address), sender);
+    }
+
+    tables
 }
 
 /// Creates the host with short ID `own`, whose container has the address `mac`. `peers` are reached through
@@ -118,44 +154,8 @@ async fn host(test: &str, own: u16, mac: Mac, peers: &[u16]) -> Host {
         std::process::id(),
         container.as_fd().as_raw_fd()
     );
-    let mut tables = Tables::default();
-    let mut flood = FloodHops {
-        count: 1,
-        ..FloodHops::default()
-    };
-    flood.hops[0] = FLOOD_SLEEVE;
-    tables.floods.insert(own.into(), flood);
-    for peer in peers {
-        let hop = NextHop {
-            flags: NextHop::USABLE | NextHop::SLEEVE,
-            via: (*peer).into(),
-            mtu: 1400,
-            ..NextHop::default()
-        };
-        tables.peers.insert((*peer).into(), hop);
-        flood.from = NEIGHBOUR.into();
-        tables.floods.insert((*peer).into(), flood);
-    }
-    let short_id = NEIGHBOUR.into();
-    tables.senders = [
-        (
-            ipv4_mapped([127, 0, 0, 1]),
-            Sender {
-                ifindex: 1,
-                short_id,
-                mark: 0,
-            },
-        ),
-        (
-            ipv4_mapped([127, 0, 0, 2]),
-            Sender {
-                ifindex: 1,
-                short_id: 0xeee,
-                mark: 0,
-            },
-        ),
-    ]
-    .into();
+
+    let tables = sleeve_tables(own, peers);
     let outside = ns.clone();
     let make = move || async move {
         ip("link set lo up");
@@ -172,6 +172,7 @@ async fn host(test: &str, own: u16, mac: Mac, peers: &[u16]) -> Host {
             .unwrap();
         let tap = open_tap();
         let link = nl.link(TAP).await.unwrap();
+
         let mut datapath = Datapath::load(&dir, xdp::XdpPolicy::Off, HostNat::Off, 1024).unwrap();
         datapath.set_short_id(own).unwrap();
         datapath.set_local_ips(&[[127, 0, 0, 1].into()]).unwrap();
@@ -179,11 +180,13 @@ async fn host(test: &str, own: u16, mac: Mac, peers: &[u16]) -> Host {
         datapath.set_enabled(true).unwrap();
         datapath.add_vxlan("vxlan-6784", vxlan.index, 6784).unwrap();
         datapath.set_sleeve(TAP, link.index).unwrap();
+
         let flags = PortFlags {
             isolated: true,
             flood: false,
         };
         add_overlay_port(&nl, &link, &bridge, flags).await.unwrap();
+
         ip(&format!(
             "link add {PORT} type veth peer name c0 netns {container_fd}"
         ));
@@ -194,6 +197,7 @@ async fn host(test: &str, own: u16, mac: Mac, peers: &[u16]) -> Host {
         (tap, datapath)
     };
     let (tap, datapath) = ns.run_future(make).await.unwrap();
+
     let last = mac[5];
     container
         .run(move || {
@@ -203,6 +207,7 @@ async fn host(test: &str, own: u16, mac: Mac, peers: &[u16]) -> Host {
         })
         .await
         .unwrap();
+
     // The bridge takes up to a second to notice that the other end of the veth pair is up.
     ns.run(|| {
         let deadline = Instant::now() + TIMEOUT;
@@ -219,6 +224,7 @@ async fn host(test: &str, own: u16, mac: Mac, peers: &[u16]) -> Host {
     })
     .await
     .unwrap();
+
     Host {
         container,
         tap: Arc::new(tap),
@@ -304,6 +310,7 @@ impl Host {
                         libc::setsockopt(fd, libc::SOL_PACKET, option, (&raw const on).cast(), 4);
                     assert_eq!(set, 0);
                 }
+
                 let mut address: libc::sockaddr_ll = std::mem::zeroed();
                 address.sll_family = libc::AF_PACKET as u16;
                 address.sll_protocol = protocol;
@@ -327,6 +334,7 @@ fn receive(socket: &File) -> Vec<u8> {
         iov_base: buffer.as_mut_ptr().cast(),
         iov_len: buffer.len(),
     };
+
     // SAFETY: `message` points to buffers that outlive the call. The kernel writes control data in the layout
     // that the macros expect.
     let tag = unsafe {
@@ -394,6 +402,7 @@ async fn frames_pass_the_tap_unchanged() {
     let unicast = frame(MAC_A, MAC_B, "to the container");
     host.write(&with_tag(&unicast, B));
     assert_eq!(receive(&socket), unicast);
+
     host.write(&with_tag(&with_tag(&unicast, 5), B));
     assert_eq!(
         receive(&socket),
@@ -404,6 +413,7 @@ async fn frames_pass_the_tap_unchanged() {
     let reply = frame(MAC_B, MAC_A, "reply");
     (&socket).write_all(&reply).unwrap();
     assert_eq!(host.read(), with_prefix(0, B, A, &reply));
+
     (&socket).write_all(&with_tag(&reply, 5)).unwrap();
     let tagged = with_prefix(SleevePrefix::TAGGED, B, A, &reply);
     assert_eq!(
@@ -424,12 +434,14 @@ async fn frames_pass_the_tap_unchanged() {
             "frames of this host or an unknown peer must not be learnt: {vid:x}"
         );
     }
+
     host.write(&with_tag(&unicast, B));
     assert_eq!(
         receive(&socket),
         unicast,
         "the rejected frames must not arrive"
     );
+
     let counters = host.datapath.maps().counters().unwrap();
     assert_eq!(
         (counters.drop_own_source, counters.drop_unknown_source),
@@ -455,12 +467,14 @@ async fn broadcasts_from_an_unexpected_neighbour_are_not_relayed() {
             "the broadcast is delivered to local containers"
         );
     };
+
     check_delivered("from another", "127.0.0.2", 64).await;
     check_delivered("for too long", "127.0.0.1", 1).await;
     host.write(&with_tag(&flood("by sleeve from another"), B | LEAF_TAG));
     assert_eq!(receive(&socket), flood("by sleeve from another"));
     check_delivered("in order", "127.0.0.1", 64).await;
     assert_eq!(host.read(), with_prefix(0, A, B, &flood("in order")));
+
     let counters = host.datapath.maps().counters().unwrap();
     assert_eq!((counters.flood_astray, counters.drop_ttl), (2, 1));
 }
@@ -472,6 +486,7 @@ fn copy_frame(packet: &[u8], to: &File) -> bool {
     let (prefix, frame) = rest.split_at(PREFIX_LEN);
     assert_eq!(prefix[..2], SleevePrefix::MAGIC);
     let src = u16::from_ne_bytes([prefix[6], prefix[7]]);
+
     let mut vnet = vnet.to_vec();
     let is_gso_packet = vnet[GSO_TYPE] != 0 && vnet_word(&vnet, GSO_SIZE) > 0 && frame.len() > 3000;
     if vnet[0] & NEEDS_CSUM != 0 {
@@ -484,11 +499,13 @@ fn copy_frame(packet: &[u8], to: &File) -> bool {
         assert_eq!(vnet_word(&vnet, CSUM_OFFSET), 16, "TCP");
         set_vnet_word(&mut vnet, CSUM_START, start - PREFIX_LEN as u16 + 4);
     }
+
     if vnet[GSO_TYPE] != 0 {
         let header = vnet_word(&vnet, HDR_LEN);
         assert!(usize::from(header) >= PREFIX_LEN + 14 + 20 + 20, "{header}");
         set_vnet_word(&mut vnet, HDR_LEN, 14 + 4 + 20 + 20);
     }
+
     let packet = [vnet, with_tag(frame, src)].concat();
     match { to }.write(&packet) {
         Ok(len) => assert_eq!(len, packet.len()),
@@ -502,6 +519,7 @@ fn copy_frame(packet: &[u8], to: &File) -> bool {
 async fn tcp_data_passes_the_tap_in_super_packets() {
     let a = host("tcp", A, MAC_A, &[B]).await;
     let b = host("tcp", B, MAC_B, &[A]).await;
+
     let stopped = Arc::new(AtomicBool::new(false));
     let pump = |from: &Host, to: &Host| {
         let from = from.tap.clone();
@@ -520,6 +538,7 @@ async fn tcp_data_passes_the_tap_in_super_packets() {
         })
     };
     let pumps = [pump(&a, &b), pump(&b, &a)];
+
     let total = 4 << 20;
     let listener = b
         .container
@@ -533,6 +552,7 @@ async fn tcp_data_passes_the_tap_in_super_packets() {
         stream.read_to_end(&mut all).unwrap();
         all
     });
+
     let data: Vec<u8> = (0..total)
         .map(|n: u32| (n.wrapping_mul(2_654_435_761) >> 13) as u8)
         .collect();
@@ -545,13 +565,16 @@ async fn tcp_data_passes_the_tap_in_super_packets() {
         })
         .await
         .unwrap();
+
     assert!(
         receiver.join().unwrap() == data,
         "the received data differs from the sent data"
     );
+
     stopped.store(true, Ordering::Relaxed);
     let [there, _] = pumps.map(|pump| pump.join().unwrap());
     assert!(there > 10, "{there} GSO packets");
+
     let peer = |host: &Host, mac| host.mac(mac).map(|entry| (entry.flags, entry.peer));
     assert_eq!(peer(&a, MAC_B), Some((0, B)));
     assert_eq!(peer(&b, MAC_A), Some((0, A)));

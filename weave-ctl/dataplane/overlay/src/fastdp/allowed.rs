@@ -36,17 +36,17 @@ fn key(space: u32, prefix: IpNetwork) -> (Key, u32) {
 impl Allowed {
     /// Takes the short IDs from the entries of an earlier daemon.
     pub(super) fn adopt(prefixes: &Prefixes) -> Self {
-        let of_hosts = prefixes
+        let short_ids = prefixes
             .values()
-            .filter(|entry| entry.value & Entry::HOST != 0);
-        let named = |entry: &Entry| {
-            Some((
-                PeerName::from_bytes(&entry.name)?,
-                entry.value & Entry::SHORT_ID,
-            ))
-        };
+            .filter(|entry| entry.value & Entry::HOST != 0)
+            .filter_map(|entry| {
+                let name = PeerName::from_bytes(&entry.name)?;
+                Some((name, entry.value & Entry::SHORT_ID))
+            })
+            .collect();
+
         Self {
-            short_ids: of_hosts.filter_map(named).collect(),
+            short_ids,
             ..Self::default()
         }
     }
@@ -56,7 +56,7 @@ impl Allowed {
         self.addresses = addresses;
     }
 
-    /// Takes the short IDs of the topology. A host that is no longer in it keeps its own until another host has that.
+    /// Takes the short IDs from the topology. A host that has left the topology keeps its ID until another host uses it.
     pub(super) fn set_hosts(&mut self, tables: &Tables) {
         let mut by_id = BTreeMap::new();
         let vanished = self
@@ -66,6 +66,7 @@ impl Allowed {
         for (name, id) in vanished.chain(&tables.short_ids) {
             by_id.insert(*id, *name);
         }
+
         let short_ids = by_id.into_iter().map(|(id, name)| (name, id)).collect();
         self.is_written &= self.short_ids == short_ids && self.own_name == tables.own_name;
         self.short_ids = short_ids;
@@ -75,21 +76,17 @@ impl Allowed {
     /// Returns the entries; `None` if there is nothing to check against. Hosts without a short ID have none.
     pub(super) fn prefixes(&self) -> Option<Prefixes> {
         let addresses = self.addresses.as_deref()?;
-        let entry = |host: PeerName, flags: u16| {
-            Some(Entry {
-                name: host.to_bytes(),
-                value: Entry::HOST | flags | self.short_ids.get(&host)?,
-            })
-        };
         let mut prefixes = Prefixes::new();
+
         for (space, list) in [
             (Key::GRANTS, &addresses.grants),
             (Key::HIDDEN, &addresses.hidden),
         ] {
             for (host, prefix) in list {
-                let Some(entry) = entry(*host, 0) else {
+                let Some(entry) = self.host_entry(*host, 0) else {
                     continue;
                 };
+
                 let id = u32::from(entry.value & Entry::SHORT_ID);
                 prefixes.insert(key(space | id, *prefix), entry);
                 let is_other_grantee = space == Key::GRANTS && Some(*host) != self.own_name;
@@ -98,19 +95,30 @@ impl Allowed {
                 }
             }
         }
+
         for (prefix, owner) in &addresses.owners {
-            let entry = entry(*owner, Entry::OWNER);
+            let entry = self.host_entry(*owner, Entry::OWNER);
             prefixes.extend(entry.map(|entry| (key(Key::HOLDERS, *prefix), entry)));
         }
+
         for address in addresses.broadcasts.iter().copied().map(IpAddr::V4) {
             // In a wider subnet, a container may have the same address.
             let owner = addresses.owner(address);
             let mut entry = owner
-                .and_then(|owner| entry(owner, Entry::OWNER))
+                .and_then(|owner| self.host_entry(owner, Entry::OWNER))
                 .unwrap_or_default();
             entry.value |= Entry::BROADCAST;
             prefixes.insert(key(Key::HOLDERS, address.into()), entry);
         }
+
         Some(prefixes)
+    }
+
+    /// Returns the entry that refers to a host; `None` if the host has no short ID.
+    fn host_entry(&self, host: PeerName, flags: u16) -> Option<Entry> {
+        Some(Entry {
+            name: host.to_bytes(),
+            value: Entry::HOST | flags | self.short_ids.get(&host)?,
+        })
     }
 }

@@ -1,5 +1,7 @@
 //! Attachment of the tc programs to network interfaces: TCX links if the kernel supports them (since Linux
 //! 6.6, commit e420bed02507), else clsact filters. Both outlive the daemon, and are replaced atomically.
+//!
+//! `Hook` lists the positions at which a program can run, each with its program, direction and priority. TCX links are pinned in the BPF directory, where the next daemon finds them.
 
 use std::fs;
 use std::io;
@@ -207,16 +209,14 @@ pub(crate) fn attach(
     mode: Mode,
 ) -> Result<Mode, AttachError> {
     let failed = |error| AttachError::new(hook, interface, error);
+
     if hook == Hook::Netkit {
-        let attach = || {
-            Ok(netkit::attach(
-                program.fd()?.as_fd(),
-                &link_pin(bpf_dir, hook, ifindex),
-                ifindex,
-            )?)
-        };
-        return attach().map(|()| mode).map_err(failed);
+        let pin = link_pin(bpf_dir, hook, ifindex);
+        return attach_netkit(program, &pin, ifindex)
+            .map(|()| mode)
+            .map_err(failed);
     }
+
     if mode == Mode::Tcx {
         match attach_tcx(program, &link_pin(bpf_dir, hook, ifindex), hook, interface) {
             Ok(()) => return Ok(Mode::Tcx),
@@ -226,6 +226,7 @@ pub(crate) fn attach(
             Err(error) => return Err(failed(error)),
         }
     }
+
     attach_clsact(program, hook, interface).map_err(failed)?;
     Ok(Mode::Clsact)
 }
@@ -245,6 +246,10 @@ pub(crate) fn attach_filter(
 /// EINVAL for the unknown attach type.
 fn is_unsupported(error: &anyhow::Error) -> bool {
     super::loader::is_caused_by(error.as_ref(), libc::EINVAL)
+}
+
+fn attach_netkit(program: &SchedClassifier, pin: &Path, ifindex: u32) -> anyhow::Result<()> {
+    Ok(netkit::attach(program.fd()?.as_fd(), pin, ifindex)?)
 }
 
 fn attach_tcx(
@@ -273,6 +278,7 @@ fn attach_tcx(
         }
         Err(error) => return Err(error.into()),
     }
+
     // On containers' interfaces and on devices of weave, the program must run before others. On the underlay
     // the program runs last, behind firewalls and load balancers.
     let order = if hook == Hook::Underlay {
@@ -280,17 +286,20 @@ fn attach_tcx(
     } else {
         LinkOrder::first()
     };
+
     let id = program.attach_with_options(
         interface,
         hook.attach_type(),
         TcAttachOptions::TcxOrder(order),
     )?;
     let link: FdLink = program.take_link(id)?.try_into()?;
+
     if let Some(dir) = pin.parent() {
         // Another process may have removed the directory since the start.
         fs::create_dir_all(dir)?;
     }
     link.pin(pin)?;
+
     Ok(())
 }
 
@@ -302,14 +311,13 @@ fn attach_clsact(program: &mut SchedClassifier, hook: Hook, interface: &str) -> 
         Err(TcError::NetlinkError(error)) if error.raw_os_error() == Some(libc::EEXIST) => {}
         Err(error) => return Err(error.into()),
     }
-    let options = || {
-        TcAttachOptions::Netlink(NlOptions {
-            priority: hook.priority(),
-            handle: HANDLE,
-            ..NlOptions::default()
-        })
-    };
-    let id = match program.attach_with_options(interface, hook.attach_type(), options()) {
+
+    let options = TcAttachOptions::Netlink(NlOptions {
+        priority: hook.priority(),
+        handle: HANDLE,
+        ..NlOptions::default()
+    });
+    let id = match program.attach_with_options(interface, hook.attach_type(), options) {
         Ok(id) => id,
         Err(ProgramError::TcError(TcError::NetlinkError(error)))
             if error.raw_os_error() == Some(libc::EEXIST) =>
@@ -325,6 +333,7 @@ fn attach_clsact(program: &mut SchedClassifier, hook: Hook, interface: &str) -> 
         }
         Err(error) => return Err(error.into()),
     };
+
     // Dropping the link would detach the filter.
     std::mem::forget(program.take_link(id)?);
     Ok(())
@@ -339,6 +348,7 @@ pub(crate) fn detach(bpf_dir: &Path, hook: Hook, interface: &str, ifindex: u32) 
         }
         return;
     }
+
     remove_filter_of(hook, interface);
 }
 
@@ -360,9 +370,11 @@ pub(crate) fn remove_filter_of(hook: Hook, interface: &str) {
 pub fn is_attached(hook: Hook, interface: &str) -> Option<bool> {
     // Length to which the kernel truncates a program's name.
     const NAME_LENGTH: usize = 15;
+
     if hook == Hook::Netkit {
         return netkit::has_program(nix::net::if_::if_nametoindex(interface).ok()?);
     }
+
     let (_, programs) = SchedClassifier::query_tcx(interface, hook.attach_type()).ok()?;
     let wanted = hook.program().as_bytes();
     let wanted = wanted.get(..NAME_LENGTH).unwrap_or(wanted);
@@ -388,11 +400,15 @@ pub(crate) fn remove_stale_pins(bpf_dir: &Path, alive: impl Fn(u32) -> bool) {
 
 /// Returns the pinned links of the interfaces for whose index `alive` returns false.
 pub fn stale_pins(bpf_dir: &Path, alive: impl Fn(u32) -> bool) -> impl Iterator<Item = PathBuf> {
-    let pins = fs::read_dir(links_dir(bpf_dir))
+    fs::read_dir(links_dir(bpf_dir))
         .into_iter()
         .flatten()
         .flatten()
-        .map(|entry| entry.path());
-    let index = |pin: &Path| pin.to_str()?.rsplit_once('-')?.1.parse().ok();
-    pins.filter(move |pin| index(pin).is_some_and(|index| !alive(index)))
+        .map(|entry| entry.path())
+        .filter(move |pin| ifindex_of_pin(pin).is_some_and(|index| !alive(index)))
+}
+
+/// Returns the interface index at the end of a pinned link's name.
+fn ifindex_of_pin(pin: &Path) -> Option<u32> {
+    pin.to_str()?.rsplit_once('-')?.1.parse().ok()
 }

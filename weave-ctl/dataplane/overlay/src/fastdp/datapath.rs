@@ -1,4 +1,6 @@
 //! Fast path of this host: attached BPF programs and their maps.
+//!
+//! `Datapath` owns the loaded BPF object. It tracks which programs are attached to which interfaces, and holds the configuration that they read. The submodules add its methods for container ports, underlay interfaces, gateways and multicast.
 
 mod backend;
 mod gateways;
@@ -106,12 +108,14 @@ impl Datapath {
     ) -> Result<Self, DatapathError> {
         let loaded = loader::load(bpf_dir, host_nat, max_containers)?;
         let maps = Maps::open(bpf_dir)?;
+
         // The TAP of an earlier daemon was removed with that daemon.
         let config = Config {
             sleeve_ifindex: 0,
             listeners_until_ns: 0,
             ..maps.config()?
         };
+
         Ok(Self {
             bpf_dir: bpf_dir.to_owned(),
             ebpf: loaded.ebpf,
@@ -180,6 +184,7 @@ impl Datapath {
         if hook == Hook::ToPort {
             return Ok(attach::attach_filter(self.program(hook)?, hook, name)?);
         }
+
         let bpf_dir = self.bpf_dir.clone();
         let mode = self.mode;
         self.mode = attach::attach(self.program(hook)?, &bpf_dir, hook, name, ifindex, mode)?;
@@ -218,6 +223,7 @@ impl Datapath {
     ) -> Result<(), DatapathError> {
         let is_checked = addresses.is_some();
         self.allowed.set_addresses(addresses);
+
         let written = self.write_allowed();
         self.set_flag(Config::CHECKS_ADDRESSES, is_checked)?;
         written
@@ -261,8 +267,10 @@ impl Datapath {
         let Some((name, ifindex)) = self.sleeve.take() else {
             return Ok(());
         };
+
         self.config.sleeve_ifindex = 0;
         self.write_config()?;
+
         attach::detach(&self.bpf_dir, Hook::SleeveIn, &name, ifindex);
         attach::detach(&self.bpf_dir, Hook::SleeveOut, &name, ifindex);
         Ok(())
@@ -272,54 +280,51 @@ impl Datapath {
     /// link.
     #[must_use]
     pub fn hooks(&self) -> Vec<(Hook, String, u32)> {
-        let linked = self
-            .ports
-            .iter()
-            .filter(|(index, _)| !self.unlinked.contains(index));
-        let ports = linked.map(|(index, name)| (Hook::Port, name, *index));
-        let mut underlays = Vec::new();
-        if self.forwards {
-            for (index, underlay) in &self.underlays {
-                underlays.push((Hook::Underlay, &underlay.name, *index));
+        let mut hooks = Vec::new();
+
+        for (index, name) in &self.ports {
+            if !self.unlinked.contains(index) {
+                hooks.push((Hook::Port, name.clone(), *index));
             }
         }
-        let sleeve = self.sleeve.iter().flat_map(|(name, index)| {
-            [Hook::SleeveIn, Hook::SleeveOut].map(|hook| (hook, name, *index))
-        });
-        let guarded = self
-            .underlays
-            .iter()
-            .filter(|(_, u)| u.guarded == Some(true));
-        let guards = guarded.map(|(index, u)| (Hook::Guard, &u.name, *index));
-        let netkits = self
-            .netkits
-            .iter()
-            .filter_map(|index| Some((Hook::Netkit, self.ports.get(index)?, *index)));
-        let mut filters = Vec::new();
         if self.maps.has_networks() {
-            let filtered = self
-                .ports
-                .iter()
-                .filter(|(index, _)| self.filtered.contains(index));
-            filters.extend(filtered.map(|(index, name)| (Hook::ToPort, name, *index)));
+            for (index, name) in &self.ports {
+                if self.filtered.contains(index) {
+                    hooks.push((Hook::ToPort, name.clone(), *index));
+                }
+            }
         }
-        let ports = ports.chain(filters);
-        let named = ports
-            .chain(netkits)
-            .chain(underlays)
-            .chain(guards)
-            .chain(sleeve);
-        let vxlans = self.vxlans.iter().flat_map(|(port, index)| {
-            [Hook::VxlanIn, Hook::VxlanOut].map(|hook| (hook, vxlan_name(*port), *index))
-        });
-        named
-            .map(|(hook, name, index)| (hook, name.clone(), index))
-            .chain(vxlans)
-            .chain(
-                self.esp
-                    .map(|index| (Hook::Esp, xfrm::device::NAME.to_owned(), index)),
-            )
-            .collect()
+        for index in &self.netkits {
+            if let Some(name) = self.ports.get(index) {
+                hooks.push((Hook::Netkit, name.clone(), *index));
+            }
+        }
+
+        if self.forwards {
+            for (index, underlay) in &self.underlays {
+                hooks.push((Hook::Underlay, underlay.name.clone(), *index));
+            }
+        }
+        for (index, underlay) in &self.underlays {
+            if underlay.guarded == Some(true) {
+                hooks.push((Hook::Guard, underlay.name.clone(), *index));
+            }
+        }
+
+        if let Some((name, index)) = &self.sleeve {
+            hooks
+                .extend([Hook::SleeveIn, Hook::SleeveOut].map(|hook| (hook, name.clone(), *index)));
+        }
+        for (port, index) in &self.vxlans {
+            hooks.extend(
+                [Hook::VxlanIn, Hook::VxlanOut].map(|hook| (hook, vxlan_name(*port), *index)),
+            );
+        }
+        if let Some(index) = self.esp {
+            hooks.push((Hook::Esp, xfrm::device::NAME.to_owned(), index));
+        }
+
+        hooks
     }
 
     /// Restores missing pins of maps, so that the next daemon finds the maps. Returns the number of restored
@@ -371,10 +376,12 @@ impl Datapath {
                 "this host has too many underlay addresses: the fast path uses only the first ones"
             );
         }
+
         let mut local_ips = [[0; 2]; MAX_LOCAL_IPS];
         for (slot, address) in local_ips.iter_mut().zip(addresses) {
             *slot = host_ip(*address);
         }
+
         if self.config.local_ips != local_ips {
             self.config.local_ips = local_ips;
             self.write_config()?;
@@ -398,10 +405,12 @@ impl Datapath {
     /// If one of the BPF maps involved cannot be read or updated.
     pub fn expire_macs(&mut self) -> Result<usize, DatapathError> {
         let now = self.config.clock_s;
-        let sources = self.sources().iter();
-        let interfaces: BTreeSet<(u32, MacKey)> = sources
+        let interfaces: BTreeSet<(u32, MacKey)> = self
+            .sources()
+            .iter()
             .map(|(ifindex, source)| (*ifindex, MacKey::new(source.mac)))
             .collect();
+
         Ok(self.maps.remove_macs(|mac, entry| {
             let old = now.wrapping_sub(entry.last_seen_s) > MacEntry::MAX_AGE_S;
             old && !(is_local(entry) && interfaces.contains(&(entry.ifindex, *mac)))
@@ -430,6 +439,7 @@ impl Datapath {
         if !self.repairs.take_check(now) {
             return Ok(());
         }
+
         for (map, entries) in self.maps.repair()? {
             self.repairs.record(now, map, entries);
         }
@@ -473,8 +483,12 @@ pub fn source(mac: [u8; 6], addresses: &[IpAddr], further: &[RangeInclusive<IpAd
         mac,
         ..Source::default()
     };
-    let own = addresses.iter().copied().chain([link_local(mac).into()]);
-    let own = own.map(|address| address..=address);
+
+    let own = addresses
+        .iter()
+        .copied()
+        .chain([link_local(mac).into()])
+        .map(|address| address..=address);
     for range in own.chain(further.iter().cloned()) {
         match range.into_inner() {
             (IpAddr::V4(first), IpAddr::V4(last)) if first <= last => {
@@ -489,6 +503,7 @@ pub fn source(mac: [u8; 6], addresses: &[IpAddr], further: &[RangeInclusive<IpAd
             _ => {}
         }
     }
+
     source
 }
 
@@ -496,9 +511,11 @@ pub fn source(mac: [u8; 6], addresses: &[IpAddr], further: &[RangeInclusive<IpAd
 fn halves(first: u128, last: u128) -> Vec<[Span<u64>; 2]> {
     let [(high, low), (last_high, last_low)] =
         [first, last].map(|bits| ((bits >> 64) as u64, bits as u64));
+
     if high == last_high {
         return vec![[[high, 0], [low, last_low - low]]];
     }
+
     let between = (last_high - high)
         .checked_sub(2)
         .map(|more| [[high + 1, more], [0, u64::MAX]]);

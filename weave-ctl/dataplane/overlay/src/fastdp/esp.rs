@@ -27,9 +27,11 @@ pub fn derive_key(
             self.0
         }
     }
+
     let mut key = Zeroizing::new([0; 36]);
     let secret = Salt::new(HKDF_SHA256, &parameters.nonce).extract(session.as_bytes());
     let name: [&[u8]; 2] = [&[0; 2], &receiver.to_bytes()];
+
     secret
         .expand(&name, Length(key.len()))
         .ok()?
@@ -47,23 +49,28 @@ pub fn lane_parameters(
 ) -> Option<Vec<KeyParameters>> {
     /// Number in place of a lane, for the bytes from which the SPIs are taken.
     const SPIS: u8 = 0xff;
+
     let (protocol, set_bits) = match encapsulation {
         Encapsulation::Native => (libc::IPPROTO_ESP, MIN_SPI),
         Encapsulation::Udp => (libc::IPPROTO_UDP, NAT_T_SPI_BITS),
     };
-    let parameters = |lane: u8, spi: u32| {
-        let mut nonce = [0; 32];
-        nonce[0] = protocol as u8;
-        nonce[1] = lane;
-        KeyParameters { nonce, spi }
-    };
-    let bytes = derive_key(&parameters(SPIS, 0), secret, receiver)?;
+
+    let bytes = derive_key(&key_parameters(protocol as u8, SPIS, 0), secret, receiver)?;
     let first = (u32::from_be_bytes(*bytes.first_chunk()?) | set_bits) & !(LANES as u32 - 1);
+
     Some(
         (0..LANES as u8)
-            .map(|lane| parameters(lane, first | u32::from(lane)))
+            .map(|lane| key_parameters(protocol as u8, lane, first | u32::from(lane)))
             .collect(),
     )
+}
+
+/// Returns the parameters whose nonce encodes an IP protocol and a lane.
+fn key_parameters(protocol: u8, lane: u8, spi: u32) -> KeyParameters {
+    let mut nonce = [0; 32];
+    nonce[0] = protocol;
+    nonce[1] = lane;
+    KeyParameters { nonce, spi }
 }
 
 /// Number of packets after which a key is replaced: a quarter of the range of the 32 bits that ESP transmits of a sequence number.

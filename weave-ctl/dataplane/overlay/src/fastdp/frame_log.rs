@@ -24,6 +24,7 @@ impl FrameLog {
             Err(aya_log::Error::MapNotFound) => return Ok(None),
             logger => logger?,
         };
+
         // SAFETY: the logger owns its descriptor, and exists as long as the registration.
         let mut logger = unsafe { AsyncFd::register(logger) }.map_err(io::Error::from)?;
         Ok(Some(Self(tokio::spawn(async move {

@@ -1,12 +1,14 @@
 //! Loader of the BPF object. The maps are pinned, so that they outlive the daemon.
+//!
+//! A new daemon reuses the pinned maps if all of them have the expected layout, and otherwise starts with empty ones. Pins that belong to another version of the map format are removed once the new programs have loaded.
 
 use std::fs;
 use std::hash::{BuildHasher as _, RandomState};
 use std::io;
 use std::path::{Path, PathBuf};
 
-use aya::maps::MapData;
 use aya::maps::lpm_trie::Key;
+use aya::maps::{MapData, MapError, MapInfo};
 use aya::programs::{Program, ProgramError, SchedClassifier, Xdp};
 use aya::{Ebpf, EbpfError, EbpfLoader};
 use nix::sys::resource::{RLIM_INFINITY, Resource, setrlimit};
@@ -102,9 +104,33 @@ impl MapLayout {
             max_entries: None,
         }
     }
+
+    /// Returns the kernel's description of the map that is pinned under this name in `maps`.
+    fn pinned_info(&self, maps: &Path) -> Result<MapInfo, MapError> {
+        MapData::from_pin(maps.join(self.name)).and_then(|map| map.info())
+    }
+
+    /// Returns whether the pinned map exists and has this layout.
+    fn matches_pin(&self, maps: &Path) -> bool {
+        self.pinned_info(maps).is_ok_and(|info| {
+            info.key_size() as usize == self.key
+                && info.value_size() as usize == self.value
+                && self
+                    .max_entries
+                    .is_none_or(|size| size == info.max_entries())
+        })
+    }
+
+    /// Returns whether the map is sized by `--max-containers`, and the pinned one has another size than `entries`.
+    fn needs_resize(&self, maps: &Path, entries: u32) -> bool {
+        self.max_entries.is_none()
+            && self
+                .pinned_info(maps)
+                .is_ok_and(|info| info.max_entries() != entries)
+    }
 }
 
-/// Entries of `MACS` and `OWNERS` for each container. Those of an ended one stay for a while, and IPv6 needs its own.
+/// Number of entries in `MACS` and `OWNERS` per container. The entries of a stopped container stay for a while, and IPv6 addresses need their own.
 const ENTRIES_PER_CONTAINER: u32 = 2;
 
 const MAPS: [MapLayout; 22] = [
@@ -174,6 +200,7 @@ pub(crate) fn restore_pins(
             count += 1;
         }
     }
+
     Ok(count)
 }
 
@@ -187,9 +214,11 @@ pub fn program(ebpf: &mut Ebpf, hook: Hook) -> Result<&mut SchedClassifier, Load
         .program_mut(name)
         .and_then(|program| program.try_into().ok());
     let program: &mut SchedClassifier = program.ok_or(LoadError::Missing(name))?;
+
     if program.fd().is_err() {
         program.load().map_err(|error| program_error(name, error))?;
     }
+
     Ok(program)
 }
 
@@ -226,11 +255,13 @@ pub fn load(bpf_dir: &Path, host_nat: HostNat, max_containers: u32) -> Result<Lo
     let entries = max_containers.saturating_mul(ENTRIES_PER_CONTAINER);
     let earlier = Hash::open(bpf_dir, "MACS").ok();
     let loaded = load_best_object(bpf_dir, host_nat, entries)?;
+
     if let Some(earlier) = earlier.filter(|earlier| loaded.adopted && earlier.capacity() != entries)
         && let Err(error) = copy_macs(&earlier, bpf_dir)
     {
         tracing::warn!(%error, "some MAC addresses are learnt again after the change of --max-containers");
     }
+
     Ok(loaded)
 }
 
@@ -239,19 +270,20 @@ fn copy_macs(earlier: &Hash<MacKey, MacEntry>, bpf_dir: &Path) -> Result<(), Map
     let mut macs = Hash::open(bpf_dir, "MACS")?;
     let mut entries = earlier.entries()?;
     entries.sort_by_key(|(_, entry)| !is_local(entry));
+
     entries
         .into_iter()
         .try_for_each(|(mac, entry)| macs.set(mac, Some(entry)))
 }
 
-/// `entries`: size of the maps that grow with the cluster's containers.
+/// Loads the debug object if debug messages are logged and the kernel accepts it, and otherwise the normal one. `entries` is the size of the maps that grow with the number of containers in the cluster.
 fn load_best_object(bpf_dir: &Path, host_nat: HostNat, entries: u32) -> Result<Loaded, LoadError> {
     if tracing::enabled!(tracing::Level::DEBUG) {
         match load_object(bpf_dir, &DEBUG_BPF_OBJECT, host_nat, entries) {
             Ok(loaded) => return Ok(loaded),
             Err(error) => {
                 let error = format!("{:#}", anyhow::Error::from(error));
-                // The verifier's output has thousands of lines.
+                // Log only the first line, because the verifier's output has thousands.
                 let reason = error.lines().next().unwrap_or_default();
                 tracing::warn!(
                     error = %reason,
@@ -260,6 +292,7 @@ fn load_best_object(bpf_dir: &Path, host_nat: HostNat, entries: u32) -> Result<L
             }
         }
     }
+
     load_object(bpf_dir, &BPF_OBJECT, host_nat, entries)
 }
 
@@ -273,14 +306,18 @@ fn load_object(
     prepare_dir(bpf_dir, &maps)?;
     prepare_dir(bpf_dir, &links_dir(bpf_dir))?;
     let adopted = remove_incompatible_pins(&maps, entries)?;
+
     let mut loader = EbpfLoader::new();
     for map in &MAPS {
         loader.map_pin_path(map.name, maps.join(map.name));
         loader.map_max_entries(map.name, map.max_entries.unwrap_or(entries));
     }
+
     let mut ebpf = load_hooks(loader, bpf_dir, object, host_nat, &Hook::ALL)?;
-    let loaded = xdp_program(&mut ebpf)?.load();
-    loaded.map_err(|error| program_error(XDP_PROGRAM, error))?;
+    xdp_program(&mut ebpf)?
+        .load()
+        .map_err(|error| program_error(XDP_PROGRAM, error))?;
+
     remove_other_versions(bpf_dir);
     Ok(Loaded { ebpf, adopted })
 }
@@ -295,13 +332,16 @@ pub(crate) fn load_policy(bpf_dir: &Path, host_nat: HostNat) -> Result<Ebpf, Loa
     {
         loader.map_max_entries(unused.name, 1);
     }
+
     for unused in ["TX_CACHE", "RX_CACHE", "ALLOWED_CACHE", "BYPASS_FLOWS"] {
         loader.map_max_entries(unused, 1);
     }
+
     // Filters of an earlier daemon keep their map, which may have another layout, until they are replaced.
     let sources = pin_path(bpf_dir, pins::SOURCES);
     let _ = fs::remove_file(&sources);
     loader.map_pin_path("SOURCES", sources);
+
     load_hooks(loader, bpf_dir, &BPF_OBJECT, host_nat, &policy::HOOKS)
 }
 
@@ -314,6 +354,7 @@ fn load_hooks(
     hooks: &[Hook],
 ) -> Result<Ebpf, LoadError> {
     let mut secret = 0;
+    // Rebinding shortens the loader's lifetime, so that it can borrow the secret.
     let mut loader = loader;
     if host_nat == HostNat::On {
         secret = RandomState::new().hash_one(0) as u32 | 1;
@@ -321,9 +362,11 @@ fn load_hooks(
         loader.map_max_entries("BYPASS_FLOWS", 1);
     }
     loader.override_global("HOST_NAT", &secret, true);
+
     raise_memlock();
     prepare_dir(bpf_dir, &pins::dir(bpf_dir))?;
     pins::use_pinned_maps(&mut loader, bpf_dir);
+
     let mut ebpf = loader.load(&object.bytes()?).map_err(|error| {
         if is_permission_error(&error) {
             LoadError::NotPermitted(Box::new(error))
@@ -331,14 +374,16 @@ fn load_hooks(
             LoadError::Load(Box::new(error))
         }
     })?;
+
     load_in_parallel(&mut ebpf, hooks);
     for hook in hooks {
         program(&mut ebpf, *hook)?;
     }
+
     Ok(ebpf)
 }
 
-/// Loads programs on a thread each, as the verifier takes most of a launch. [`program`] repeats what fails, and reports it.
+/// Loads each program on its own thread, because verification takes most of the daemon's start-up time. Errors are ignored here: [`program`] loads a failed program again and reports the error.
 fn load_in_parallel(ebpf: &mut Ebpf, hooks: &[Hook]) {
     std::thread::scope(|scope| {
         for (name, program) in ebpf.programs_mut() {
@@ -377,27 +422,35 @@ pub(super) fn is_caused_by(error: &(dyn std::error::Error + 'static), number: i3
 /// Removes the pins of other versions: their maps, and the links of programs that use them. These programs
 /// would forward frames by tables that no daemon updates any more.
 fn remove_other_versions(bpf_dir: &Path) {
-    let entries = |dir: &Path| fs::read_dir(dir).into_iter().flatten().flatten();
-    let is_version = |name: &str| {
-        name.strip_prefix('v')
-            .is_some_and(|v| v.parse::<u32>().is_ok())
-    };
     let ours = maps_dir(bpf_dir);
-    let others: Vec<PathBuf> = entries(bpf_dir)
-        .filter(|entry| entry.file_name().to_str().is_some_and(is_version))
+    let others: Vec<PathBuf> = dir_entries(bpf_dir)
+        .filter(|entry| entry.file_name().to_str().is_some_and(is_version_name))
         .map(|entry| entry.path())
         .filter(|path| *path != ours)
         .collect();
+
     if others.is_empty() {
         return;
     }
+
     tracing::info!("replacing BPF programs and maps of another version");
-    let links = entries(&links_dir(bpf_dir)).map(|entry| fs::remove_file(entry.path()));
+    let links = dir_entries(&links_dir(bpf_dir)).map(|entry| fs::remove_file(entry.path()));
     for result in links.chain(others.iter().map(fs::remove_dir_all)) {
         if let Err(error) = result {
             tracing::warn!(%error, "cannot remove a pinned BPF object of another version");
         }
     }
+}
+
+/// Returns the readable entries of a directory, and none if it is missing.
+fn dir_entries(dir: &Path) -> impl Iterator<Item = fs::DirEntry> + use<> {
+    fs::read_dir(dir).into_iter().flatten().flatten()
+}
+
+/// Returns whether a directory's name is `v` followed by a number.
+fn is_version_name(name: &str) -> bool {
+    name.strip_prefix('v')
+        .is_some_and(|number| number.parse::<u32>().is_ok())
 }
 
 fn prepare_dir(bpf_dir: &Path, dir: &Path) -> Result<(), LoadError> {
@@ -408,43 +461,37 @@ fn prepare_dir(bpf_dir: &Path, dir: &Path) -> Result<(), LoadError> {
         path: path.to_owned(),
         error,
     };
+
     let found =
         nix::sys::statfs::statfs(existing).map_err(|error| failed(existing, error.into()))?;
     if found.filesystem_type() != nix::sys::statfs::BPF_FS_MAGIC {
         return Err(LoadError::NoBpffs(bpf_dir.to_owned()));
     }
+
     fs::create_dir_all(dir).map_err(|error| failed(dir, error))
 }
 
-/// Removes all pinned maps unless each of them exists and has the expected layout, and else those that must get `entries`
-/// as their new size. Returns whether the other maps can be reused. Programs that still run keep their own maps.
+/// Removes all pinned maps if any of them is missing or has an unexpected layout. Otherwise removes only those that must be resized to `entries`. Returns whether the remaining maps can be reused. Programs that still run keep their own maps.
 fn remove_incompatible_pins(maps: &Path, entries: u32) -> Result<bool, LoadError> {
-    let info = |map: &MapLayout| MapData::from_pin(maps.join(map.name)).and_then(|map| map.info());
-    let is_compatible = |map: &MapLayout| {
-        info(map).is_ok_and(|info| {
-            info.key_size() as usize == map.key
-                && info.value_size() as usize == map.value
-                && map
-                    .max_entries
-                    .is_none_or(|size| size == info.max_entries())
-        })
-    };
-    let is_resized = |map: &MapLayout| {
-        map.max_entries.is_none() && info(map).is_ok_and(|info| info.max_entries() != entries)
-    };
     // An incomplete set cannot be trusted.
-    let is_reused = MAPS.iter().all(is_compatible);
-    let unwanted = MAPS.iter().filter(|map| !is_reused || is_resized(map));
-    let pins = unwanted.map(|map| maps.join(map.name));
-    let found: Vec<PathBuf> = pins.filter(|path| path.exists()).collect();
+    let is_reused = MAPS.iter().all(|map| map.matches_pin(maps));
+    let found: Vec<PathBuf> = MAPS
+        .iter()
+        .filter(|map| !is_reused || map.needs_resize(maps, entries))
+        .map(|map| maps.join(map.name))
+        .filter(|path| path.exists())
+        .collect();
+
     if !is_reused && !found.is_empty() {
         tracing::info!(
             "pinned BPF maps are incomplete, unreadable or have another layout: creating new maps"
         );
     }
+
     for path in found {
         fs::remove_file(&path).map_err(|error| LoadError::Pins { path, error })?;
     }
+
     Ok(is_reused)
 }
 

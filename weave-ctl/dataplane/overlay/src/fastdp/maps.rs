@@ -1,4 +1,6 @@
 //! Typed access to the BPF maps.
+//!
+//! `Maps` holds a handle for each pinned map. Changes that affect forwarding also advance the generation number, which invalidates the flow cache of the programs. A periodic check restores the entries that another process has changed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -121,6 +123,7 @@ impl Maps {
         subnets.reread()?;
         let mut allowed = Trie::open(bpf_dir, "ALLOWED")?;
         allowed.reread()?;
+
         Ok(Self {
             generation: open(bpf_dir, "GENERATION")?,
             last_generation: UNIX_EPOCH.elapsed().unwrap_or_default().as_nanos() as u64,
@@ -159,6 +162,7 @@ impl Maps {
         self.generation
             .set(0, self.last_generation, 0)
             .map_err(failed("GENERATION"))?;
+
         result
     }
 
@@ -231,6 +235,7 @@ impl Maps {
                 count += 1;
             }
         }
+
         Ok(count)
     }
 
@@ -258,15 +263,22 @@ impl Maps {
         self.floods.replace(wanted).map(drop)
     }
 
-    /// Replaces the multicast groups. No filter is in force with only a part of its groups.
+    /// Replaces the multicast groups. The markers of filters that end are removed first, so that no filter is in force with only some of its groups.
     pub(crate) fn sync_listeners(
         &mut self,
         wanted: &BTreeMap<Listener, u32>,
     ) -> Result<(), MapsError> {
-        let ends = |key: &&Listener| key.group == Listener::COMPLETE && !wanted.contains_key(key);
-        for key in Vec::from_iter(self.listeners.written().keys().filter(ends).copied()) {
+        let ended: Vec<Listener> = self
+            .listeners
+            .written()
+            .keys()
+            .filter(|key| key.group == Listener::COMPLETE && !wanted.contains_key(key))
+            .copied()
+            .collect();
+        for key in ended {
             self.listeners.set(key, None)?;
         }
+
         self.listeners.replace(wanted).map(drop)
     }
 
@@ -290,7 +302,7 @@ impl Maps {
     /// If one of the BPF maps involved cannot be read or updated.
     pub fn set_source(&mut self, ifindex: u32, source: Option<Source>) -> Result<(), MapsError> {
         self.change(|maps| maps.sources.set(ifindex, source))?;
-        // The address may be permitted now.
+        // Forget the last refusal, because its address may be permitted now.
         self.refused.set(ifindex, None)
     }
 
@@ -328,12 +340,18 @@ impl Maps {
         wanted: &BTreeSet<NetworkId>,
     ) -> Result<(), MapsError> {
         let key = |network| Member { port, network };
-        let written = self.members.written().range(key(DEFAULT)..=key(NOBODY));
-        let written = BTreeSet::from_iter(written.map(|(member, _)| member.network));
+        let written: BTreeSet<_> = self
+            .members
+            .written()
+            .range(key(DEFAULT)..=key(NOBODY))
+            .map(|(member, _)| member.network)
+            .collect();
+
         for network in written.symmetric_difference(wanted) {
             let value = wanted.contains(network).then_some(1);
             self.change(|maps| maps.members.set(key(*network), value))?;
         }
+
         Ok(())
     }
 
@@ -362,7 +380,7 @@ impl Maps {
         })
     }
 
-    /// Returns the latest address that each host has lacked, by short ID.
+    /// Returns the latest address that each host has used without being allowed to, by short ID.
     ///
     /// # Errors
     /// If the kernel refuses to read the map.
@@ -370,17 +388,18 @@ impl Maps {
         self.unallowed.entries()
     }
 
-    /// Forgets the address that a short ID has lacked, so that the next peer with this ID is not blamed.
+    /// Forgets the last refused address of a short ID, so that the next peer with this ID is not blamed.
     pub(super) fn forget_unallowed(&mut self, short_id: u32) -> Result<(), MapsError> {
         self.unallowed.set(short_id, None)
     }
 
-    /// Repairs `ALLOWED`, the less often the larger it is. Returns whether there was anything to repair.
+    /// Repairs `ALLOWED`, but skips more checks the larger the map is. Returns whether there was anything to repair.
     fn repair_allowed(&mut self) -> Result<bool, MapsError> {
         self.skipped_checks += 1;
         if self.skipped_checks * PREFIXES_PER_CHECK < self.allowed.written().len() {
             return Ok(false);
         }
+
         self.skipped_checks = 0;
         self.allowed.repair()
     }
@@ -394,6 +413,7 @@ impl Maps {
             {
                 maps.set_config(config)?;
             }
+
             Ok([
                 ("CONFIG", std::mem::take(&mut maps.config_repaired)),
                 ("PEERS", maps.peers.take_repaired()?),
@@ -418,18 +438,20 @@ impl Maps {
         let sources = self.sources.written();
         let mut repaired = 0;
         for (port, source) in sources {
-            // Several containers may have one address, which is then behind any of their ports.
-            let is_right = |entry: MacEntry| {
+            let key = MacKey::new(source.mac);
+            // Several containers may share a MAC address, so the entry may point to any of their ports.
+            let is_correct = self.macs.get(key).is_some_and(|entry| {
                 let mac_at_port = sources.get(&entry.ifindex).map(|other| other.mac);
                 entry.flags == self.local_mac(entry.ifindex).flags
                     && mac_at_port == Some(source.mac)
-            };
-            let key = MacKey::new(source.mac);
-            if !self.macs.get(key).is_some_and(is_right) {
+            });
+
+            if !is_correct {
                 self.macs.set(key, Some(self.local_mac(*port)))?;
                 repaired += 1;
             }
         }
+
         Ok(repaired)
     }
 
@@ -453,12 +475,14 @@ impl Maps {
 
     /// Resets the traffic counters of a short ID, so that they start at zero for the next peer with this ID.
     pub(crate) fn reset_neighbour(&mut self, short_id: u32) -> Result<(), MapsError> {
-        let cpus = aya::util::nr_cpus().map_err(|(_, error)| MapError::from(error));
-        let zeros = cpus.and_then(|cpus| {
-            let zeros = vec![NeighbourTraffic::default(); cpus];
-            PerCpuValues::try_from(zeros).map_err(MapError::from)
-        });
-        let zeros = zeros.map_err(failed("NEIGHBOURS"))?;
+        let zeros = aya::util::nr_cpus()
+            .map_err(|(_, error)| MapError::from(error))
+            .and_then(|cpus| {
+                let zeros = vec![NeighbourTraffic::default(); cpus];
+                PerCpuValues::try_from(zeros).map_err(MapError::from)
+            })
+            .map_err(failed("NEIGHBOURS"))?;
+
         self.neighbours
             .set(short_id, zeros, 0)
             .map_err(failed("NEIGHBOURS"))
@@ -474,11 +498,13 @@ impl Maps {
             entries,
             capacity,
         };
+
         let local_ips = self
             .config()?
             .local_ips
             .into_iter()
             .filter(|ip| *ip != [0; 2]);
+
         Ok([
             usage("LOCAL_IPS", local_ips.count(), MAX_LOCAL_IPS as u32),
             usage("MACS", self.macs.entries()?.len(), self.macs.capacity()),

@@ -41,27 +41,25 @@ pub(super) fn attach(program: BorrowedFd<'_>, pin: &Path, ifindex: u32) -> io::R
         fd,
         flags: 0,
     };
+
     // SAFETY: the path outlives the call, which returns a new descriptor.
     let pinned =
         unsafe { bpf(Command::OpenPin, &mut pin_of(0)).map(|fd| OwnedFd::from_raw_fd(fd)) };
     if let Ok(link) = pinned {
+        let mut update = [link.as_raw_fd(), program.as_raw_fd()];
         // SAFETY: the attributes begin with the link and the new program.
-        if unsafe {
-            bpf(
-                Command::UpdateLink,
-                &mut [link.as_raw_fd(), program.as_raw_fd()],
-            )
-        }
-        .is_ok()
-        {
+        if unsafe { bpf(Command::UpdateLink, &mut update) }.is_ok() {
             return Ok(());
         }
+
         // The link was detached, or belongs to a deleted interface with the same index.
         fs::remove_file(pin)?;
     }
+
     let mut create = [program.as_raw_fd().unsigned_abs(), ifindex, PEER];
     // SAFETY: the attributes begin with program, interface and attach type. The call returns a new descriptor.
     let link = unsafe { OwnedFd::from_raw_fd(bpf(Command::CreateLink, &mut create)?) };
+
     pin.parent().map(fs::create_dir_all).transpose()?;
     // SAFETY: the path outlives the call.
     unsafe { bpf(Command::Pin, &mut pin_of(link.as_raw_fd())) }.map(drop)
@@ -74,6 +72,7 @@ pub(super) fn has_program(ifindex: u32) -> Option<bool> {
         attach_type: PEER,
         ..Query::default()
     };
+
     // SAFETY: `Query` is the complete structure of this command, and contains no addresses.
     unsafe { bpf(Command::QueryPrograms, &mut query) }.ok()?;
     Some(query.count > 0)

@@ -43,11 +43,10 @@ pub fn gateway_mac(entry: &Entry) -> [u8; 6] {
 /// named networks the result is empty.
 #[must_use]
 pub fn subnets(networks: &Networks, range: Option<Cidr>) -> Subnets {
-    let mut all = Vec::from_iter(
-        networks
-            .in_force()
-            .map(|entry| (entry.network.subnet, id(entry))),
-    );
+    let mut all: Vec<_> = networks
+        .in_force()
+        .map(|entry| (entry.network.subnet, id(entry)))
+        .collect();
     for entry in networks
         .in_force()
         .filter(|entry| entry.state != State::Blocked)
@@ -60,9 +59,11 @@ pub fn subnets(networks: &Networks, range: Option<Cidr>) -> Subnets {
             all.push((address, id(entry) | GATEWAY));
         }
     }
+
     if !all.is_empty() {
         all.extend(range.map(|range| (range.network(), DEFAULT)));
     }
+
     let mut subnets = Subnets::new();
     for (subnet, network) in all {
         let bits = MAPPED_BITS + u32::from(subnet.prefix_len);
@@ -71,21 +72,23 @@ pub fn subnets(networks: &Networks, range: Option<Cidr>) -> Subnets {
             subnets.insert((host_ip(implied.ip().into()), bits), network);
         }
     }
+
     subnets
 }
 
 /// Returns the networks for which a port with these addresses needs a [`weave_common::networks::Member`].
 #[must_use]
 pub fn memberships(networks: &Networks, addresses: &[IpAddr]) -> BTreeSet<NetworkId> {
-    let mut listed = BTreeSet::from_iter(
-        addresses
-            .iter()
-            .map(|ip| networks.at(*ip).map_or(DEFAULT, id)),
-    );
+    let mut listed: BTreeSet<_> = addresses
+        .iter()
+        .map(|ip| networks.at(*ip).map_or(DEFAULT, id))
+        .collect();
+
     let is_on_default = listed.remove(&DEFAULT) || addresses.is_empty();
     if !is_on_default {
         listed.insert(DEFAULT);
     }
+
     listed.remove(&NOBODY);
     listed
 }
@@ -95,11 +98,10 @@ fn is_gateway(value: NetworkId) -> bool {
 }
 
 fn gateway_of(subnets: &Subnets, network: NetworkId) -> Option<Address> {
-    let own = subnets
+    subnets
         .iter()
-        .filter(|(_, value)| is_gateway(**value) && **value == network | GATEWAY);
-
-    own.map(|((address, _), _)| ip_addr(*address))
+        .filter(|(_, value)| is_gateway(**value) && **value == network | GATEWAY)
+        .map(|((address, _), _)| ip_addr(*address))
         .find_map(|address| match address {
             IpAddr::V4(address) => Some(address.into()),
             IpAddr::V6(_) => None,
@@ -115,6 +117,7 @@ pub fn entries(subnets: &Subnets) -> impl Iterator<Item = Entry> {
         let IpAddr::V4(first) = ip_addr(*first) else {
             return None;
         };
+
         let network = Network {
             name: first.to_string().parse().ok()?,
             subnet: Cidr {
@@ -124,6 +127,7 @@ pub fn entries(subnets: &Subnets) -> impl Iterator<Item = Entry> {
             internal: id & INTERNAL != 0,
             gateway: gateway_of(subnets, *id),
         };
+
         Some(Entry {
             network,
             state: if *id == NOBODY {
@@ -155,21 +159,24 @@ pub fn end_forwarding(bpf_dir: &Path, ports: &[u32]) -> anyhow::Result<()> {
         ..Config::default()
     };
     maps.set_config(config)?;
+
     maps.sync_listeners(&BTreeMap::new())?;
     maps.remove_macs(|_, _| true)?;
-    for port in Vec::from_iter(maps.sources().keys().copied()) {
+    let source_ports: Vec<_> = maps.sources().keys().copied().collect();
+    for port in source_ports {
         maps.set_source(port, None)?;
     }
-    let kept = BTreeSet::from_iter(
-        ports
-            .iter()
-            .map(|port| link_pin(bpf_dir, Hook::Port, *port)),
-    );
+
+    let kept: BTreeSet<_> = ports
+        .iter()
+        .map(|port| link_pin(bpf_dir, Hook::Port, *port))
+        .collect();
     for pin in fs::read_dir(links_dir(bpf_dir))? {
         let path = pin?.path();
         if !kept.contains(&path) {
             fs::remove_file(path)?;
         }
     }
+
     Ok(())
 }

@@ -36,10 +36,14 @@ pub struct Repaired {
 impl Repairs {
     /// Returns whether the maps have to be read back now, and if so, schedules the next time.
     pub(crate) fn take_check(&mut self, now: Now) -> bool {
-        let is_recent = |map: &Repaired| map.times > 0 && now < map.last + ALERT_TIME;
-        if now < self.next_check && !self.by_map.values().any(is_recent) {
+        let is_alert = self
+            .by_map
+            .values()
+            .any(|map| map.times > 0 && now < map.last + ALERT_TIME);
+        if now < self.next_check && !is_alert {
             return false;
         }
+
         self.next_check = next_multiple(now, CHECK_INTERVAL);
         true
     }
@@ -50,9 +54,11 @@ impl Repairs {
         if entries == 0 {
             return;
         }
+
         repaired.entries += entries as u64;
         repaired.times += 1;
         repaired.last = now;
+
         if repaired.next_log <= now {
             repaired.next_log = now + LOG_INTERVAL;
             tracing::warn!(

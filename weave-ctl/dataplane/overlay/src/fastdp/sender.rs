@@ -28,25 +28,26 @@ pub struct Sender {
 }
 
 impl Sender {
-    /// Has the BPF programs send a heartbeat to a next hop. `packet` is its UDP payload.
+    /// Sends a heartbeat to a next hop through the BPF programs. `packet` is its UDP payload.
     ///
     /// # Errors
     ///
     /// Returns the errors of the kernel, which does not tell whether the packet has left.
     pub fn send_by_programs(&mut self, hop: &NextHop, packet: &mut [u8]) -> io::Result<()> {
         let frame = packet.get_mut(VXLAN_LEN..).unwrap_or_default();
-        let place =
-            frame.get_mut(Heartbeat::HOP_OFFSET..Heartbeat::HOP_OFFSET + size_of::<NextHop>());
-        place
+        frame
+            .get_mut(Heartbeat::HOP_OFFSET..Heartbeat::HOP_OFFSET + size_of::<NextHop>())
             .ok_or(io::ErrorKind::InvalidInput)?
             .copy_from_slice(hop.as_bytes());
-        // The kernel adds headers only to what it takes for an IP packet.
+
+        // The kernel adds headers only to IP packets, so a heartbeat that bypasses the stack is labelled as one.
         let bypasses_stack = frame.get(Heartbeat::KIND_OFFSET) == Some(&(Heartbeat::BYPASS as u8));
         let protocol = if bypasses_stack {
             libc::ETH_P_IP as u16
         } else {
             0
         };
+
         let socket = match &mut self.frames {
             Some(socket) => socket,
             none => none.insert(packet_socket()?),
@@ -65,12 +66,14 @@ impl Sender {
         let local = ip_addr(hop.local_ip);
         let remote = ip_addr(hop.remote_ip);
         let port = hop.port;
+
         if !self.sockets.contains_key(&local) {
             if self.sockets.len() >= MAX_SOCKETS {
                 self.sockets.clear();
             }
             self.sockets.insert(local, open(local)?);
         }
+
         let socket = self.sockets.get(&local).ok_or(io::ErrorKind::NotFound)?;
         match socket.send_to(payload, SocketAddr::new(remote, port)) {
             // This error refers to an earlier datagram: no process listens on the remote port yet.
@@ -89,7 +92,7 @@ impl Sender {
 pub(crate) fn packet_socket() -> io::Result<Socket> {
     // Protocol 0: the socket receives nothing.
     let socket = Socket::new(Domain::PACKET, Type::RAW.nonblocking(), None)?;
-    // A smaller buffer only loses some frames of a burst.
+    // A failure is harmless: with a smaller buffer, only some frames of a burst are lost.
     let _ = setsockopt(&socket, SndBufForce, &SEND_BUFFER);
     Ok(socket)
 }

@@ -1,5 +1,7 @@
 //! Tries and hash maps of the BPF programs. For maps that only the daemon writes, the
 //! written contents are kept, so that changes by other processes are found and reverted.
+//!
+//! There are three wrappers: a plain hash map that is read in batches, a hash map with a copy of its written contents, and a longest-prefix trie with such a copy.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -49,6 +51,7 @@ impl<K: Pod, V: Pod> Hash<K, V> {
     pub fn open(bpf_dir: &Path, name: &'static str) -> Result<Self, MapsError> {
         let data = MapData::from_pin(pin_path(bpf_dir, name)).map_err(failed(name))?;
         let descriptor = data.fd().as_fd().try_clone_to_owned();
+
         Ok(Self {
             name,
             capacity: data.info().map_err(failed(name))?.max_entries(),
@@ -102,6 +105,7 @@ impl<K: Pod, V: Pod> Hash<K, V> {
         let mut capacity = (CHUNK / (size_of::<K>() + size_of::<V>())).max(16);
         let mut entries = Vec::new();
         let mut position = None::<u32>;
+
         loop {
             let mut keys = Vec::<K>::with_capacity(capacity);
             let mut values = Vec::<V>::with_capacity(capacity);
@@ -118,10 +122,12 @@ impl<K: Pod, V: Pod> Hash<K, V> {
                 element_flags: 0,
                 flags: 0,
             };
+
             // SAFETY: the kernel reads and writes `batch` and the buffers to which `batch` points. All of
             // them outlive the call and have space for `count` entries.
             let error = unsafe { bpf(Command::LookUpBatch, &mut batch) }.err();
             let reason = error.as_ref().and_then(io::Error::raw_os_error);
+
             // Entries with the same hash are read together, and may need larger buffers.
             if reason == Some(libc::ENOSPC) {
                 capacity *= 2;
@@ -132,6 +138,7 @@ impl<K: Pod, V: Pod> Hash<K, V> {
             {
                 return Err(error);
             }
+
             let count = (batch.count as usize).min(capacity);
             // SAFETY: the kernel has written `count` keys and values, and all byte patterns are valid.
             unsafe {
@@ -139,6 +146,7 @@ impl<K: Pod, V: Pod> Hash<K, V> {
                 values.set_len(count);
             }
             entries.extend(keys.into_iter().zip(values));
+
             if reason == Some(libc::ENOENT) {
                 return Ok(entries);
             }
@@ -185,16 +193,21 @@ impl<K: Pod + Ord, V: Pod + PartialEq> Table<K, V> {
 
     fn repair(&mut self) -> Result<(), MapsError> {
         let present = self.map.entries()?;
-        let is_correct = |(key, value): &&(K, V)| self.written.get(key) == Some(value);
-        if present.len() == self.written.len() && present.iter().all(|entry| is_correct(&entry)) {
+        let is_intact = present.len() == self.written.len()
+            && present
+                .iter()
+                .all(|(key, value)| self.written.get(key) == Some(value));
+        if is_intact {
             return Ok(());
         }
+
         let good: BTreeSet<K> = present
             .iter()
-            .filter(is_correct)
+            .filter(|(key, value)| self.written.get(key) == Some(value))
             .map(|(key, _)| *key)
             .collect();
         let wrong = self.written.iter().filter(|(key, _)| !good.contains(key));
+
         // Unknown entries are deleted first, because the map may be full.
         let unknown = present
             .iter()
@@ -204,6 +217,7 @@ impl<K: Pod + Ord, V: Pod + PartialEq> Table<K, V> {
             self.map.set(key, value)?;
             self.repaired += 1;
         }
+
         Ok(())
     }
 
@@ -216,11 +230,17 @@ impl<K: Pod + Ord, V: Pod + PartialEq> Table<K, V> {
                 self.set(*key, Some(*value))?;
             }
         }
-        let removed = self.written.keys().filter(|key| !wanted.contains_key(key));
-        let removed: Vec<K> = removed.copied().collect();
+
+        let removed: Vec<K> = self
+            .written
+            .keys()
+            .filter(|key| !wanted.contains_key(key))
+            .copied()
+            .collect();
         for key in &removed {
             self.set(*key, None)?;
         }
+
         Ok(removed)
     }
 
@@ -266,10 +286,13 @@ impl<K: Pod + Ord, V: Pod + PartialEq> Trie<K, V> {
 
     /// Adopts the entries of the map. Returns whether they differ from those written.
     pub(crate) fn reread(&mut self) -> Result<bool, MapsError> {
-        let entries = self.map.iter();
-        let found =
-            entries.map(|entry| entry.map(|(key, value)| ((key.data(), key.prefix_len()), value)));
-        let found = found.collect::<Result<_, _>>().map_err(failed(self.name))?;
+        let found = self
+            .map
+            .iter()
+            .map(|entry| entry.map(|(key, value)| ((key.data(), key.prefix_len()), value)))
+            .collect::<Result<_, _>>()
+            .map_err(failed(self.name))?;
+
         Ok(std::mem::replace(&mut self.written, found) != self.written)
     }
 
@@ -279,10 +302,16 @@ impl<K: Pod + Ord, V: Pod + PartialEq> Trie<K, V> {
         wanted: BTreeMap<(K, u32), V>,
         is_replaced: impl Fn(&K) -> bool,
     ) -> Result<(), MapsError> {
-        let is_stale = |key: &(K, u32)| is_replaced(&key.0) && !wanted.contains_key(key);
-        for key in Vec::from_iter(self.written.keys().copied().filter(is_stale)) {
+        let stale: Vec<_> = self
+            .written
+            .keys()
+            .copied()
+            .filter(|key| is_replaced(&key.0) && !wanted.contains_key(key))
+            .collect();
+        for key in stale {
             self.set(key, None)?;
         }
+
         wanted
             .into_iter()
             .try_for_each(|(key, value)| self.set(key, Some(value)))
@@ -293,15 +322,18 @@ impl<K: Pod + Ord, V: Pod + PartialEq> Trie<K, V> {
         if self.written.get(&(key, bits)) == value.as_ref() {
             return Ok(());
         }
+
         let result = match value {
             Some(value) => self.map.insert(&Key::new(bits, key), value, 0),
             None => self.map.remove(&Key::new(bits, key)),
         };
         result.map_err(failed(self.name))?;
+
         match value {
             Some(value) => self.written.insert((key, bits), value),
             None => self.written.remove(&(key, bits)),
         };
+
         Ok(())
     }
 }

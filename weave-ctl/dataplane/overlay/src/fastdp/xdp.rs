@@ -32,6 +32,15 @@ pub struct XdpStatus {
 }
 
 impl XdpStatus {
+    /// Returns the status of an interface without the program.
+    fn off(reason: String) -> Self {
+        Self {
+            mode: None,
+            reason,
+            relays: false,
+        }
+    }
+
     /// Returns whether the program is attached.
     #[must_use]
     pub fn is_attached(&self) -> bool {
@@ -68,7 +77,8 @@ const NATIVE_DRIVERS: [&str; 11] = [
 ///
 /// Returns the reason why XDP stays off.
 fn decide(wanted: XdpPolicy, driver: Option<&str>) -> Result<Setup, String> {
-    let relays = driver.is_some_and(|d| NATIVE_DRIVERS.contains(&d));
+    let relays = driver.is_some_and(|name| NATIVE_DRIVERS.contains(&name));
+
     match (wanted, driver) {
         (XdpPolicy::Off, _) => Err("switched off".to_owned()),
         (XdpPolicy::Native, _) => Ok(Setup {
@@ -124,32 +134,30 @@ pub(crate) fn attach(
     ifindex: u32,
     wanted: XdpPolicy,
 ) -> XdpStatus {
-    let off = |reason: String| XdpStatus {
-        mode: None,
-        reason,
-        relays: false,
-    };
     let Setup { mode, relays } = match decide(wanted, driver(interface).as_deref()) {
         Ok(decided) => decided,
         Err(reason) => {
             detach_others(bpf_dir, ifindex, None);
-            return off(reason);
+            return XdpStatus::off(reason);
         }
     };
+
     let name = match mode {
         XdpMode::Driver => MODES[0],
         _ => MODES[1],
     };
     detach_others(bpf_dir, ifindex, Some(name));
+
     let pin = link_pin(bpf_dir, name, ifindex);
     if replace(program, &pin).is_err() {
         let _ = fs::remove_file(&pin);
         if let Err(error) = create(program, &pin, ifindex, mode) {
-            return off(format!(
+            return XdpStatus::off(format!(
                 "cannot attach in {name} mode to {interface}: {error:#}"
             ));
         }
     }
+
     let reason = if relays {
         "drops VXLAN packets of unknown senders, relays"
     } else {

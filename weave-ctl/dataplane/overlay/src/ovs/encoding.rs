@@ -58,6 +58,7 @@ pub(super) fn read_key(key: &[u8]) -> Option<Key> {
         SLEEVE_PORT => Ingress::Sleeve,
         port => Ingress::Vxlan(read_outer(key, port.try_into().ok()?)?),
     };
+
     let macs = *find(key, KEY_ETHERNET)?.as_chunks().0.first_chunk()?;
     let tags = [read_tag(key), find(key, KEY_ENCAP).and_then(read_tag)];
     Some(Key {
@@ -75,15 +76,12 @@ fn read_tag(key: &[u8]) -> Option<[u16; 2]> {
 
 fn read_outer(key: &[u8], port: u16) -> Option<Outer> {
     let tunnel = find(key, KEY_TUNNEL)?;
-    let address = |[ipv4, ipv6]: [u16; 2]| {
-        let ipv4 = find_array::<4>(tunnel, ipv4).map(IpAddr::from);
-        ipv4.or_else(|| find_array::<16>(tunnel, ipv6).map(IpAddr::from))
-    };
     let vni = u64::from_be_bytes(find_array(tunnel, TUNNEL_ID)?) as u32;
+
     Some(Outer {
         port,
-        remote: address(TUNNEL_SRC)?,
-        local: address(TUNNEL_DST)?,
+        remote: read_address(tunnel, TUNNEL_SRC)?,
+        local: read_address(tunnel, TUNNEL_DST)?,
         peers: Peers {
             dst: vni >> 12,
             src: vni & SHORT_ID_MASK,
@@ -91,6 +89,13 @@ fn read_outer(key: &[u8], port: u16) -> Option<Outer> {
         ttl: u8::from_be_bytes(find_array(tunnel, TUNNEL_TTL)?),
         decrypted: find_array(key, KEY_MARK).map_or(0, u32::from_ne_bytes) & DECRYPTED_MARK != 0,
     })
+}
+
+/// Reads an address from the attributes of a tunnel, given its attribute types for IPv4 and IPv6.
+fn read_address(tunnel: &[u8], [ipv4, ipv6]: [u16; 2]) -> Option<IpAddr> {
+    find_array::<4>(tunnel, ipv4)
+        .map(IpAddr::from)
+        .or_else(|| find_array::<16>(tunnel, ipv6).map(IpAddr::from))
 }
 
 /// Part of a flow's match.
@@ -109,12 +114,14 @@ impl Part {
     fn tunnel(self, peers: Peers, src: IpAddr, dst: IpAddr, ttl: u8) -> Attributes {
         let vni = u64::from(peers.dst << 12 | peers.src);
         let mut tunnel = Attributes::of(TUNNEL_ID, self.exact(vni.to_be_bytes()));
+
         for ([ipv4, ipv6], address) in [(TUNNEL_SRC, src), (TUNNEL_DST, dst)] {
             tunnel = match address {
                 IpAddr::V4(address) => tunnel.with(ipv4, self.exact(address.octets())),
                 IpAddr::V6(address) => tunnel.with(ipv6, self.exact(address.octets())),
             };
         }
+
         tunnel.with(TUNNEL_TTL, self.exact([ttl]))
     }
 
@@ -126,11 +133,13 @@ impl Part {
             // an empty mask.
             Self::Mask => Attributes::of(KEY_ETHERTYPE, [0; 2]),
         };
+
         for [ethertype, tag] in key.tags.iter().rev().flatten() {
             fields = Attributes::of(KEY_ETHERTYPE, self.exact(ethertype.to_be_bytes()))
                 .with(KEY_VLAN, self.exact(tag.to_be_bytes()))
                 .with(KEY_ENCAP, fields);
         }
+
         let port = match key.ingress {
             Ingress::Bridge => LOCAL_PORT,
             Ingress::Sleeve => SLEEVE_PORT,
@@ -143,6 +152,7 @@ impl Part {
                 outer.port.into()
             }
         };
+
         let macs = key.macs.map(|[src, dst]| {
             [
                 self.exact(src),
@@ -169,6 +179,7 @@ pub(super) fn actions(key: &Key, decision: &Decision, heartbeats: u32) -> Attrib
         let socket = Attributes::of(USERSPACE_SOCKET, heartbeats.to_ne_bytes());
         return Attributes::of(USERSPACE, socket);
     }
+
     let mut actions = match key.ingress {
         _ if decision.is_drop() => Attributes::default(),
         Ingress::Sleeve if key.tags[0].is_some() => Attributes::of(POP_VLAN, []),
@@ -179,6 +190,7 @@ pub(super) fn actions(key: &Key, decision: &Decision, heartbeats: u32) -> Attrib
         }
         _ => Attributes::default(),
     };
+
     if decision.to_bridge {
         actions = actions.with(OUTPUT, LOCAL_PORT.to_ne_bytes());
     }
@@ -188,6 +200,7 @@ pub(super) fn actions(key: &Key, decision: &Decision, heartbeats: u32) -> Attrib
             Attributes::of(KEY_PRIORITY, VXLAN_PRIORITY.to_ne_bytes()),
         );
     }
+
     actions = decision.tunnels.iter().fold(actions, to_tunnel);
     // Sleeve comes last, because its tags stay on the frame.
     decision.to_sleeve.into_iter().fold(actions, to_sleeve)
@@ -195,23 +208,26 @@ pub(super) fn actions(key: &Key, decision: &Decision, heartbeats: u32) -> Attrib
 
 fn to_tunnel(actions: Attributes, tunnel: &Tunnel) -> Attributes {
     let outer = Part::Values.tunnel(tunnel.peers, tunnel.local, tunnel.remote, tunnel.ttl);
-    let send = |actions: Attributes, outer| {
-        actions
-            .with(SET, Attributes::of(KEY_TUNNEL, outer))
-            .with(OUTPUT, u32::from(tunnel.port).to_ne_bytes())
-    };
     let Some(mtu) = tunnel.mtu else {
-        return send(actions, outer);
+        return to_vxlan(actions, outer, tunnel);
     };
+
     // The kernel compares the segments of a GSO packet with this length (since Linux 5.8).
     let length = u16::try_from(mtu as usize + ETH_LEN).unwrap_or(u16::MAX);
     let check = Attributes::of(LENGTH, length.to_ne_bytes())
         .with(IF_LONGER, to_sleeve(Attributes::default(), tunnel.peers))
         .with(
             OTHERWISE,
-            send(Attributes::default(), outer.with(TUNNEL_DF, [])),
+            to_vxlan(Attributes::default(), outer.with(TUNNEL_DF, []), tunnel),
         );
     actions.with(CHECK_LENGTH, check)
+}
+
+/// Appends the actions that set the outer header and send the frame to the tunnel's VXLAN device.
+fn to_vxlan(actions: Attributes, outer: Attributes, tunnel: &Tunnel) -> Attributes {
+    actions
+        .with(SET, Attributes::of(KEY_TUNNEL, outer))
+        .with(OUTPUT, u32::from(tunnel.port).to_ne_bytes())
 }
 
 /// Appends the output to sleeve, with the tags of [`crate::sleeve::FrameSource::Ovs`].

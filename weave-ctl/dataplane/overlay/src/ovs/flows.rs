@@ -1,6 +1,8 @@
 //! Flow table: the flows that the kernel should have. A frame that matches no flow (a *miss*) adds one, and its source
 //! MAC address is learnt. Changed rules replace or delete flows. Flows and addresses expire unless the kernel's
 //! counters show traffic. No I/O.
+//!
+//! The table only records which keys have changed; the module `kernel` writes them out. It also keeps the packet statistics, which include those of deleted flows.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -57,8 +59,11 @@ impl Statistics {
 
     fn tally(&mut self, neighbour: u32) -> Option<&Arc<Tally>> {
         let id = ShortId::new(neighbour.into())?;
-        let add = || self.meter.add(TrafficSource::Kernel(id));
-        Some(self.tallies.entry(id).or_insert_with(add))
+        Some(
+            self.tallies
+                .entry(id)
+                .or_insert_with(|| self.meter.add(TrafficSource::Kernel(id))),
+        )
     }
 
     fn record(&mut self, decision: &Decision, [packets, bytes]: [u64; 2]) {
@@ -66,6 +71,7 @@ impl Statistics {
         if decision.to_daemon {
             return;
         }
+
         self.count(decision.verdict, packets);
         if let Some(from) = decision.from {
             let traffic = self.traffic.entry(from).or_default();
@@ -75,6 +81,7 @@ impl Statistics {
                 tally.count_received(packets);
             }
         }
+
         for tunnel in &decision.tunnels {
             let traffic = self.traffic.entry(tunnel.via).or_default();
             traffic.packets_out += packets;
@@ -123,12 +130,14 @@ impl Flows {
         if let Some((mac, peer)) = self.rules.decide(&key).source {
             self.learn(now, mac, peer);
         }
-        // The learnt address may be the destination as well.
+
+        // Decide again, because the address that was just learnt may also be the destination.
         let decision = self.rules.decide(&key);
+
         // Unknown hosts must not reach the socket for heartbeats.
         let is_from_unknown_host = decision.to_daemon && decision.from.is_none();
         if self.flows.contains_key(&key) {
-            // Another program may have deleted the flow.
+            // A miss for a known flow means that another program may have deleted it, so write it again.
             self.changed.insert(key);
         } else if !is_from_unknown_host {
             let flow = Flow {
@@ -138,6 +147,7 @@ impl Flows {
             };
             self.insert(key, flow);
         }
+
         decision
     }
 
@@ -146,6 +156,7 @@ impl Flows {
         if !self.quota.take(&key, &flow.decision) {
             return;
         }
+
         self.by_mac
             .extend(key.macs.into_iter().flatten().map(|mac| (mac, key)));
         self.flows.insert(key, flow);
@@ -158,6 +169,7 @@ impl Flows {
         for mac in key.macs.into_iter().flatten() {
             self.by_mac.remove(&(mac, key));
         }
+
         self.changed.insert(key);
         Some(flow)
     }
@@ -168,17 +180,17 @@ impl Flows {
         if macs.len() >= MAX_MACS as usize && !macs.contains_key(&mac) {
             return self.statistics.count("macs_full", 1);
         }
-        match macs.insert(
-            mac,
-            Location {
-                peer,
-                last_seen: now,
-            },
-        ) {
+
+        let location = Location {
+            peer,
+            last_seen: now,
+        };
+        match macs.insert(mac, location) {
             Some(known) if known.peer == peer => return,
             Some(_) => self.statistics.count("moved", 1),
             None => self.statistics.count("learnt", 1),
         }
+
         self.revalidate_address(mac);
     }
 
@@ -226,6 +238,7 @@ impl Flows {
         if self.rules.tables == *tables {
             return;
         }
+
         let renumbered: BTreeMap<u32, u32> = tables.renumbered.iter().copied().collect();
         self.rules.macs.retain(|_, location| {
             location.peer = location.peer.map(|id| *renumbered.get(&id).unwrap_or(&id));
@@ -233,9 +246,11 @@ impl Flows {
                 .peer
                 .is_none_or(|id| tables.peers.contains_key(&id))
         });
+
         self.statistics
             .traffic
             .retain(|id, _| tables.peers.contains_key(id) && !renumbered.contains_key(id));
+
         self.rules.tables.clone_from(tables);
         self.revalidate(self.flows.keys().copied().collect(), usize::MAX);
     }
@@ -260,12 +275,14 @@ impl Flows {
         let Some(flow) = self.flows.get_mut(key) else {
             return;
         };
+
         let earlier = std::mem::replace(&mut flow.used, used);
         // The counters of a restored flow begin at zero.
         let added = [0, 1].map(|at| used[at].checked_sub(earlier[at]).unwrap_or(used[at]));
         if added[0] == 0 {
             return;
         }
+
         flow.last_used = now;
         self.statistics.record(&flow.decision, added);
         if let Some((mac, peer)) = flow.decision.source {
@@ -283,10 +300,13 @@ impl Flows {
         for key in idle.map(|(key, _)| *key).collect::<Vec<_>>() {
             self.remove(key);
         }
+
         let is_nearly_full = self.rules.macs.len() > MAX_MACS as usize * 3 / 4;
         let max_idle = if is_nearly_full { SHORT_IDLE } else { MAX_IDLE };
-        let is_old = |_: &Mac, location: &mut Location| now > location.last_seen + max_idle;
-        let old = self.rules.macs.extract_if(is_old);
+        let old = self
+            .rules
+            .macs
+            .extract_if(|_, location| now > location.last_seen + max_idle);
         for (mac, _) in old.collect::<Vec<_>>() {
             self.revalidate_address(mac);
         }

@@ -68,10 +68,12 @@ impl Kernel {
                 result = result.and(self.delete(&id, &[]));
                 continue;
             };
+
             self.written.insert(id, key);
             let actions = actions(&key, decision, self.heartbeats);
             let values = Part::Values.encode(&key);
             let mask = Part::Mask.encode(&key);
+
             let put = self.client.put_flow(&id, &values, &mask, &actions);
             if put.is_err() {
                 // The earlier actions must not stay in force.
@@ -79,6 +81,7 @@ impl Kernel {
             }
             result = result.and(put);
         }
+
         self.status.flows = self.written.len();
         match result {
             // The datapath was deleted. The daemon creates it again.
@@ -107,6 +110,7 @@ impl Kernel {
                 None => self.client.delete_flow(&flow.id, &flow.key)?,
             }
         }
+
         // If an address is the source both here and at a peer, the peer's is forged. The flow that is added last
         // decides its location, so flows from the bridge come last.
         ours.sort_by_key(|(key, _)| key.ingress == Ingress::Bridge);
@@ -114,17 +118,20 @@ impl Kernel {
             self.flows.add(self.now(), *key, *used);
             self.flows.changed.insert(*key);
         }
+
         Ok(ours.len())
     }
 
     /// Reads all flows: takes their counters, restores missing flows, and deletes foreign and unused ones.
     pub(super) fn read_back(&mut self) -> io::Result<()> {
         self.status.lookups = self.client.check()?;
+
         let mut missing = self.written.clone();
         let mut result = Ok(());
         let now = self.now();
         let listed = self.client.flows(FlowKeys::Omit)?;
         self.has_stale_flows = false;
+
         for flow in listed {
             if let Some(key) = missing.remove(flow.id.as_slice()) {
                 self.flows.on_counters(now, &key, flow.used);
@@ -133,6 +140,7 @@ impl Kernel {
                 result = result.and(self.delete(&flow.id, &flow.key));
             }
         }
+
         self.status.repairs += missing.len() as u64;
         self.flows.changed.extend(missing.into_values());
         self.flows.expire(now);
@@ -152,12 +160,14 @@ impl Kernel {
             self.flows.statistics.count("drop_malformed", 1);
             return None;
         };
+
         let decision = if is_miss {
             self.flows.on_miss(now, key, frame.len())
         } else {
             self.flows.rules().decide(&key)
         };
         let _repeated_later = self.write();
+
         if decision.to_daemon
             && let Ingress::Vxlan(outer) = key.ingress
         {
@@ -174,6 +184,7 @@ impl Kernel {
             self.flows.statistics.count(verdict, 1);
             return heartbeat;
         }
+
         if !decision.is_drop() {
             let values = Part::Values.encode(&key);
             let actions = actions(&key, &decision, self.heartbeats);
@@ -181,6 +192,7 @@ impl Kernel {
                 self.flows.statistics.count("drop_error", 1);
             }
         }
+
         None
     }
 }

@@ -96,10 +96,12 @@ impl OpenVswitch {
         let queues = sockets.each_ref().map(Upcalls::address);
         let heartbeats = queues[Queue::Heartbeats as usize];
         let kernel = Arc::new(Mutex::new(Kernel::new(client, heartbeats)));
+
         let hops_file = run_dir.join(saved::FILE_NAME);
         if !adopts {
             let _usually_absent = std::fs::remove_file(&hops_file);
         }
+
         Ok(Self {
             kernel: Arc::clone(&kernel),
             queues,
@@ -154,11 +156,13 @@ impl Backend for OpenVswitch {
     fn add_vxlan(&mut self, name: &str, ifindex: u32, port: u16) -> Result<()> {
         let has_room = self.vxlans.len() < MAX_PORTS || self.vxlans.contains_key(&port);
         ensure!(has_room, DatapathError::TooManyPorts(port));
+
         self.set_port(port.into(), name, ifindex, Queue::Vxlan)?;
         self.vxlans.insert(port, ifindex);
         if let Ok(programs) = &mut self.programs {
             programs.set_vxlan_ports(self.vxlans.keys().copied().collect())?;
         }
+
         Ok(())
     }
 
@@ -189,6 +193,7 @@ impl Backend for OpenVswitch {
     fn apply(&mut self, tables: &Tables) -> Result<()> {
         let mut kernel = lock(&self.kernel);
         kernel.flows.set_tables(tables);
+
         if let Some(receiver) = self.receiver.take() {
             match kernel.adopt() {
                 Ok(0) => {}
@@ -200,8 +205,10 @@ impl Backend for OpenVswitch {
             }
             self.thread = Some(receiver.start().context("cannot start a thread")?);
         }
+
         let written = kernel.write().context(CANNOT_WRITE);
         drop(kernel);
+
         if self.hops != tables.peers {
             self.hops.clone_from(&tables.peers);
             if let Err(error) = saved::write(&self.hops_file, &self.hops) {
@@ -213,18 +220,21 @@ impl Backend for OpenVswitch {
                 let _maybe_absent = std::fs::remove_file(&self.hops_file);
             }
         }
+
         if let Ok(programs) = &mut self.programs {
             programs.apply(&Tables {
                 senders: tables.senders.clone(),
                 ..Tables::default()
             })?;
         }
+
         written
     }
 
     fn stop(&mut self) -> Result<()> {
         self.receiver = None;
         self.thread = None;
+
         // The ports are pointed to netlink address 0. Otherwise any local user could bind the address of a closed
         // socket, and receive the frames that match no flow.
         self.queues = [0; 4];
@@ -232,8 +242,10 @@ impl Backend for OpenVswitch {
             let _maybe_deleted =
                 self.set_port((*port).into(), &vxlan_name(*port), *ifindex, Queue::Vxlan);
         }
+
         lock(&self.kernel).flows.clear();
         self.apply(&Tables::default())?;
+
         // The kernel may also have flows that were never adopted, or whose deletion has failed.
         match lock(&self.kernel).read_back() {
             Err(error) if error.raw_os_error() == Some(libc::ENODEV) => Ok(()),
@@ -276,6 +288,7 @@ impl Backend for OpenVswitch {
             Ok(programs) => programs.verdicts()?,
             Err(_) => Counters::NAMES.map(|name| (name, 0)).into(),
         };
+
         for (name, count) in &lock(&self.kernel).flows.statistics.verdicts {
             *verdicts.entry(name).or_default() += count;
         }

@@ -21,9 +21,11 @@ impl Class {
     fn classify(key: &Key, decision: &Decision) -> Self {
         // The first tag of a frame from sleeve names its peer.
         let is_tagged = key.tags[usize::from(key.ingress == Ingress::Sleeve)].is_some();
+
         if decision.is_drop() {
             Self::Dropped
-        } else if is_tagged || decision.is_flood() && key.macs.is_some_and(|[_, dst]| dst != GROUPS)
+        } else if is_tagged
+            || (decision.is_flood() && key.macs.is_some_and(|[_, dst]| dst != GROUPS))
         {
             Self::HighCardinality
         } else if decision.to_daemon {

@@ -1,5 +1,7 @@
 //! Forwarding rules: the decision for a frame, from the tables and the known MAC addresses (wire.md 6.9, 8.11). The
 //! rules are those of the BPF programs. No I/O.
+//!
+//! A key holds the fields that a flow matches. The rules map it to a decision, which lists the outputs that get the frame (bridge, daemon, VXLAN tunnels, sleeve) and names the counter to increase.
 
 use std::collections::{BTreeSet, HashMap};
 use std::net::IpAddr;
@@ -151,10 +153,9 @@ fn refuse_if(condition: bool, reason: &'static str) -> Result<(), &'static str> 
 
 /// Returns the addresses of a frame whose source address is valid.
 fn valid_macs(key: &Key) -> Result<[Mac; 2], &'static str> {
-    let macs = key
-        .macs
-        .filter(|[src, _]| src[0] & 1 == 0 && *src != [0; 6]);
-    macs.ok_or("drop_bad_source_mac")
+    key.macs
+        .filter(|[src, _]| src[0] & 1 == 0 && *src != [0; 6])
+        .ok_or("drop_bad_source_mac")
 }
 
 fn tunnel(hop: &NextHop, peers: Peers, ttl: u8, mtu: Option<u32>) -> Tunnel {
@@ -209,6 +210,7 @@ impl Rules {
                 ..Decision::new("bridge_in")
             }),
         };
+
         decision.unwrap_or_else(Decision::new)
     }
 
@@ -232,6 +234,7 @@ impl Rules {
         let [src_mac, dst_mac] = valid_macs(key)?;
         let src = self.own_id;
         refuse_if(dst_mac == SPANNING_TREE, "drop_spanning_tree")?;
+
         let decision = match self.locate(dst_mac) {
             None => self.flood(src, TTL, "flood"),
             Some(None) => Decision::new("drop_local_destination"),
@@ -240,6 +243,7 @@ impl Rules {
                 None => Decision::new("drop_no_route"),
             },
         };
+
         Ok(Decision {
             source: Some((src_mac, None)),
             ..decision
@@ -250,6 +254,7 @@ impl Rules {
         let sender = self.tables.senders.get(&host_ip(outer.remote));
         let needs_encryption = sender.is_some_and(|sender| sender.mark != 0);
         refuse_if(needs_encryption && !outer.decrypted, "drop_unencrypted")?;
+
         let from = sender.map(|sender| sender.short_id);
         if key.macs == Some([[0; 6]; 2]) {
             // A frame with zero MAC addresses is a heartbeat. Its sender may be unknown, as the address of a peer may
@@ -260,10 +265,12 @@ impl Rules {
                 ..Decision::new("heartbeat")
             });
         }
+
         let neighbour = from.ok_or("drop_unknown_sender")?;
         let Peers { dst, src } = outer.peers;
         refuse_if(src == self.own_id, "drop_own_source")?;
-        // Loops end by the TTL, by the spanning tree, and because nothing returns to its sender (wire.md 12.13).
+
+        // Three rules prevent loops: the TTL, the spanning tree, and never sending a frame back to its sender (wire.md 12.13).
         let ttl = outer.ttl.saturating_sub(1);
         let decision = if dst == self.own_id {
             let tree = self.tables.floods.get(&src);
@@ -279,6 +286,7 @@ impl Rules {
             refuse_if(ttl == 0, "drop_ttl")?;
             unicast(hop, outer.peers, ttl, ["relay", "relay_sleeve"])
         };
+
         Ok(Decision { from, ..decision })
     }
 
@@ -293,10 +301,12 @@ impl Rules {
         let [src_mac, dst_mac] = valid_macs(key)?;
         refuse_if(!self.tables.peers.contains_key(&src), "drop_unknown_source")?;
         refuse_if(self.interfaces.contains(&src_mac), "drop_spoofed_mac")?;
+
         let decision = match self.locate(dst_mac) {
             Some(None) => Decision::new(verdict),
             _ => self.flood(src, ttl, "flood_relay"),
         };
+
         Ok(Decision {
             source: Some((src_mac, Some(src))),
             to_bridge: true,
@@ -310,10 +320,12 @@ impl Rules {
         if ttl == 0 {
             return decision;
         }
+
         // With host keys, sleeve sends ARP and neighbour discovery to hosts that are no neighbours (wire.md 13.11).
         if self.tables.shares_tree && src == self.own_id {
             decision.to_sleeve = Some(Peers { dst: src, src });
         }
+
         let tree = self.tables.floods.get(&src).into_iter();
         for neighbour in tree.flat_map(|tree| tree.hops.iter().take(tree.count as usize)) {
             let dst = u32::from(*neighbour);
@@ -331,6 +343,7 @@ impl Rules {
                     .push(tunnel(hop, Peers { dst, src }, ttl, mtu));
             }
         }
+
         decision
     }
 }

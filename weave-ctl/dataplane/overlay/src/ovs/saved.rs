@@ -21,6 +21,7 @@ pub(super) fn write(path: &Path, hops: &BTreeMap<u32, NextHop>) -> io::Result<()
             hop.flags, hop.via, hop.mtu
         )
     });
+
     weave_types::file::replace(path, lines.collect::<String>())
 }
 
@@ -34,6 +35,7 @@ fn parse(line: &str) -> Option<(u32, NextHop)> {
     let [id, flags, via, mtu, remote, local] =
         line.split(' ').collect::<Vec<_>>().try_into().ok()?;
     let remote: SocketAddr = remote.parse().ok()?;
+
     let hop = NextHop {
         flags: flags.parse().ok()?,
         via: via.parse().ok()?,

@@ -33,6 +33,7 @@ fn ip(peer: u32) -> IpAddr {
 /// Returns the tables of the centre of a star.
 fn tables() -> Tables {
     let mut tables = Tables::default();
+
     for (via, flags, mark) in [
         (PLAIN, 0, 0),
         (ENCRYPTED, NextHop::ENCRYPTED, DECRYPTED_MARK),
@@ -58,6 +59,7 @@ fn tables() -> Tables {
             },
         );
     }
+
     for (from, to) in [
         (OWN, &[FLOOD_SLEEVE, 2, 3][..]),
         (PLAIN, &[FLOOD_SLEEVE, 3]),
@@ -68,6 +70,7 @@ fn tables() -> Tables {
         tree.count = to.len() as u32;
         tree.hops[..to.len()].copy_from_slice(to);
     }
+
     tables
 }
 
@@ -121,6 +124,7 @@ fn outputs(flows: &Flows, key: Key) -> String {
         return "no flow".to_owned();
     };
     assert!(Counters::NAMES.contains(&decision.verdict), "{decision:?}");
+
     let mut parts = vec![decision.verdict.to_owned()];
     parts.extend(decision.to_bridge.then(|| "bridge".to_owned()));
     parts.extend(
@@ -134,6 +138,7 @@ fn outputs(flows: &Flows, key: Key) -> String {
             .to_sleeve
             .map(|to| format!("sleeve:{}>{}", to.src, to.dst)),
     );
+
     parts.join(" ")
 }
 
@@ -172,6 +177,7 @@ fn frames_are_delivered_flooded_relayed_and_refused() {
         (local(here, SPANNING_TREE), "drop_spanning_tree"),
         (local(mac(7), here), "drop_local_destination"),
     ];
+
     for (key, expected) in cases {
         flows.on_miss(START, key, 100);
         assert_eq!(outputs(&flows, key), expected, "{key:?}");
@@ -184,18 +190,21 @@ fn flows_follow_an_address_and_its_peer() {
     let mut flows = flows();
     let out = local(mac(OWN), mac(7));
     let back = |peer| vxlan(peer, mac(7), mac(OWN), |_| ());
+
     flows.on_miss(START, out, 100);
     for (peer, other) in [(PLAIN, ENCRYPTED), (ENCRYPTED, PLAIN), (PLAIN, ENCRYPTED)] {
         flows.on_miss(START, back(peer), 100);
         assert_eq!(outputs(&flows, out), format!("bridge_out {peer}/64"));
         assert_eq!(outputs(&flows, back(other)), "no flow");
     }
+
     let mut renumbered = tables();
     let hop = renumbered.peers.remove(&PLAIN).unwrap();
     renumbered.peers.insert(8, NextHop { via: 8, ..hop });
     renumbered.renumbered.push((PLAIN, 8));
     flows.set_tables(&renumbered);
     assert_eq!(outputs(&flows, out), "bridge_out 8/64");
+
     flows.set_tables(&Tables::default());
     assert_eq!(outputs(&flows, out), "flood");
     assert_eq!(outputs(&flows, back(PLAIN)), "drop_unknown_sender");
@@ -206,13 +215,16 @@ fn only_used_flows_and_addresses_stay() {
     let mut flows = flows();
     let out = local(mac(OWN), mac(7));
     let back = vxlan(PLAIN, mac(7), ALL, |_| ());
+
     flows.on_miss(START, back, 100);
     flows.on_miss(START, out, 100);
     flows.on_counters(MAX_IDLE, &out, [5, 500]);
     flows.on_counters(MAX_IDLE, &back, [0, 0]);
     assert_eq!(flows.statistics.traffic[&PLAIN].bytes_out, 600);
+
     flows.expire(MAX_IDLE + SHORT_IDLE);
     assert!(flows.get(&back).is_none() && outputs(&flows, out).starts_with("flood"));
+
     flows.expire(MAX_IDLE * 3);
     assert!(flows.get(&out).is_none() && flows.rules().macs.is_empty());
 }
@@ -221,10 +233,12 @@ fn only_used_flows_and_addresses_stay() {
 fn forged_addresses_fill_the_tables_only_to_their_limits() {
     let mut flows = flows();
     let real = local(mac(OWN), ALL);
+
     for number in 0..5000 {
         flows.on_miss(START, vxlan(UNKNOWN_PEER, mac(number), ALL, |_| ()), 100);
     }
     assert_eq!(flows.changed.len(), MAX_FLOWS / 16);
+
     for number in 10..MAX_MACS + 100 {
         flows.on_miss(START, local(mac(number), ALL), 100);
     }
@@ -233,6 +247,7 @@ fn forged_addresses_fill_the_tables_only_to_their_limits() {
         (MAX_FLOWS / 16 + MAX_FLOWS * 3 / 4, MAX_MACS as usize)
     );
     assert_eq!(flows.on_miss(START, real, 100).tunnels.len(), 2);
+
     flows.expire(SHORT_IDLE * 2);
     assert!(flows.rules().macs.is_empty());
     flows.on_miss(SHORT_IDLE * 2, real, 100);
@@ -244,12 +259,14 @@ fn varied_destinations_and_tags_leave_room_for_other_flows() {
     let mut flows = flows();
     let idle = vxlan(PLAIN, mac(PLAIN), mac(OWN), |_| ());
     flows.on_miss(START, idle, 100);
+
     for number in 10..MAX_FLOWS as u32 / 4 {
         let tags = [Some([0x8100, number as u16]), None];
         flows.on_miss(START, local(mac(OWN), mac(number)), 100);
         flows.on_miss(START, Key { tags, ..idle }, 100);
     }
     assert_eq!(flows.changed.len(), 1 + MAX_FLOWS / 8);
+
     for key in [
         local(mac(OWN), mac(PLAIN)),
         vxlan(PLAIN, [0; 6], [0; 6], |_| ()),
@@ -258,6 +275,7 @@ fn varied_destinations_and_tags_leave_room_for_other_flows() {
         flows.on_miss(START, key, 100);
         assert!(flows.get(&key).is_some(), "{key:?}");
     }
+
     flows.expire(SHORT_IDLE * 2);
     assert!(flows.get(&idle).is_some() && flows.get(&local(mac(OWN), mac(10))).is_none());
 }
@@ -266,10 +284,12 @@ fn varied_destinations_and_tags_leave_room_for_other_flows() {
 fn an_address_that_keeps_moving_causes_few_writes() {
     let mut flows = flows();
     let remote = vxlan(PLAIN, mac(7), ALL, |_| ());
+
     flows.on_miss(START, remote, 100);
     for number in 10..1000 {
         flows.on_miss(START, local(mac(number), mac(7)), 100);
     }
+
     flows.on_miss(START, local(mac(7), ALL), 100);
     flows.changed.clear();
     flows.on_miss(START, remote, 100);
@@ -320,6 +340,7 @@ fn the_rules_decide_by_the_table() {
         interfaces: table::CONTAINERS.into(),
         ..Default::default()
     };
+
     table::check(|origin, macs| {
         let ingress = match origin {
             Origin::Container => Ingress::Bridge,
@@ -335,6 +356,7 @@ fn the_rules_decide_by_the_table() {
                 decrypted: false,
             }),
         };
+
         let decision = rules.decide(&rules.widen(Key {
             ingress,
             macs: Some(macs),
@@ -349,6 +371,7 @@ fn the_rules_decide_by_the_table() {
                 },
             );
         }
+
         match &decision.tunnels[..] {
             // The bridge delivers between local containers, and the datapath gets only a copy.
             _ if decision.verdict == "drop_local_destination" => Fate::Local,

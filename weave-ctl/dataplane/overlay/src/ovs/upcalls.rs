@@ -67,6 +67,7 @@ impl Receiver {
     fn run(mut self, stopped: &PipeReader) {
         let mut earliest = Instant::now();
         let mut due = Instant::now();
+
         while self.wait(stopped, due.saturating_duration_since(Instant::now())) {
             let started = Instant::now();
             let mut is_flooded = false;
@@ -81,15 +82,18 @@ impl Receiver {
                     Err(_would_block) => {}
                 }
             }
+
             if is_flooded || started.elapsed() > LONG_TURN {
-                // Misses take at most half a core, and leave the lock to the daemon's loop.
+                // Pause for as long as the work took, so that misses use at most half a core and the daemon's loop can get the lock.
                 thread::sleep(started.elapsed().min(READ_BACK_INTERVAL / 10));
             }
+
             let started = Instant::now();
             if due <= started {
                 self.read_back();
                 earliest =
                     Instant::now() + (started.elapsed() * READ_BACK_PAUSE_FACTOR).min(MAX_PAUSE);
+
                 let is_sampled = lock(&self.kernel).flows.statistics.is_sampled();
                 let interval = if is_sampled {
                     SAMPLE_INTERVAL
@@ -110,6 +114,7 @@ impl Receiver {
             revents: 0,
         });
         let milliseconds = limit.as_millis() as i32 + 1;
+
         // SAFETY: the array has the given length. After an error no event is set, as after a timeout.
         unsafe { libc::poll(polled.as_mut_ptr(), polled.len() as _, milliseconds) };
         polled[0].revents == 0
@@ -131,6 +136,7 @@ impl Receiver {
     fn read_back(&self) {
         let mut kernel = lock(&self.kernel);
         let failure = kernel.read_back().err().map(|error| error.to_string());
+
         if let Some(error) = failure.as_ref()
             && kernel.status.error.is_none()
         {

@@ -45,6 +45,7 @@ impl Banks {
             addresses: Trie::open(bpf_dir, pins::ADDRESSES)?,
             rules: Trie::open(bpf_dir, pins::RULES)?,
         };
+
         banks.reread()?;
         Ok(banks)
     }
@@ -84,8 +85,11 @@ impl Banks {
             flags,
         };
         let bank = settings.generation & 1;
-        let addresses = tables.addresses.iter();
-        let addresses = addresses.map(|(block, identity)| (address_key(bank, *block), *identity));
+
+        let addresses = tables
+            .addresses
+            .iter()
+            .map(|(block, identity)| (address_key(bank, *block), *identity));
         let rules = tables.verdicts.iter().map(|(prefix, verdict)| {
             let key = RuleKey {
                 rule_set: prefix.rule_set,
@@ -99,6 +103,7 @@ impl Banks {
                 *verdict,
             )
         });
+
         std::thread::sleep(SWITCH_GRACE.saturating_sub(self.switched.elapsed()));
         self.addresses
             .replace(addresses.collect(), |key| key.bank == bank)?;
@@ -126,6 +131,7 @@ impl Banks {
         self.map
             .set(0, settings, 0)
             .map_err(failed(pins::SETTINGS))?;
+
         self.settings = settings;
         self.switched = Instant::now();
         Ok(())
@@ -140,7 +146,8 @@ impl Banks {
             self.addresses
                 .set(address_key(self.settings.generation & 1, *block), *identity)?;
         }
-        // A new number empties the programs' cache.
+
+        // A new generation invalidates the programs' cache. Adding 2 keeps the same bank in use.
         self.settings.generation = self.settings.generation.wrapping_add(2);
         self.map
             .set(0, self.settings, 0)

@@ -29,6 +29,7 @@ impl Counters {
                 create(&mut blocked, other_ports)?;
             }
         }
+
         Ok(Self {
             rules: denied.keys().collect::<Result<_, _>>()?,
             denied,
@@ -40,12 +41,12 @@ impl Counters {
     /// Creates the counters of these rules, so that the programs need not, and removes all others.
     pub(super) fn set_rules(&mut self, numbers: impl Iterator<Item = u32>) -> anyhow::Result<()> {
         let fixed = [0, Verdict::CLOSED.rule, Verdict::SPOOFED.rule];
-        let wanted = BTreeSet::from_iter(
-            fixed
-                .into_iter()
-                .chain(numbers)
-                .take(MAX_COUNTED_RULES as usize),
-        );
+        let wanted: BTreeSet<_> = fixed
+            .into_iter()
+            .chain(numbers)
+            .take(MAX_COUNTED_RULES as usize)
+            .collect();
+
         for number in self.rules.extract_if(.., |number| !wanted.contains(number)) {
             self.denied.remove(&number)?;
         }
@@ -53,6 +54,7 @@ impl Counters {
             create(&mut self.denied, number)?;
             self.rules.insert(number);
         }
+
         Ok(())
     }
 

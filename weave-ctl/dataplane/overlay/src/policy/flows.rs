@@ -36,14 +36,18 @@ impl Flows {
             host,
             is_new: host.flow_sets != flow_sets,
         };
+
         if flows.is_new {
             flows.host.flow_sets = flow_sets;
             flows.host.seed = RandomState::new().hash_one(0) as u32;
             flows.write()?;
-            for key in Vec::from_iter(flows.sets.keys().map_while(Result::ok)) {
+
+            let keys: Vec<_> = flows.sets.keys().map_while(Result::ok).collect();
+            for key in keys {
                 flows.sets.remove(&key).map_err(failed(pins::TRACKED))?;
             }
         }
+
         Ok(flows)
     }
 
@@ -80,6 +84,7 @@ impl Flows {
                 for key in keys {
                     was_used |= self.sets.remove(&Key::new(FlowSetKey::BITS, key)).is_ok();
                 }
+
                 // A level is used only after the one before it.
                 if !was_used {
                     break;
@@ -93,21 +98,23 @@ impl Flows {
     pub fn destinations(&self, ifindex: u32) -> BTreeSet<IpAddr> {
         let now = monotonic_s();
         let mut addresses = BTreeSet::new();
+
         for level in 0..FLOW_LEVELS {
-            let keys = (0..self.host.sets_in(level))
-                .map(|index| FlowSetKey::new(ifindex, Direction::Egress, level, index));
-            let sets = Vec::from_iter(
-                keys.flat_map(|key| self.sets.get(&Key::new(FlowSetKey::BITS, key), 0)),
-            );
+            let sets: Vec<_> = (0..self.host.sets_in(level))
+                .map(|index| FlowSetKey::new(ifindex, Direction::Egress, level, index))
+                .flat_map(|key| self.sets.get(&Key::new(FlowSetKey::BITS, key), 0))
+                .collect();
             if sets.is_empty() {
                 break;
             }
+
             let live = sets
                 .iter()
                 .flat_map(|set| &set.ways)
                 .filter(|state| state.expires_s >= now);
             addresses.extend(live.map(|state| weave_common::ip_addr(state.flow.remote)));
         }
+
         addresses
     }
 
@@ -120,6 +127,7 @@ impl Flows {
             let live = set.ways.iter().filter(|state| state.expires_s >= now);
             *tables.entry(key.data().table()).or_default() += live.count();
         }
+
         tables.into_values().max().unwrap_or(0)
     }
 }

@@ -1,6 +1,8 @@
 //! Enforcement of network policy in the kernel: its maps, and its filters at the containers' ports.
 //!
 //! The fast path reads the same maps, but neither needs the other. Maps and filters outlive the daemon.
+//!
+//! `Enforcer` loads the programs, commits compiled rules to the maps atomically, and attaches the filters. It also gives access to the counters of denials, the tracked connections and the names that containers have resolved.
 
 mod banks;
 mod counters;
@@ -95,10 +97,12 @@ impl Enforcer {
         let denying = tables.rules.iter().filter(|(_, name)| name.denies);
         self.counters
             .set_rules(denying.map(|(number, _)| *number))?;
+
         let before = self.banks.restricted();
         let named = self.names.prepare(world, tables)?;
         self.banks.commit(tables, flags)?;
         self.names.retain(named)?;
+
         for ifindex in &before - &self.banks.restricted() {
             self.flows.remove(ifindex);
         }
@@ -123,13 +127,16 @@ impl Enforcer {
     pub fn untracked(&self, tables: &Tables) -> Vec<u32> {
         let untracked = tables.ports.iter().filter(|(ifindex, new)| {
             let old = self.banks.rule_sets(**ifindex);
-            let gets_rules = |direction: Direction| {
+            let gains_rules = |direction: Direction| {
                 let has_rules = |sets: [u32; 2]| sets[direction as usize] != PortRules::OPEN;
                 has_rules(new.rule_sets)
                     && old.is_some_and(|old| self.flows.is_new || !has_rules(old))
             };
-            gets_rules(Direction::Egress) || new.is_secondary != 0 && gets_rules(Direction::Ingress)
+
+            gains_rules(Direction::Egress)
+                || (new.is_secondary != 0 && gains_rules(Direction::Ingress))
         });
+
         untracked.map(|(ifindex, _)| *ifindex).collect()
     }
 
@@ -206,27 +213,34 @@ impl Enforcer {
             .iter()
             .filter_map(|(ifindex, port)| Some((*ifindex, port.source?)));
         self.sources.replace(&sources.collect())?;
+
         // A port keeps its entry whatever its rules are, so that no frame is deferred and then not recognised.
         let senders = ports
             .iter()
-            .filter(|(ifindex, _)| **ifindex <= mark::MAX_SENDER);
-        let senders = senders.filter_map(|(ifindex, port)| Some((mac_word(port.mac?), *ifindex)));
+            .filter(|(ifindex, _)| **ifindex <= mark::MAX_SENDER)
+            .filter_map(|(ifindex, port)| Some((mac_word(port.mac?), *ifindex)));
         self.senders.replace(&senders.collect())?;
-        let is_unwanted =
-            |(ifindex, hook): &(u32, Hook)| HOOKS.contains(hook) && !ports.contains_key(ifindex);
-        for (ifindex, hook) in self.filters.extract_if(.., is_unwanted) {
-            // A secondary port outlives the attachment of its container.
+
+        let unwanted = self.filters.extract_if(.., |(ifindex, hook)| {
+            HOOKS.contains(hook) && !ports.contains_key(ifindex)
+        });
+        for (ifindex, hook) in unwanted {
+            // The interface may still exist: a secondary port stays after its container is detached.
             if let Ok(name) = nix::net::if_::if_indextoname(ifindex) {
                 attach::remove_filter_of(hook, &name.to_string_lossy());
             }
         }
+
         let mut failed = BTreeMap::new();
         for (ifindex, FilteredPort { name, .. }) in ports {
-            let attach = |hook| self.attach(hook, *ifindex, name);
-            if let Err(error) = HOOKS.into_iter().try_for_each(attach) {
+            let attached = HOOKS
+                .into_iter()
+                .try_for_each(|hook| self.attach(hook, *ifindex, name));
+            if let Err(error) = attached {
                 failed.insert(*ifindex, error.to_string());
             }
         }
+
         Ok(failed)
     }
 
@@ -243,6 +257,7 @@ impl Enforcer {
             let _ = std::fs::remove_file(&path);
             program.pin(path)?;
         }
+
         self.filters.retain(|(ifindex, hook)| {
             HOOKS.contains(hook) || exits.iter().any(|exit| exit.1 == *ifindex)
         });
@@ -269,7 +284,7 @@ impl Enforcer {
         self.filters.clone()
     }
 
-    /// Has a filter attached again with the next change.
+    /// Forgets that a filter is attached, so that the next change attaches it again.
     pub fn forget_filter(&mut self, filter: (u32, Hook)) {
         self.filters.remove(&filter);
     }
@@ -283,15 +298,18 @@ impl Enforcer {
         interfaces: impl Iterator<Item = &'a String>,
     ) -> anyhow::Result<()> {
         self.counters.set_rules(std::iter::empty())?;
+
         let before = self.banks.restricted();
         self.banks.clear()?;
         self.names.clear()?;
         for ifindex in before {
             self.flows.remove(ifindex);
         }
+
         for name in interfaces {
             remove_filters(name);
         }
+
         let _ = std::fs::remove_file(exit_pin(&self.bpf_dir));
         self.filters.clear();
         Ok(())

@@ -56,6 +56,11 @@ fn ip_of(key: &NameKey) -> IpAddr {
     Ipv6Addr::from(key.address).to_canonical()
 }
 
+/// Returns what identifies the DNS question behind an entry: the hash of the name, and whether it asked for IPv4.
+fn question(key: &NameKey) -> ([u8; 8], bool) {
+    (key.name, ip_of(key).is_ipv4())
+}
+
 fn resolution(key: &NameKey, entry: &ResolvedName) -> Resolution {
     let letters = entry.name.iter().take_while(|byte| **byte != 0);
     Resolution {
@@ -90,20 +95,17 @@ impl Names {
         ifindex: u32,
         addresses: RangeInclusive<Address>,
     ) -> impl Iterator<Item = (&NameKey, &ResolvedName)> {
-        let key = |address, byte| {
-            (
-                NameKey {
-                    ifindex,
-                    address,
-                    name: [byte; 8],
-                },
-                NameKey::BITS,
-            )
+        let key = |address, byte| NameKey {
+            ifindex,
+            address,
+            name: [byte; 8],
         };
-        let range = key(*addresses.start(), 0)..=key(*addresses.end(), u8::MAX);
+        let first = (key(*addresses.start(), 0), NameKey::BITS);
+        let last = (key(*addresses.end(), u8::MAX), NameKey::BITS);
+
         self.names
             .written()
-            .range(range)
+            .range(first..=last)
             .map(|((key, _), entry)| (key, entry))
     }
 
@@ -112,18 +114,18 @@ impl Names {
         ifindex: u32,
         addresses: RangeInclusive<Address>,
     ) -> impl Iterator<Item = (NamedKey, u32)> {
-        let key = |address, byte| {
-            (
-                NamedKey {
-                    ifindex,
-                    address,
-                    port: [byte; 4],
-                },
-                0,
-            )
+        let key = |address, byte| NamedKey {
+            ifindex,
+            address,
+            port: [byte; 4],
         };
-        let range = key(*addresses.start(), 0)..=key(*addresses.end(), u8::MAX);
-        self.verdicts.written().range(range).map(|(key, _)| *key)
+        let first = (key(*addresses.start(), 0), 0);
+        let last = (key(*addresses.end(), u8::MAX), 0);
+
+        self.verdicts
+            .written()
+            .range(first..=last)
+            .map(|(key, _)| *key)
     }
 
     /// Returns the larger number of entries that a port has in either map for these addresses.
@@ -142,8 +144,7 @@ impl Names {
     #[must_use]
     pub fn leading_to(&self, ifindex: u32, address: IpAddr) -> Vec<String> {
         let address = ip_bytes(host_ip(address));
-        let entries = self.names_in(ifindex, address..=address);
-        entries
+        self.names_in(ifindex, address..=address)
             .map(|(key, entry)| resolution(key, entry).name)
             .collect()
     }
@@ -158,15 +159,15 @@ impl Names {
     #[must_use]
     pub fn ports_to_sweep(&self) -> BTreeSet<u32> {
         let now = monotonic_s();
-        let expired = self
-            .names
+        self.names
             .written()
             .iter()
-            .filter(|(_, entry)| entry.expires_s < now);
-        expired.map(|((key, _), _)| key.ifindex).collect()
+            .filter(|(_, entry)| entry.expires_s < now)
+            .map(|((key, _), _)| key.ifindex)
+            .collect()
     }
 
-    /// Opens what the rules of a port allow by these names, as far as its share lasts.
+    /// Records resolved names, and opens the addresses that the port's rules allow for them. Stops when the port's share of the maps is full.
     ///
     /// # Errors
     /// If the kernel refuses an update.
@@ -180,15 +181,21 @@ impl Names {
         let Some(rules) = egress_rules(world, ifindex) else {
             return Ok(());
         };
+
         let now = monotonic_s();
         let expires_s = now + ttl.as_secs().min(MAX_TTL_S) as u32 + GRACE_S;
         let mut size = self.size(ifindex, ALL_ADDRESSES);
-        for one in resolved.iter().filter(|one| world.accepts_at(ifindex, one)) {
+
+        for record in resolved
+            .iter()
+            .filter(|record| world.accepts_at(ifindex, record))
+        {
             if size >= MAX_NAMES_PER_PORT {
                 break;
             }
-            let address = ip_bytes(host_ip(one.address));
-            let name = hash(one.name.as_bytes()).to_be_bytes();
+
+            let address = ip_bytes(host_ip(record.address));
+            let name = hash(record.name.as_bytes()).to_be_bytes();
             let key = (
                 NameKey {
                     ifindex,
@@ -202,21 +209,24 @@ impl Names {
                 .written()
                 .get(&key)
                 .map_or(0, |entry| entry.expires_s);
+
             let mut entry = ResolvedName {
                 resolved_s: now,
                 expires_s: expires_s.max(earlier),
-                is_local: one.is_local.into(),
-                owner: world.owner(one.address),
+                is_local: record.is_local.into(),
+                owner: world.owner(record.address),
                 name: [0; _],
             };
-            for (to, from) in entry.name.iter_mut().zip(one.name.bytes()) {
+            for (to, from) in entry.name.iter_mut().zip(record.name.bytes()) {
                 *to = from;
             }
+
             let before = self.size(ifindex, address..=address);
             self.names.set(key, Some(entry))?;
-            self.write(&rules, tables, ifindex, one.address)?;
+            self.write(&rules, tables, ifindex, record.address)?;
             size += self.size(ifindex, address..=address).saturating_sub(before);
         }
+
         Ok(())
     }
 
@@ -230,23 +240,20 @@ impl Names {
     ) -> BTreeMap<(NamedKey, u32), Verdict> {
         let address = ip_bytes(host_ip(ip));
         let mut verdicts = BTreeMap::new();
+
         for (first, bits, verdict) in
             tables.named_verdicts(rules, ip, &self.leading_to(ifindex, ip))
         {
             let port = protocol_port(first.protocol, first.number).to_be_bytes();
             let length = NamedKey::FIXED_BITS + u32::from(bits);
-            verdicts.insert(
-                (
-                    NamedKey {
-                        ifindex,
-                        address,
-                        port,
-                    },
-                    length,
-                ),
-                verdict,
-            );
+            let key = NamedKey {
+                ifindex,
+                address,
+                port,
+            };
+            verdicts.insert((key, length), verdict);
         }
+
         verdicts
     }
 
@@ -260,10 +267,11 @@ impl Names {
     ) -> Result<(), MapsError> {
         let address = ip_bytes(host_ip(ip));
         let wanted = self.derive(rules, tables, ifindex, ip);
-        let stale = Vec::from_iter(
-            self.verdicts_in(ifindex, address..=address)
-                .filter(|key| !wanted.contains_key(key)),
-        );
+        let stale: Vec<_> = self
+            .verdicts_in(ifindex, address..=address)
+            .filter(|key| !wanted.contains_key(key))
+            .collect();
+
         for (key, verdict) in wanted {
             self.verdicts.set(key, Some(verdict))?;
         }
@@ -295,6 +303,7 @@ impl Names {
                 .or_default()
                 .insert(ip_of(&key));
         }
+
         let mut wanted = BTreeMap::new();
         for (ifindex, addresses) in addresses {
             if let Some(rules) = egress_rules(world, ifindex) {
@@ -304,9 +313,11 @@ impl Names {
                 wanted.extend(verdicts.take(MAX_NAMES_PER_PORT));
             }
         }
+
         for (key, verdict) in &wanted {
             self.verdicts.set(*key, Some(*verdict))?;
         }
+
         Ok(wanted)
     }
 
@@ -324,9 +335,7 @@ impl Names {
         self.names.replace(BTreeMap::new(), |_| true)
     }
 
-    /// Closes the expired addresses of a port that are not in use, and that a later answer has replaced: nginx and others look a
-    /// name up only once. A port that is almost full also loses those that were
-    /// resolved longest ago, the ones in use last.
+    /// Closes the expired addresses of a port, unless they are in use or belong to the latest answer for their name (nginx and others look a name up only once). A port that is almost full also loses the addresses that were resolved longest ago, and those in use last.
     ///
     /// # Errors
     /// If the kernel refuses an update.
@@ -339,30 +348,34 @@ impl Names {
         let Some(rules) = egress_rules(world, ifindex) else {
             return Ok(());
         };
+
         let now = monotonic_s();
-        let mut entries = Vec::from_iter(
-            self.names_in(ifindex, ALL_ADDRESSES)
-                .map(|(key, entry)| (*key, *entry)),
-        );
+        let mut entries: Vec<_> = self
+            .names_in(ifindex, ALL_ADDRESSES)
+            .map(|(key, entry)| (*key, *entry))
+            .collect();
         entries.sort_by_cached_key(|(key, entry)| (used.get(&ip_of(key)), entry.resolved_s));
+
         let size = self.size(ifindex, ALL_ADDRESSES);
         let excess = if size < ALMOST_FULL {
             0
         } else {
             entries.len() - entries.len() * HALF_FULL / size
         };
-        let question = |key: &NameKey| (key.name, ip_of(key).is_ipv4());
+
         let mut latest = BTreeMap::new();
         for (key, entry) in &entries {
             let time = latest.entry(question(key)).or_default();
             *time = entry.resolved_s.max(*time);
         }
+
         for (rank, (key, mut entry)) in entries.into_iter().enumerate() {
             if used.contains_key(&ip_of(&key))
                 || latest.get(&question(&key)) == Some(&entry.resolved_s)
             {
                 entry.expires_s = entry.expires_s.max(now + GRACE_S);
             }
+
             let stays = rank >= excess && entry.expires_s >= now;
             self.names
                 .set((key, NameKey::BITS), stays.then_some(entry))?;
@@ -370,6 +383,7 @@ impl Names {
                 self.write(&rules, tables, ifindex, ip_of(&key))?;
             }
         }
+
         Ok(())
     }
 }

@@ -65,10 +65,10 @@ pub fn remove_others(bpf_dir: &Path) -> std::io::Result<()> {
     if !is_enabled(bpf_dir) {
         return std::fs::remove_dir_all(bpf_dir);
     }
-    let entries = std::fs::read_dir(bpf_dir)?
+
+    std::fs::read_dir(bpf_dir)?
         .flatten()
-        .map(|entry| entry.path());
-    entries
+        .map(|entry| entry.path())
         .filter(|path| *path != dir(bpf_dir))
         .try_for_each(std::fs::remove_dir_all)
 }

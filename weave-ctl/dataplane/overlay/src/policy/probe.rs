@@ -50,17 +50,20 @@ impl TestFrame {
             Some(rest) => [&host_mac, rest].concat(),
             None => self.bytes.clone(),
         };
+
         let mut input = [[0; 4]; CB + 5];
         let mut output = [[0; 4]; CONTEXT_WORDS];
         input[PRIORITY] = if self.is_from_host { mark::TRUSTED } else { 0 }.to_ne_bytes();
         input[CB + test_run::PORT] = self.ifindex.to_ne_bytes();
         input[CB + test_run::MODE] = (self.mode as u32).to_ne_bytes();
+
         program.test_run(TestRunOptions {
             data_in: Some(&bytes),
             ctx_in: Some(input.as_flattened()),
             ctx_out: Some(output.as_flattened_mut()),
             ..TestRunOptions::default()
         })?;
+
         let [action, rule] =
             [test_run::ACTION, test_run::RULE].map(|at| u32::from_ne_bytes(output[CB + at]));
         Ok(Verdict { action, rule })
@@ -83,6 +86,7 @@ pub fn first_frame(protocol: u8, source: SocketAddr, destination: SocketAddr) ->
         ICMPV6 => payload[0] = 128,
         _ => {}
     }
+
     frame(protocol, source.ip(), destination.ip(), &payload)
 }
 
@@ -99,6 +103,7 @@ pub(super) fn acknowledgement(source: SocketAddr, destination: SocketAddr) -> Ve
 pub fn frame(protocol: u8, source: IpAddr, destination: IpAddr, payload: &[u8]) -> Vec<u8> {
     let [from, to] = [source, destination].map(|ip| ip_bytes(host_ip(ip)));
     let len = |header: usize| ((header + payload.len()) as u16).to_be_bytes();
+
     let parts: [&[u8]; 5] = match source {
         IpAddr::V4(_) => [
             &[0x08, 0, 0x45, 0],
@@ -115,5 +120,6 @@ pub fn frame(protocol: u8, source: IpAddr, destination: IpAddr, payload: &[u8]) 
             &to,
         ],
     };
+
     [&[0; 12], parts.concat().as_slice(), payload].concat()
 }

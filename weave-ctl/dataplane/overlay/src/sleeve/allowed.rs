@@ -17,7 +17,7 @@ use super::shared::ThreadContext;
 use super::snapshot::Snapshot;
 use super::{FrameSource, NextHop};
 
-/// Latest address that each known host has lacked, with the time.
+/// Latest address that each known host has used without being allowed to, with the time.
 #[derive(Default)]
 pub(crate) struct Refusals(Mutex<BTreeMap<PeerName, (IpAddr, Now)>>);
 
@@ -27,7 +27,7 @@ impl Refusals {
     }
 }
 
-/// Latest answers of the table, which are valid as long as that is the same. The frames of a batch mostly have one source.
+/// Latest answers of the table of allowed addresses, valid until that table changes. One entry suffices, because the frames of a batch mostly have the same source.
 #[derive(Default)]
 pub(crate) struct LookupCache {
     owns: Answer,
@@ -65,9 +65,11 @@ pub(crate) fn direct_copies(
     if !tables.shares_tree {
         return None;
     }
+
     let allowed = snapshot.allowed.as_deref()?;
     let packet = parse(frame);
     let open = tables.unicast.keys().copied();
+
     let (mut peers, delivery) = match packet.audience()? {
         Audience::Holders(ip) => {
             let mut holders = allowed.holders(ip_addr(ip));
@@ -89,6 +91,7 @@ pub(crate) fn direct_copies(
             (open.chain(idle).collect(), Delivery::Unicast)
         }
     };
+
     let source = ip_addr(packet.source());
     peers.retain(|peer| *peer != context.own_name && !allowed.is_hidden(*peer, source));
     Some((peers, delivery))
@@ -137,6 +140,7 @@ impl Checker<'_> {
             self.context.counters.sent_unallowed.count();
             self.record_refusal(own_name, packet.claimed());
         }
+
         route
     }
 
@@ -170,11 +174,10 @@ impl Table for Checker<'_> {
     fn holder(&self, ip: Ipv6) -> Option<PeerName> {
         let address = ip_addr(ip);
         self.allowed.owner(address).or_else(|| {
-            let grants = self.allowed.grants.iter();
-            let others = grants.filter(|(host, prefix)| {
-                *host != self.context.own_name && prefix.contains(address)
-            });
-            others
+            self.allowed
+                .grants
+                .iter()
+                .filter(|(host, prefix)| *host != self.context.own_name && prefix.contains(address))
                 .max_by_key(|(_, prefix)| prefix.prefix())
                 .map(|(host, _)| *host)
         })

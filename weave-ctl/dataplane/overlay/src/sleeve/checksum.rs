@@ -11,6 +11,7 @@ pub(crate) fn sum(data: &[u8]) -> u64 {
         // SAFETY: the processor supports AVX2.
         return unsafe { sum_avx2(data) };
     }
+
     sum_words(data)
 }
 
@@ -28,15 +29,18 @@ fn sum_avx2(data: &[u8]) -> u64 {
 fn sum_words(data: &[u8]) -> u64 {
     // 32-bit words fold to the same sum as their halves, and the compiler vectorises their addition.
     let (words, rest) = data.as_chunks::<4>();
+
     // `Iterator::sum` is not always inlined, and is then compiled without AVX2.
     let mut total = 0;
     for word in words {
         total += u64::from(u32::from_ne_bytes(*word));
     }
+
     let mut last = [0; 4];
     for (to, from) in last.iter_mut().zip(rest) {
         *to = *from;
     }
+
     total + u64::from(u32::from_ne_bytes(last))
 }
 

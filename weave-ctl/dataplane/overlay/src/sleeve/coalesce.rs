@@ -94,11 +94,11 @@ impl Coalescer {
         let Some(frame) = buffer.get(range.clone()) else {
             return;
         };
-        let same_flow = |flow: &Flow| flow.tag == tag && flow.has_same_endpoints(frame);
+
         let segment = match classify(frame).unwrap_or(Class::Unknown) {
             Class::Segment(segment) => segment,
             Class::Tcp => {
-                if let Some(index) = self.flows.iter().position(same_flow) {
+                if let Some(index) = self.find_flow(frame, tag) {
                     self.finish(index, buffer, sink);
                 }
                 return write_single(frame, 0, tag, sink);
@@ -109,7 +109,8 @@ impl Coalescer {
                 return write_single(frame, 0, tag, sink);
             }
         };
-        if let Some(index) = self.flows.iter().position(same_flow) {
+
+        if let Some(index) = self.find_flow(frame, tag) {
             if let Some(flow) = self.flows.get_mut(index)
                 && flow.is_continued_by(frame, &segment)
             {
@@ -121,15 +122,24 @@ impl Coalescer {
             }
             self.finish(index, buffer, sink);
         }
+
         if segment.push {
             return write_single(frame, DATA_VALID, tag, sink);
         }
+
         if self.flows.len() >= MAX_FLOWS {
             self.finish(0, buffer, sink);
         }
         let chunks = self.spare.pop().unwrap_or_default();
         self.flows
             .extend(Flow::new(frame, segment, range, tag, chunks));
+    }
+
+    /// Returns the index of the flow to which a frame belongs.
+    fn find_flow(&self, frame: &[u8], tag: Option<u16>) -> Option<usize> {
+        self.flows
+            .iter()
+            .position(|flow| flow.tag == tag && flow.has_same_endpoints(frame))
     }
 
     /// Writes all coalesced frames.
@@ -158,8 +168,10 @@ impl Flow {
         let mut head = [0; MAX_HEADERS];
         head.get_mut(..first.headers)?
             .copy_from_slice(frame.get(..first.headers)?);
+
         let start = range.start + first.headers;
         chunks.push(start..start + first.payload);
+
         Some(Self {
             head,
             next: first.seq.wrapping_add(first.payload as u32),
@@ -181,6 +193,7 @@ impl Flow {
             (L3 + 12..L3 + 20, L3 + 20)
         };
         let ports = l4..l4 + 4;
+
         self.has_same_bytes(frame, 0..L3)
             && self.has_same_bytes(frame, addresses)
             && self.has_same_bytes(frame, ports)
@@ -193,7 +206,7 @@ impl Flow {
     fn is_continued_by(&self, frame: &[u8], segment: &Segment) -> bool {
         let first = &self.first;
         let l4 = first.l4;
-        let ip = if first.v6 {
+        let is_same_ip_header = if first.v6 {
             self.has_same_bytes(frame, L3..L3 + 4) && self.has_same_bytes(frame, L3 + 6..L3 + 8)
         } else {
             let df = frame.get(L3 + 6).is_some_and(|flags| flags & 0x40 != 0);
@@ -203,7 +216,8 @@ impl Flow {
                 // Without DF the ID identifies fragments, and segmentation increments the ID.
                 && (df || id.is_some_and(|id| u16::from_be_bytes(*id) == self.next_id))
         };
-        ip && segment.v6 == first.v6
+
+        is_same_ip_header && segment.v6 == first.v6
             && segment.headers == first.headers
             && segment.seq == self.next
             && segment.payload <= first.payload
@@ -235,6 +249,7 @@ impl Flow {
             }
             return;
         }
+
         let _ = self.write_gathered(buffer, sink);
     }
 
@@ -246,6 +261,7 @@ impl Flow {
             payload,
             ..
         } = self.first;
+
         let ip_len = headers - L3 + self.total;
         let head = self.head.get_mut(..headers)?;
         if v6 {
@@ -257,9 +273,11 @@ impl Flow {
             head.get_mut(L3 + 10..L3 + 12)?
                 .copy_from_slice(&checksum.to_ne_bytes());
         }
+
         if self.push {
             *head.get_mut(l4 + 13)? |= PSH;
         }
+
         let tcp_len = (headers - l4 + self.total) as u16;
         let partial = fold(pseudo_header_sum(head, v6)? + word(tcp_len));
         let at = l4 + usize::from(TCP_CHECKSUM);
@@ -277,10 +295,10 @@ impl Flow {
             csum_offset: TCP_CHECKSUM,
         }
         .bytes();
+
         let (macs, rest) = self.head.get(..headers)?.split_at_checked(12)?;
         let mut parts = [IoSlice::new(&[]); MAX_CHUNKS + 4];
-        let slices = [&vnet[..], macs, tag, rest].into_iter();
-        let slices = slices.chain(
+        let slices = [&vnet[..], macs, tag, rest].into_iter().chain(
             self.chunks
                 .iter()
                 .filter_map(|chunk| buffer.get(chunk.clone())),
@@ -290,6 +308,7 @@ impl Flow {
             *part = IoSlice::new(slice);
             count += 1;
         }
+
         sink.write(parts.get(..count)?, self.chunks.len());
         Some(())
     }
@@ -306,9 +325,11 @@ pub(super) fn write_single(frame: &[u8], flags: u8, tag: Option<u16>, sink: &mut
         ..VnetHeader::default()
     }
     .bytes();
+
     let Some((macs, rest)) = frame.split_at_checked(12) else {
         return;
     };
+
     match tag.map(tag_bytes) {
         None => sink.write(&[IoSlice::new(&vnet), IoSlice::new(frame)], 1),
         Some(tag) => {
@@ -357,19 +378,22 @@ fn classify(frame: &[u8]) -> Option<Class> {
         0x0806 => return Some(Class::Other),
         _ => return None,
     };
+
     let tcp = frame.get(l4..)?;
     let headers = l4 + usize::from(tcp.get(12)? >> 4) * 4;
     let flags = *tcp.get(13)?;
     let payload = frame.len().checked_sub(headers)?;
-    let plain = ip_len == frame.len() - L3
+
+    let is_plain = ip_len == frame.len() - L3
         && headers >= l4 + 20
         && payload > 0
         && flags & FIN_SYN_RST_URG_ECE_CWR == 0
         && flags & ACK != 0
         && ip.first()? >> 4 == if v6 { 6 } else { 4 };
-    if !plain || !has_valid_checksums(frame, v6, l4)? {
+    if !is_plain || !has_valid_checksums(frame, v6, l4)? {
         return Some(Class::Tcp);
     }
+
     Some(Class::Segment(Segment {
         headers,
         l4,
@@ -382,9 +406,11 @@ fn classify(frame: &[u8]) -> Option<Class> {
 
 fn has_valid_checksums(frame: &[u8], v6: bool, l4: usize) -> Option<bool> {
     let tcp = frame.get(l4..)?;
-    let ip = v6 || fold(sum(frame.get(L3..l4)?)) == 0xffff;
-    Some(
-        ip && fold(pseudo_header_sum(frame, v6)? + word(u16::try_from(tcp.len()).ok()?) + sum(tcp))
-            == 0xffff,
-    )
+    let is_ip_valid = v6 || fold(sum(frame.get(L3..l4)?)) == 0xffff;
+    if !is_ip_valid {
+        return Some(false);
+    }
+
+    let total = pseudo_header_sum(frame, v6)? + word(u16::try_from(tcp.len()).ok()?) + sum(tcp);
+    Some(fold(total) == 0xffff)
 }

@@ -49,14 +49,14 @@ pub(super) fn refuses(frame: &[u8], outer: u8) -> bool {
 
 /// Passes the mark of a packet on to the frames in its records.
 pub(super) fn mark_all(records: &mut [u8], outer: u8) {
-    let place = |frame: &[u8]| {
-        let start = frame.as_ptr().addr() - records.as_ptr().addr();
-        start..start + frame.len()
-    };
     let frames: Vec<Range<usize>> = packet::records(records)
         .flatten()
-        .map(|record| place(record.frame))
+        .map(|record| {
+            let start = record.frame.as_ptr().addr() - records.as_ptr().addr();
+            start..start + record.frame.len()
+        })
         .collect();
+
     for frame in frames {
         if let Some(frame) = records.get_mut(frame) {
             mark(frame, outer);
@@ -70,12 +70,14 @@ fn mark(frame: &mut [u8], outer: u8) -> Option<()> {
         is_ipv6,
     } = ip_start(frame)?;
     let new = ecn::decapsulate(old, is_ipv6, outer)?;
+
     if !is_ipv6 {
         // Incremental update of the checksum (RFC 1624, equation 3).
         let check = frame.get_mut(IPV4_CHECKSUM..)?.first_chunk_mut()?;
         let sum = u64::from(!u16::from_be_bytes(*check)) + u64::from(!old) + u64::from(new);
         *check = (!checksum::fold(sum)).to_be_bytes();
     }
+
     *frame.get_mut(ETH_LEN..)?.first_chunk_mut()? = new.to_be_bytes();
     Some(())
 }

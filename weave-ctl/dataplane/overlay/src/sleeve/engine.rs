@@ -1,5 +1,7 @@
 //! Engine of sleeve: starts and stops the worker threads that move frames between the TAP and UDP, and
 //! carries out the requests of the daemon's event loop.
+//!
+//! `Engine` owns the TAP, the sockets and the threads. The event loop changes sessions and tables by publishing a new snapshot, which the threads pick up. Heartbeats and probes are sent directly, from the caller's thread.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, PipeReader, PipeWriter};
@@ -10,7 +12,6 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use weave_paths::SessionId;
-use weave_types::Now;
 use weave_types::allowed::AllowedAddresses;
 use weave_types::name::PeerName;
 
@@ -111,6 +112,7 @@ impl Engine {
     pub fn start(config: Config, events: OnPathEvent) -> Result<Self, EngineError> {
         let port = config.port;
         let socket_error = |error| EngineError::Socket { port, error };
+
         let workers = config.workers.max(inherited_workers(port)).max(1);
         let sockets = (0..workers)
             .map(|worker| {
@@ -122,15 +124,18 @@ impl Engine {
             })
             .collect::<io::Result<Vec<_>>>()
             .map_err(socket_error)?;
+
         let first = sockets
             .first()
             .ok_or(io::ErrorKind::InvalidInput)
             .map_err(io::Error::from)?;
         let esp = EspSockets::adopt(&first.df, workers).map_err(socket_error)?;
-        // The previous daemon may have listened on another address, whose sockets would still get packets.
+
+        // The previous daemon may have listened on another address, so release its remaining sockets, which would still get packets.
         weave_sockets::release(
             |key, _| matches!(key, weave_sockets::Key::Udp(address, _) if address.port() == port),
         );
+
         let context = ThreadContext {
             own_name: config.own_name,
             source: config.source,
@@ -144,6 +149,7 @@ impl Engine {
             refusals: Arc::default(),
             start: Instant::now(),
         };
+
         let mut engine = Self {
             tap: config.tap,
             ifindex: 0,
@@ -161,6 +167,7 @@ impl Engine {
             stop: None,
             threads: Vec::new(),
         };
+
         engine.start_threads()?;
         Ok(engine)
     }
@@ -190,41 +197,52 @@ impl Engine {
         self.ifindex = taps.first().map_or(0, Tap::ifindex);
         self.thread_counters
             .push(Arc::clone(&self.context.counters));
+
         let (stop_reader, stop) = io::pipe()?;
         self.stop = Some(stop);
         let stop_reader = Arc::new(stop_reader);
+
         for (number, tap) in taps.into_iter().enumerate() {
             let tap = Arc::new(tap);
-            let mut thread_state = || {
-                let context = Arc::new(ThreadContext {
-                    sockets: Arc::clone(self.sockets.get(number).unwrap_or(&self.context.sockets)),
-                    counters: Arc::default(),
-                    ..self.context.clone()
-                });
-                self.thread_counters.push(Arc::clone(&context.counters));
-                let sender = FrameSender::new(context, Arc::clone(&tap));
-                (
-                    sender,
-                    SnapshotReader::new(Arc::clone(&self.published)),
-                    Arc::clone(&self.macs),
-                )
-            };
-            let (sender, reader, macs) = thread_state();
+            let (sender, reader, macs) = self.thread_state(number, &tap);
             let outgoing = Outgoing::new(Arc::clone(&tap), sender, reader, macs);
-            let (sender, reader, macs) = thread_state();
+            let (sender, reader, macs) = self.thread_state(number, &tap);
             let incoming = Incoming::new(sender, reader, macs);
+
             if number == 0 {
-                let (sender, reader, macs) = thread_state();
+                let (sender, reader, macs) = self.thread_state(number, &tap);
                 self.from_streams = Mutex::new(Some(Incoming::new(sender, reader, macs)));
-                let (sender, ..) = thread_state();
+                let (sender, ..) = self.thread_state(number, &tap);
                 self.held_sender = Mutex::new(Some(sender));
             }
+
             let sockets = Arc::clone(self.sockets.get(number).unwrap_or(&self.context.sockets));
             self.spawn(format!("sleeve-{number}"), &stop_reader, move |stop| {
                 super::worker::run(&tap, &sockets, outgoing, incoming, stop)
             })?;
         }
+
         Ok(())
+    }
+
+    /// Creates what one user of the TAP's queue `number` needs to handle frames, and registers its counters.
+    fn thread_state(
+        &mut self,
+        number: usize,
+        tap: &Arc<Tap>,
+    ) -> (FrameSender, SnapshotReader, Arc<Macs>) {
+        let context = Arc::new(ThreadContext {
+            sockets: Arc::clone(self.sockets.get(number).unwrap_or(&self.context.sockets)),
+            counters: Arc::default(),
+            ..self.context.clone()
+        });
+        self.thread_counters.push(Arc::clone(&context.counters));
+
+        (
+            FrameSender::new(context, Arc::clone(tap)),
+            SnapshotReader::new(Arc::clone(&self.published)),
+            Arc::clone(&self.macs),
+        )
     }
 
     /// Stops the threads, which removes the TAP.
@@ -246,16 +264,17 @@ impl Engine {
         let stop = Arc::clone(stop);
         let failed = Arc::clone(&self.failed);
         let thread = name.clone();
-        let work = move || {
+
+        let handle = std::thread::Builder::new().name(name).spawn(move || {
             if let Err(error) = run(stop.as_fd()) {
                 // The event loop checks for failed threads, and restarts the engine.
                 tracing::debug!(thread, %error, "a thread of sleeve has failed");
                 let mut failed = failed.lock().unwrap_or_else(PoisonError::into_inner);
                 failed.get_or_insert_with(|| format!("{thread}: {error}"));
             }
-        };
-        self.threads
-            .push(std::thread::Builder::new().name(name).spawn(work)?);
+        })?;
+
+        self.threads.push(handle);
         Ok(())
     }
 
@@ -275,7 +294,7 @@ impl Engine {
         let sockets = Arc::downgrade(&self.context.sockets);
         move |datagram: &[u8], to: SocketAddr, ttl: Option<u8>| {
             if let Some(sockets) = sockets.upgrade() {
-                // An error is packet loss.
+                // An error counts as ordinary packet loss.
                 let _ = sockets.fragmenting.send_with_ttl(datagram, to, None, ttl);
             }
         }
@@ -341,6 +360,7 @@ impl Engine {
     pub fn set_tables(&self, tables: Tables) {
         self.published
             .change(|snapshot| snapshot.tables = Arc::new(tables));
+
         let mut sender = self
             .held_sender
             .lock()
@@ -361,15 +381,15 @@ impl Engine {
         self.published.change(|snapshot| snapshot.allowed = allowed);
     }
 
-    /// Returns the latest address that each host has lacked in the threads' checks, with the time since then.
+    /// Returns the latest address that each host has used without being allowed to, according to the threads' checks, with the time since then.
     #[must_use]
     pub fn unallowed(&self) -> Vec<(PeerName, IpAddr, Duration)> {
         let refusals = self.context.refusals.lock();
         let now = self.context.now();
-        let aged = refusals
+        refusals
             .iter()
-            .map(|(host, (address, at))| (*host, *address, now.saturating_sub(*at)));
-        aged.collect()
+            .map(|(host, (address, at))| (*host, *address, now.saturating_sub(*at)))
+            .collect()
     }
 
     /// Sends a special frame at once. Must be called in the engine's network namespace. A frame too long for
@@ -386,6 +406,7 @@ impl Engine {
             .get(&id)
             .ok_or(io::ErrorKind::NotConnected)?;
         let remote = connection.state.remote.ok_or(io::ErrorKind::NotConnected)?;
+
         let df = Df::from(special_df(special));
         let packet = connection.special_packet(self.context.own_name, special, df)?;
         let message = Message {
@@ -395,6 +416,7 @@ impl Engine {
             segment: None,
             class: 0,
         };
+
         match self.context.socket(df).send(&[message]) {
             Ok(_) => {
                 connection.peer.traffic.record_sent(1, packet.len() as u64);
@@ -426,6 +448,7 @@ impl Engine {
             .connections
             .get(&id)
             .ok_or(io::ErrorKind::NotConnected)?;
+
         let packet = ProbePacket::new(&self.context, connection, probe)?;
         match route {
             Route::Udp(to) => packet.send_udp(to, local, ttl),
@@ -462,6 +485,7 @@ impl Engine {
         if let Some(incoming) = incoming.as_mut() {
             incoming.process_stream(peer, bytes, &packets);
         }
+
         end
     }
 
@@ -486,15 +510,19 @@ impl Engine {
     pub fn macs(&self) -> Vec<KnownMac> {
         let now = self.context.now();
         self.macs.sweep(now);
-        let known = |(mac, place, last_seen): (_, _, Now)| KnownMac {
-            mac,
-            peer: match place {
-                Location::Local => self.context.own_name,
-                Location::Peer(peer) => peer,
-            },
-            age: now.saturating_sub(last_seen),
-        };
-        self.macs.list().into_iter().map(known).collect()
+
+        self.macs
+            .list()
+            .into_iter()
+            .map(|(mac, place, last_seen)| KnownMac {
+                mac,
+                peer: match place {
+                    Location::Local => self.context.own_name,
+                    Location::Peer(peer) => peer,
+                },
+                age: now.saturating_sub(last_seen),
+            })
+            .collect()
     }
 
     /// Sets the MAC addresses of this host's containers. Frames of other peers with these source addresses
@@ -510,15 +538,17 @@ impl Engine {
         if *earlier == containers {
             return;
         }
-        let present = BTreeSet::from_iter(containers.values());
+
+        let present: BTreeSet<_> = containers.values().collect();
         for mac in earlier.values().filter(|mac| !present.contains(mac)) {
             self.macs.remove_local(*mac);
         }
+
         self.published
             .change(|snapshot| snapshot.containers = Arc::new(containers));
     }
 
-    /// Removes the MAC addresses of a peer, and the address that it has lacked.
+    /// Removes the MAC addresses of a peer, and the record of its last refused address.
     pub fn forget_peer(&self, name: PeerName) {
         self.context.refusals.lock().remove(&name);
         self.macs.remove_peer(name);

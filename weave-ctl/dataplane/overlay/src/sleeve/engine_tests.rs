@@ -51,6 +51,7 @@ impl Host {
         let name = PeerName::from_u64(0x0200_0000_0000 + number).unwrap();
         let events = Arc::new(Mutex::new(Vec::new()));
         let seen = Arc::clone(&events);
+
         let config = Config {
             copy_dscp: false,
             own_name: name,
@@ -67,12 +68,14 @@ impl Host {
             )
         };
         let engine = Arc::new(ns.run(start).await.unwrap().unwrap());
+
         let host = Self {
             ns,
             name,
             engine,
             events,
         };
+
         host.ip(&format!("address add 10.9.0.{number}/24 dev sleeve"))
             .await;
         host.ip("link set lo up").await;
@@ -105,17 +108,20 @@ impl Host {
         let (ok, text) = self
             .command("ping", &format!("-c 1 -w 10 -s {bytes} {target}"))
             .await;
-        let counters = |host: &Self| {
-            let values = host.engine.counters().values();
-            let named = super::counters::Counters::NAMES.into_iter().zip(values);
-            named.filter(|(_, value)| *value > 0).collect::<Vec<_>>()
-        };
         assert!(
             ok,
             "ping {bytes}: {text}\n{:?}\n{:?}",
-            counters(self),
-            counters(to)
+            self.nonzero_counters(),
+            to.nonzero_counters()
         );
+    }
+
+    /// Returns the engine's counters that are not zero, with their names.
+    fn nonzero_counters(&self) -> impl std::fmt::Debug {
+        let values = self.engine.counters().values();
+        let named = super::counters::Counters::NAMES.into_iter().zip(values);
+
+        named.filter(|(_, value)| *value > 0).collect::<Vec<_>>()
     }
 
     fn address(&self) -> Ipv4Addr {
@@ -139,6 +145,7 @@ impl Host {
         self.ip(&format!("link add {ours} type veth peer name far{conn}"))
             .await;
         move_interface(&near, &far, &format!("far{conn}")).await;
+
         let [a, b] = [1, 2].map(|end| underlay_address(headers.ipv6, conn, end));
         for (host, dev, address) in [(self, ours.clone(), a), (other, format!("far{conn}"), b)] {
             let options = if headers.ipv6 { "/64 nodad" } else { "/24" };
@@ -146,6 +153,7 @@ impl Host {
                 .await;
             host.ip(&format!("link set {dev} up")).await;
         }
+
         for (host, remote, local, far) in [(self, other, a, b), (other, self, b, a)] {
             let session = headers.sealed.then(|| Session {
                 key: SessionKey::new([7; 32]),
@@ -165,6 +173,7 @@ impl Host {
                 max_payload: 1500 - headers.ip_udp(),
                 fragmentation: true,
             };
+
             let remote = Some(SocketAddr::new(far, PORT));
             host.engine.add(
                 connection,
@@ -203,6 +212,7 @@ impl Host {
             .await
             .unwrap()
         });
+
         let address = listening.await.unwrap();
         let data: Vec<u8> = (0..bytes)
             .map(|i| (i ^ (i >> 8) ^ (i >> 16)) as u8)
@@ -216,6 +226,7 @@ impl Host {
             })
             .await
             .unwrap();
+
         assert!(
             received.await.unwrap() == data,
             "the received data differs from the sent data"
@@ -336,10 +347,12 @@ async fn pair_over(headers: Headers) -> (Host, Host) {
 async fn check_transfers(headers: Headers) {
     let (a, b) = pair_over(headers).await;
     let mtu = 1500 - headers.mtu_overhead();
+
     for bytes in [0, 56, 1300] {
         a.assert_ping(&b, bytes).await;
         b.assert_ping(&a, bytes).await;
     }
+
     for host in [&a, &b] {
         host.set_mtu(mtu).await;
     }
@@ -347,6 +360,7 @@ async fn check_transfers(headers: Headers) {
     a.assert_ping(&b, 9000).await;
     a.assert_transfer(&b, 8 << 20).await;
     b.assert_transfer(&a, 8 << 20).await;
+
     for (host, number) in [(&a, 1), (&b, 2)] {
         let address = format!("address add fd09::{number}/64 dev sleeve nodad");
         host.ip(&address).await;
@@ -397,21 +411,26 @@ async fn special_frames_are_reported_as_events() {
     for (ipv6, sealed) in [(false, false), (false, true), (true, false), (true, true)] {
         let (a, b) = pair_over(Headers { ipv6, sealed }).await;
         let from = SocketAddr::new(underlay_address(ipv6, 1, 1), PORT);
+
         let conn_uid = 0x0123_4567_89ab_cdef;
         a.send(1, SpecialFrame::Heartbeat { conn_uid })
             .await
             .unwrap();
         b.wait_event((1, PathEvent::Heartbeat { conn_uid, from }))
             .await;
+
         a.send(1, SpecialFrame::FragmentationTest).await.unwrap();
         b.wait_event((1, PathEvent::FragmentationTest)).await;
+
         a.send(1, SpecialFrame::MtuTest { mtu: 1390 })
             .await
             .unwrap();
         b.wait_event((1, PathEvent::MtuTest { mtu: 1390 })).await;
+
         a.send(1, SpecialFrame::MtuProvocation).await.unwrap();
         a.wait_event((1, PathEvent::TooBig { path_mtu: 1500 }))
             .await;
+
         assert!(
             a.send(2, SpecialFrame::FragmentationTest).await.is_err(),
             "unknown connection"
@@ -427,6 +446,7 @@ async fn a_smaller_path_mtu_is_reported_to_daemon_and_containers() {
         host.set_mtu(1414).await;
     }
     a.assert_ping(&b, 1300).await;
+
     a.ip("link set v1 mtu 1400").await;
     let (ok, _) = a
         .command("ping", "-M do -c 1 -W 0.2 -s 1386 10.9.0.2")
@@ -434,6 +454,7 @@ async fn a_smaller_path_mtu_is_reported_to_daemon_and_containers() {
     assert!(!ok, "the packet exceeds the path's MTU");
     a.wait_event((1, PathEvent::TooBig { path_mtu: 1400 }))
         .await;
+
     let limits = Limits {
         mtu: 1314,
         max_payload: 1372,
@@ -450,11 +471,13 @@ async fn a_smaller_path_mtu_is_reported_to_daemon_and_containers() {
         };
         host.engine.update(SessionId::Connection(ConnId(1)), state);
     }
+
     let (ok, text) = a.command("ping", "-M do -c 1 -w 10 -s 1386 10.9.0.2").await;
     assert!(
         !ok && text.contains("mtu") && text.contains("1314"),
         "{text}"
     );
+
     // Packets without DF are fragmented by the engine, because no test has shown that fragments of the
     // underlay arrive.
     let (ok, text) = a
@@ -472,6 +495,7 @@ async fn frames_are_relayed_by_a_third_peer() {
         let relay = Host::new(3).await;
         a.connect(&relay, 1, sealed).await;
         relay.connect(&b, 2, false).await;
+
         let all = [&a, &b, &relay];
         a.engine.set_tables(tables(
             &all,
@@ -491,9 +515,11 @@ async fn frames_are_relayed_by_a_third_peer() {
         relay
             .engine
             .set_tables(tables(&all, &[(&a, 1), (&b, 2)], floods));
+
         for host in all {
             host.set_mtu(1414).await;
         }
+
         a.assert_ping(&b, 56).await;
         a.assert_ping(&relay, 56).await;
         b.assert_ping(&a, 3000).await;
@@ -510,6 +536,7 @@ async fn a_broadcast_from_an_unexpected_neighbour_is_not_relayed() {
     let relay = Host::new(3).await;
     a.connect(&relay, 1, false).await;
     relay.connect(&b, 2, false).await;
+
     let all = [&a, &b, &relay];
     a.engine
         .set_tables(tables(&all, &[(&relay, 1)], &[(&a, &[(&relay, 1)])]));
@@ -517,6 +544,7 @@ async fn a_broadcast_from_an_unexpected_neighbour_is_not_relayed() {
     // The relay expects broadcasts of `a` from `b`.
     relay_tables.floods.get_mut(&a.name).unwrap().from = Some(b.name);
     relay.engine.set_tables(relay_tables.clone());
+
     let socket = relay
         .ns
         .run(|| packet_socket("sleeve", true))
@@ -524,10 +552,12 @@ async fn a_broadcast_from_an_unexpected_neighbour_is_not_relayed() {
         .unwrap();
     a.send_raw("sleeve", datagram(1, 2, "astray")).await;
     receive_vlan_tag(&socket, "astray");
+
     relay_tables.floods.get_mut(&a.name).unwrap().from = Some(a.name);
     relay.engine.set_tables(relay_tables);
     a.send_raw("sleeve", datagram(1, 2, "in order")).await;
     receive_vlan_tag(&socket, "in order");
+
     relay
         .wait_for("a copy", |host| host.engine.counters().flood_copies > 0)
         .await;
@@ -544,6 +574,7 @@ async fn a_broadcast_to_several_neighbours_is_sent_by_one_system_call() {
         let c = Host::new(3).await;
         a.connect(&b, 1, sealed).await;
         a.connect(&c, 2, sealed).await;
+
         let all = [&a, &b, &c];
         for (host, conn) in [(&b, 1), (&c, 2)] {
             host.engine.set_tables(tables(&all, &[(&a, conn)], &[]));
@@ -553,10 +584,12 @@ async fn a_broadcast_to_several_neighbours_is_sent_by_one_system_call() {
             &[(&b, 1), (&c, 2)],
             &[(&a, &[(&b, 1), (&c, 2)])],
         ));
+
         let sockets = [
             b.ns.run(|| packet_socket("sleeve", true)).await.unwrap(),
             c.ns.run(|| packet_socket("sleeve", true)).await.unwrap(),
         ];
+
         let before = a.engine.counters();
         a.send_raw("sleeve", datagram(1, 2, "to all")).await;
         for socket in &sockets {
@@ -566,6 +599,7 @@ async fn a_broadcast_to_several_neighbours_is_sent_by_one_system_call() {
                 "frames without short ID have no VLAN tag"
             );
         }
+
         // The worker counts packets after it has sent them.
         a.wait_for("two packets", |a| {
             a.engine.counters().sent_packets >= before.sent_packets + 2
@@ -599,6 +633,7 @@ async fn malformed_and_forged_datagrams_are_dropped() {
         remote: None,
         limits,
     };
+
     b.engine.add(
         SleeveConnection {
             session_ids: None,
@@ -610,6 +645,7 @@ async fn malformed_and_forged_datagrams_are_dropped() {
         },
         state,
     );
+
     let names = [a.name, b.name, absent_peer];
     let target = SocketAddr::from(([192, 0, 1, 2], PORT));
     a.ns.run(move || {
@@ -626,6 +662,7 @@ async fn malformed_and_forged_datagrams_are_dropped() {
             if round % 7 == 0 {
                 frame.fill(0);
             }
+
             let claimed = len as u16 + u16::from(round % 5 == 0);
             let mut packet = [name(&mut rng), name(&mut rng), name(&mut rng)].concat();
             packet.extend(claimed.to_be_bytes());
@@ -640,6 +677,7 @@ async fn malformed_and_forged_datagrams_are_dropped() {
     })
     .await
     .unwrap();
+
     a.assert_ping(&b, 56).await;
     // The answer does not show that all datagrams were processed: another worker may have handled the ping.
     b.wait_for("each kind of drop", |b| {
@@ -647,6 +685,7 @@ async fn malformed_and_forged_datagrams_are_dropped() {
         counters.drop_malformed > 0 && counters.drop_forged > 0 && counters.drop_unknown_sender > 0
     })
     .await;
+
     assert!(
         b.events
             .lock()
@@ -662,6 +701,7 @@ async fn malformed_and_forged_datagrams_are_dropped() {
 async fn unencrypted_data_from_another_address_is_dropped() {
     let (a, b) = pair(false).await;
     a.assert_ping(&b, 56).await;
+
     a.ip("address add 192.0.1.7/24 dev v1").await;
     let state = |local| PathState {
         transport: crate::sleeve::Transport::Udp,
@@ -676,10 +716,12 @@ async fn unencrypted_data_from_another_address_is_dropped() {
     let moved = IpAddr::from([192, 0, 1, 7]);
     a.engine
         .update(SessionId::Connection(ConnId(1)), state(moved));
+
     let (ok, _) = a.command("ping", "-c 1 -W 0.2 10.9.0.2").await;
     assert!(!ok);
     b.wait_for("the drop", |b| b.engine.counters().drop_wrong_source > 0)
         .await;
+
     // A heartbeat is accepted: the daemon learns the new address from the heartbeat.
     a.send(1, SpecialFrame::Heartbeat { conn_uid: 5 })
         .await
@@ -692,11 +734,13 @@ async fn unencrypted_data_from_another_address_is_dropped() {
 /// Returns an Ethernet frame with a UDP datagram to port 4000.
 fn datagram(src_mac: u8, dst_mac: u8, text: &str) -> Vec<u8> {
     let mut frame = vec![2, 0, 0, 0, 0, dst_mac, 2, 0, 0, 0, 0, src_mac, 8, 0];
+
     let [high, low] = (28 + text.len() as u16).to_be_bytes();
     let mut ip = vec![0x45, 0, high, low, 0, 0, 0, 0, 64, 17, 0, 0];
     ip.extend([10, 9, 0, src_mac, 10, 9, 0, dst_mac]);
     let checksum = super::fragment::checksum(&[&ip]);
     ip[10..12].copy_from_slice(&checksum.to_be_bytes());
+
     frame.extend(ip);
     frame.extend([0, 9, 0x0f, 0xa0]);
     frame.extend((8 + text.len() as u16).to_be_bytes());
@@ -719,6 +763,7 @@ pub(crate) fn packet_socket(dev: &str, all: bool) -> OwnedFd {
         sll_halen: 0,
         sll_addr: [0; 8],
     };
+
     let on = 1;
     // SAFETY: plain system calls with buffers of the given lengths. The descriptor is owned by this function.
     unsafe {
@@ -754,6 +799,7 @@ fn receive_vlan_tag(socket: &OwnedFd, text: &str) -> Option<u16> {
         header.msg_iovlen = 1;
         header.msg_control = control.as_mut_ptr().cast();
         header.msg_controllen = size_of_val(&control) as _;
+
         // SAFETY: all buffers outlive the call. The kernel has initialised the control message that is read
         // afterwards.
         let len = unsafe {
@@ -767,6 +813,7 @@ fn receive_vlan_tag(socket: &OwnedFd, text: &str) -> Option<u16> {
             }
             len
         };
+
         match usize::try_from(len) {
             Ok(len) if buffer[..len].ends_with(text.as_bytes()) => return tag,
             Ok(_) => {}
@@ -818,6 +865,7 @@ async fn prefixes_select_the_destination_and_tags_name_the_source() {
     let a = Host::with_source(1, FrameSource::Bpf).await;
     let b = Host::with_source(2, FrameSource::Bpf).await;
     a.connect(&b, 1, false).await;
+
     let ids = [(a.name, 0x123), (b.name, 0xabc)];
     let mut tables_a = tables(&[&a, &b], &[(&b, 1)], &[(&a, &[(&b, 1)])]);
     tables_a.ids = HashMap::from(ids);
@@ -834,12 +882,14 @@ async fn prefixes_select_the_destination_and_tags_name_the_source() {
     assert_eq!(receive_vlan_tag(&seen, "to one"), Some(0x123));
     a.send_raw("sleeve", prefixed(0x123, "to all")).await;
     assert_eq!(receive_vlan_tag(&seen, "to all"), Some(0x123));
+
     let before = a.engine.counters().drop_unknown_peer;
     a.send_raw("sleeve", prefixed(0x777, "to nobody")).await;
     a.wait_for("drop", |a| {
         a.engine.counters().drop_unknown_peer == before + 1
     })
     .await;
+
     // A frame without prefix is sent to all peers, because its destination address is not known.
     a.send_raw("sleeve", datagram(1, 2, "unmarked")).await;
     assert_eq!(receive_vlan_tag(&seen, "unmarked"), Some(0x123));
@@ -864,6 +914,7 @@ async fn the_kernel_accepts_super_packets_with_a_vlan_tag() {
         let seen = packet_socket("sleeve", true);
         let mut area = Vec::new();
         let mut coalescer = super::coalesce::Coalescer::default();
+
         for (seq, text) in [(1u32, "first"), (6, "again")] {
             let mut frame = datagram(1, 2, "");
             frame.truncate(34);
@@ -873,6 +924,7 @@ async fn the_kernel_accepts_super_packets_with_a_vlan_tag() {
             frame[24..26].fill(0);
             let checksum = super::fragment::checksum(&[&frame[14..]]);
             frame[24..26].copy_from_slice(&checksum.to_be_bytes());
+
             let mut tcp = [0, 9, 0x0f, 0xa0].to_vec();
             tcp.extend(seq.to_be_bytes());
             tcp.extend([0, 0, 0, 1, 0x50, 0x10, 1, 0, 0, 0, 0, 0]);
@@ -880,11 +932,13 @@ async fn the_kernel_accepts_super_packets_with_a_vlan_tag() {
             let pseudo = [&frame[26..34], &[0, 6, 0, 25]].concat();
             let checksum = super::fragment::checksum(&[&pseudo, &tcp]);
             tcp[16..18].copy_from_slice(&checksum.to_be_bytes());
+
             frame.extend(tcp);
             area.extend(frame);
             let range = area.len() - 59..area.len();
             coalescer.push(&area, range, Some(0x123), &mut sink);
         }
+
         coalescer.flush(&area, &mut sink);
         receive_vlan_tag(&seen, "firstagain")
     });
@@ -900,9 +954,11 @@ async fn the_engine_learns_addresses_of_peers_without_short_id() {
     a.engine
         .set_tables(tables(&[&a, &b], &[(&b, 1)], &[(&a, &[(&b, 1)])]));
     b.engine.set_tables(tables(&[&a, &b], &[(&a, 1)], &[]));
+
     let seen = b.ns.run(|| packet_socket("sleeve", true)).await.unwrap();
     a.send_raw("sleeve", datagram(1, 2, "no tag")).await;
     assert_eq!(receive_vlan_tag(&seen, "no tag"), None);
+
     // The BPF programs learn no addresses of peers without short ID. Frames without prefix are therefore sent
     // by the MAC table of the engine.
     let before = a.engine.counters().received_frames;
@@ -911,6 +967,7 @@ async fn the_engine_learns_addresses_of_peers_without_short_id() {
         a.engine.counters().received_frames == before + 1
     })
     .await;
+
     b.engine.forget_peer(a.name);
     assert!(b.engine.macs().iter().all(|known| known.peer == b.name));
 }
@@ -923,6 +980,7 @@ async fn frames_are_relayed_to_the_fast_path() {
     let b = Host::new(2).await;
     a.connect(&relay, 1, true).await;
     relay.connect(&b, 2, false).await;
+
     let all = [&a, &b, &relay];
     a.engine
         .set_tables(tables(&all, &[(&b, 1)], &[(&a, &[(&relay, 1)])]));
@@ -944,16 +1002,19 @@ async fn frames_are_relayed_to_the_fast_path() {
     };
     relay_tables.floods.insert(a.name, tree);
     relay.engine.set_tables(relay_tables);
+
     // VXLAN device of the kernel, with the VNI of the example in the specification.
     b.ip("link add fast type vxlan id 11256099 dstport 6784 local 192.0.2.2 nolearning")
         .await;
     b.ip("link set fast address 02:00:00:00:00:02 up").await;
     b.ip("address del 10.9.0.2/24 dev sleeve").await;
     b.ip("address add 10.9.0.2/24 dev fast").await;
+
     let socket = b.listen("10.9.0.2").await;
     a.send_raw("sleeve", datagram(1, 2, "relayed")).await;
     assert_eq!(receive_text(&socket), "relayed");
     assert_eq!(relay.engine.counters().relayed_vxlan, 1);
+
     // The frame is too long for the fast path behind the relay.
     let long = "x".repeat(1300);
     a.send_raw("sleeve", datagram(1, 2, &long)).await;
@@ -968,6 +1029,7 @@ async fn frames_are_relayed_to_the_fast_path() {
         a.engine.macs().iter().any(|known| known.peer == b.name)
     })
     .await;
+
     a.set_mtu(1414).await;
     a.ip("neighbour replace 10.9.0.2 lladdr 02:00:00:00:00:02 dev sleeve")
         .await;
@@ -987,6 +1049,7 @@ async fn dropping_the_engine_removes_the_tap_and_closes_the_port() {
     let host = Host::new(1).await;
     let (_, addresses) = host.command("ip", "-6 -o address show dev sleeve").await;
     assert_eq!(addresses, "", "the TAP must have no link-local address");
+
     let Host { ns, engine, .. } = host;
     let ifindex = engine.ifindex();
     let show = |ns: Netns| async move {
@@ -998,9 +1061,12 @@ async fn dropping_the_engine_removes_the_tap_and_closes_the_port() {
         });
         String::from_utf8(out.await.unwrap().stdout).unwrap()
     };
+
     assert!(show(ns.clone()).await.starts_with(&format!("{ifindex}:")));
+
     drop(engine);
     assert_eq!(show(ns.clone()).await, "");
+
     let bound = ns.run(|| UdpSocket::bind(("0.0.0.0", PORT))).await.unwrap();
     assert!(bound.is_ok(), "{bound:?}");
 }

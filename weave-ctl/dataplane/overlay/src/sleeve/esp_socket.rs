@@ -29,15 +29,19 @@ const UDP_ENCAP_ESPINUDP: i32 = 2;
 
 /// Returns the number of workers whose sockets an earlier daemon has left on a port. This one must not have fewer.
 pub(crate) fn inherited_workers(port: u16) -> usize {
-    let held = weave_sockets::snapshot().into_keys();
-    let workers = held.filter_map(|key| match key {
-        Key::Udp(address, index) if address.port() == port && index != INDEX => Some(index / 2 + 1),
-        _ => None,
-    });
-    workers.max().unwrap_or(0)
+    weave_sockets::snapshot()
+        .into_keys()
+        .filter_map(|key| match key {
+            Key::Udp(address, index) if address.port() == port && index != INDEX => {
+                Some(index / 2 + 1)
+            }
+            _ => None,
+        })
+        .max()
+        .unwrap_or(0)
 }
 
-/// At most one socket for each address family. They are opened on demand, as they take GRO from some of sleeve's senders.
+/// At most one socket for each address family. They are opened on demand, because they disable GRO for some of the peers that send to sleeve.
 pub(crate) struct EspSockets {
     /// Number of sleeve's sockets on each address.
     count: u32,
@@ -45,18 +49,20 @@ pub(crate) struct EspSockets {
 }
 
 impl EspSockets {
-    /// Claims the sockets of an earlier daemon, whose tunnels may still carry traffic. `sleeve` is of one of the `workers`.
+    /// Claims the sockets of an earlier daemon, whose tunnels may still carry traffic. `sleeve` is the socket of any one worker.
     pub(crate) fn adopt(sleeve: &DualSocket, workers: usize) -> io::Result<Self> {
         let mut sockets = Self {
             count: 2 * workers as u32,
             by_address: BTreeMap::new(),
         };
+
         let held = weave_sockets::snapshot();
         for socket in sleeve.both().into_iter().flatten() {
             if held.contains_key(&Key::Udp(socket.address, INDEX)) {
                 sockets.open_beside(socket)?;
             }
         }
+
         Ok(sockets)
     }
 
@@ -69,6 +75,7 @@ impl EspSockets {
         if self.by_address.contains_key(&sleeve.address) {
             return Ok(());
         }
+
         let opened =
             weave_sockets::open(Key::Udp(sleeve.address, INDEX), || bind(sleeve, self.count))?;
         self.by_address.insert(sleeve.address, opened);
@@ -84,12 +91,14 @@ fn bind(sleeve: &Socket, count: u32) -> io::Result<RawSocket> {
         Type::DGRAM,
         Some(Protocol::UDP),
     )?;
+
     socket.set_reuse_port(true)?;
     if address.is_ipv6() {
         socket.set_only_v6(true)?;
     }
     sockopt::set_freebind(&socket)?;
     sockopt::set(&socket, libc::SOL_UDP, UDP_ENCAP, UDP_ENCAP_ESPINUDP)?;
+
     // No `UDP_GRO`: GRO ignores the filter, and would hand packets of sleeve to ESP (docs/reference/encryption.md).
     // The filter comes first, so that the new socket never gets a packet of sleeve.
     attach_filter(sleeve, count)?;
@@ -98,7 +107,7 @@ fn bind(sleeve: &Socket, count: u32) -> io::Result<RawSocket> {
 }
 
 fn attach_filter(sleeve: &Socket, count: u32) -> io::Result<()> {
-    // The result is the number of the socket. The end of the sender's name spreads the other packets.
+    // The filter returns the position of a socket. ESP goes to the last one; other packets are spread over sleeve's sockets by the end of the sender's name.
     let mut program = [
         (BPF_LD | BPF_W | BPF_ABS, 0, 0),
         (BPF_JMP | BPF_JGE | BPF_K, 1, NAT_T_SPI_BITS),
@@ -113,6 +122,7 @@ fn attach_filter(sleeve: &Socket, count: u32) -> io::Result<()> {
         jf,
         k,
     });
+
     setsockopt(
         sleeve,
         AttachReusePortCbpf,

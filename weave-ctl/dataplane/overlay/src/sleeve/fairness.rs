@@ -31,6 +31,7 @@ impl Round {
         if self.total >= ROUND {
             *self = Self::default();
         }
+
         self.total += FRAME_WORK;
         if ip_protocol(frame) != Some(TCP) {
             let used = self.by_sender.entry(sender).or_default();
@@ -39,6 +40,7 @@ impl Round {
             }
             *used += FRAME_WORK + frame.len();
         }
+
         self.total += frame.len();
         true
     }

@@ -42,6 +42,7 @@ pub(super) fn parse(frame: &[u8]) -> Option<Ipv4<'_>> {
     let packet = frame.get(ETH_LEN..ETH_LEN + length)?;
     let fragment = u16::from_be_bytes([*header.get(6)?, *header.get(7)?]);
     let payload = packet.get(header.len()..)?;
+
     Some(Ipv4 {
         header,
         payload,
@@ -55,12 +56,14 @@ fn header(frame: &[u8]) -> Option<(&[u8], usize)> {
     if frame[12..14] != [8, 0] {
         return None;
     }
+
     let [first, _, high, low, ..] = *packet.first_chunk::<20>()?;
     let length = match usize::from(u16::from_be_bytes([high, low])) {
         // The kernel writes 0 if the length does not fit into the 16-bit field.
         0 => packet.len(),
         length => length,
     };
+
     let header = usize::from(first & 15) * 4;
     ((20..=length).contains(&header) && header <= packet.len()).then(|| (&packet[..header], length))
 }
@@ -102,8 +105,10 @@ fn ipv6(
     /// Offset of the first extension header in a frame.
     const EXTENSIONS: usize = ETH_LEN + 40;
     const FRAGMENT_HEADER: u8 = 44;
+
     let length = u16::from_be_bytes(*frame.get(ETH_LEN + 4..)?.first_chunk()?);
     let frame = frame.get(..EXTENSIONS + usize::from(length))?;
+
     // Each fragment repeats the headers for options and routing. `next` is the place of the following header's type.
     let mut next = ETH_LEN + 6;
     let mut end = EXTENSIONS;
@@ -111,6 +116,7 @@ fn ipv6(
         next = end;
         end += 8 * (1 + usize::from(*frame.get(end + 1)?));
     }
+
     let (head, rest) = frame.split_at_checked(end)?;
     let [a, b, c, d] = rand::random();
     let (mut header, payload) = match head[next] {
@@ -119,25 +125,30 @@ fn ipv6(
             .map(|(header, rest)| (*header, rest))?,
         protocol => ([protocol, 0, 0, 0, a, b, c, d], rest),
     };
+
     // The offset in bytes, with "more fragments" in the lowest bit.
     let start = usize::from(u16::from_be_bytes([header[2], header[3]]));
     let segment = (usize::from(mtu) + ETH_LEN).checked_sub(end + header.len())? & !7;
     if segment == 0 || start + payload.len() > usize::from(u16::MAX) {
         return None;
     }
+
     let fragments = payload.len().div_ceil(segment);
     for (index, fragment) in payload.chunks(segment).enumerate() {
         let offset = (start + index * segment) | usize::from(index + 1 < fragments);
         header[2..4].copy_from_slice(&(offset as u16).to_be_bytes());
+
         scratch.clear();
         for part in [head, &header, fragment] {
             scratch.extend_from_slice(part);
         }
+
         let length = (scratch.len() - EXTENSIONS) as u16;
         scratch[ETH_LEN + 4..ETH_LEN + 6].copy_from_slice(&length.to_be_bytes());
         scratch[next] = FRAGMENT_HEADER;
         emit(scratch);
     }
+
     Some(fragments)
 }
 
@@ -145,8 +156,10 @@ fn ipv4(frame: &[u8], mtu: u16, scratch: &mut Vec<u8>, mut emit: impl FnMut(&[u8
     let Some(packet) = parse(frame) else {
         return 0;
     };
+
     // The ID of a whole packet with DF need not be unique (RFC 6864).
     let id = (packet.fragment == DF).then(rand::random::<[u8; 2]>);
+
     let head = packet.header.len();
     let start = packet.fragment & OFFSET;
     let segment = usize::from(mtu).saturating_sub(head) & !7;
@@ -154,15 +167,18 @@ fn ipv4(frame: &[u8], mtu: u16, scratch: &mut Vec<u8>, mut emit: impl FnMut(&[u8
     if segment == 0 || usize::from(start) * 8 + packet.payload.len() > usize::from(u16::MAX) {
         return 0;
     }
+
     let fragments = packet.payload.len().div_ceil(segment).max(1);
     for index in 0..fragments {
         let from = index * segment;
         let to = packet.payload.len().min(from + segment);
         let more = if index + 1 < fragments { MF } else { 0 };
         let fragment = (packet.fragment & !DF | more) + (from / 8) as u16;
+
         scratch.clear();
         scratch.extend_from_slice(&frame[..ETH_LEN + head]);
         scratch.extend_from_slice(&packet.payload[from..to]);
+
         let ip = &mut scratch[ETH_LEN..ETH_LEN + head];
         ip[2..4].copy_from_slice(&((head + to - from) as u16).to_be_bytes());
         if let Some(id) = id {
@@ -172,8 +188,10 @@ fn ipv4(frame: &[u8], mtu: u16, scratch: &mut Vec<u8>, mut emit: impl FnMut(&[u8
         ip[10..12].fill(0);
         let sum = checksum(&[ip]);
         ip[10..12].copy_from_slice(&sum.to_be_bytes());
+
         emit(scratch);
     }
+
     fragments
 }
 

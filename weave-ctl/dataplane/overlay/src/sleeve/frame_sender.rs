@@ -1,5 +1,7 @@
 //! Sending side of a sleeve worker thread: chooses for each frame the DF or the fragmentable path to its next hop,
 //! and fragments, rejects or drops frames that are too long (wire.md 6.8).
+//!
+//! Each worker has its own `FrameSender`, which looks up next hops in the current snapshot and fills the thread's send queue. It also writes frames to the TAP, and holds back frames whose path is not open yet.
 
 use std::io::IoSlice;
 use std::sync::{Arc, PoisonError};
@@ -45,9 +47,10 @@ enum Handling {
 fn handling(kind: Kind, len: usize, limits: Limits, flooded: bool) -> Handling {
     let fits_in = |mtu: u16| len <= usize::from(mtu) + ETH_LEN;
     let fits = fits_in(limits.mtu);
+
     match kind {
         Kind::Ipv4 { df: true } | Kind::Ipv6 if fits => Handling::SendDf,
-        // The sender of a flood cannot be told, and the neighbour's containers may accept nothing longer.
+        // A flood is fragmented, because no ICMP error can be sent for it, and the neighbour's containers may not accept a longer frame.
         Kind::Ipv4 { .. } | Kind::Ipv6 if flooded && !fits => Handling::Fragment,
         Kind::Ipv4 { df: true } => Handling::ReportTooBig,
         // Weave Net 2 sends oversized IPv6 packets without an ICMP error, and they get lost (wire.md 12.17).
@@ -62,6 +65,48 @@ fn handling(kind: Kind, len: usize, limits: Limits, flooded: bool) -> Handling {
 /// Returns whether a frame has a broadcast or multicast address.
 pub(crate) fn is_for_group(frame: &[u8]) -> bool {
     frame.first().is_some_and(|byte| byte & 1 != 0)
+}
+
+/// Chooses how frames travel on a sleeve connection, and counts them for the sampler. Returns `None` if they need a relay and there is none.
+fn resolve_sleeve<'a>(
+    snapshot: &'a Snapshot,
+    connection: &'a Arc<Connection>,
+    frames: &Frames<'_>,
+    delivery: Delivery,
+    class: u8,
+) -> Option<(ResolvedNextHop<'a>, Limits)> {
+    // If the neighbour would discard a congestion mark, clear the ECN field, so that routers drop the packets instead.
+    let class = if connection.ecn {
+        class
+    } else {
+        class & !weave_common::ecn::MASK
+    };
+
+    let count = frames.count() as u64;
+    let bytes: u64 = (0..frames.count())
+        .map(|index| frames.len(index) as u64)
+        .sum();
+    let is_traffic = match delivery {
+        Delivery::Unicast => true,
+        // Every host floods now and then. That must not make all relayed pairs of hosts start hole punching.
+        Delivery::Flood => connection.state.transport != Transport::Relay,
+        Delivery::Announcement => false,
+    };
+    if is_traffic {
+        connection.peer.frames.count_sent(count, bytes);
+    }
+
+    let resolved = match connection.state.transport {
+        Transport::Udp | Transport::Tcp => ResolvedNextHop::Sleeve(connection, class),
+        Transport::MtuLimited => ResolvedNextHop::Fragments(connection, connection),
+        Transport::Relay => {
+            let relay = snapshot.relay(connection.remote)?;
+            relay.peer.frames.count_sent(count, bytes);
+            ResolvedNextHop::Fragments(connection, relay)
+        }
+    };
+
+    Some((resolved, connection.limits()))
 }
 
 /// Sends the frames of one worker thread.
@@ -115,7 +160,7 @@ impl FrameSender {
         }
     }
 
-    /// Has the daemon open the path to a peer, and keeps the frames until it is open.
+    /// Asks the daemon to open the path to a peer, and keeps the frames until it is open.
     pub(crate) fn hold(
         &mut self,
         reader: &mut SnapshotReader,
@@ -125,18 +170,21 @@ impl FrameSender {
         let context = Arc::clone(&self.context);
         let now = context.now();
         let mut held = context.held.lock().unwrap_or_else(PoisonError::into_inner);
+
         if held.count_demand(now, peers.dst) {
             context.counters.drop_held.add(held.expire(now));
             if let Some(on_demand) = context.on_demand.get() {
                 on_demand(peers.dst);
             }
         }
-        // New tables are published before the held frames are sent. With older ones, a frame could stay behind.
+
+        // New tables are published before the held frames are sent, so check the latest ones under the lock. Otherwise this frame could be left waiting for a path that is already open.
         let snapshot = reader.latest();
         if snapshot.tables.unicast.contains_key(&peers.dst) {
             drop(held);
             return self.unicast(&snapshot, peers, frames);
         }
+
         for index in 0..frames.count() {
             let mut frame = vec![0; frames.len(index)];
             frames.write(index, &mut frame);
@@ -159,6 +207,7 @@ impl FrameSender {
         self.context.counters.drop_held.add(expired);
         let frames = held.take(|dst| snapshot.tables.unicast.contains_key(&dst));
         drop(held);
+
         for (dst, frame) in frames {
             let peers = PeerPair {
                 src: frame.src,
@@ -166,6 +215,7 @@ impl FrameSender {
             };
             self.unicast(snapshot, peers, &Frames::single(&frame.bytes));
         }
+
         self.flush();
     }
 
@@ -178,6 +228,7 @@ impl FrameSender {
         if allowed::bypasses_tree(snapshot, frames.head()) {
             return;
         }
+
         let group = multicast::group(frames.head()).map(ip_addr);
         // A neighbour that passes floods on needs all of them.
         let scopes = if snapshot.tables.shares_tree {
@@ -187,31 +238,36 @@ impl FrameSender {
         };
         let scopes =
             scopes.map(|allowed| (allowed, ip_addr(allowed::parse(frames.head()).source())));
+
         for (neighbour, next_hop) in &tree.hops {
             // If there is a fast path, it has already sent the copies for its own next hops.
             let in_userspace = self.context.source == FrameSource::Bridge
                 || matches!(next_hop, NextHop::Sleeve(_));
-            if in_userspace && *neighbour != peers.dst {
-                if group.is_some_and(|group| {
-                    snapshot
-                        .groups
-                        .get(neighbour)
-                        .is_some_and(|needed| !needed.contains(&group))
-                }) {
-                    self.context.counters.multicast_spared.count();
-                    continue;
-                }
-                if scopes.is_some_and(|(allowed, source)| allowed.is_hidden(*neighbour, source)) {
-                    self.context.counters.flood_hidden.count();
-                    continue;
-                }
-                self.context.counters.flood_copies.count();
-                let peers = PeerPair {
-                    src: peers.src,
-                    dst: *neighbour,
-                };
-                self.send(snapshot, *next_hop, peers, frames, Delivery::Flood);
+            if !in_userspace || *neighbour == peers.dst {
+                continue;
             }
+
+            let has_no_listener = group.is_some_and(|group| {
+                snapshot
+                    .groups
+                    .get(neighbour)
+                    .is_some_and(|needed| !needed.contains(&group))
+            });
+            if has_no_listener {
+                self.context.counters.multicast_spared.count();
+                continue;
+            }
+            if scopes.is_some_and(|(allowed, source)| allowed.is_hidden(*neighbour, source)) {
+                self.context.counters.flood_hidden.count();
+                continue;
+            }
+
+            self.context.counters.flood_copies.count();
+            let peers = PeerPair {
+                src: peers.src,
+                dst: *neighbour,
+            };
+            self.send(snapshot, *next_hop, peers, frames, Delivery::Flood);
         }
     }
 
@@ -225,63 +281,35 @@ impl FrameSender {
         delivery: Delivery,
     ) {
         let class = ecn::class(frames.head()) & self.context.copied;
-        let (resolved, limits) = match next_hop {
+        let resolved = match next_hop {
             NextHop::Sleeve(id) => match snapshot.connections.get(&id) {
-                Some(connection) => {
-                    // Routers must drop, not mark, the packets for a neighbour that would discard the mark.
-                    let class = if connection.ecn {
-                        class
-                    } else {
-                        class & !weave_common::ecn::MASK
-                    };
-                    let count = frames.count() as u64;
-                    let bytes: u64 = (0..frames.count())
-                        .map(|index| frames.len(index) as u64)
-                        .sum();
-                    let is_traffic = match delivery {
-                        Delivery::Unicast => true,
-                        // Every host floods now and then, which is no reason for all pairs to punch holes.
-                        Delivery::Flood => connection.state.transport != Transport::Relay,
-                        Delivery::Announcement => false,
-                    };
-                    if is_traffic {
-                        connection.peer.frames.count_sent(count, bytes);
-                    }
-                    let resolved = match connection.state.transport {
-                        Transport::Udp | Transport::Tcp => {
-                            ResolvedNextHop::Sleeve(connection, class)
-                        }
-                        Transport::MtuLimited => ResolvedNextHop::Fragments(connection, connection),
-                        Transport::Relay => {
-                            let Some(relay) = snapshot.relay(connection.remote) else {
-                                return self.context.counters.drop_no_route.count();
-                            };
-                            relay.peer.frames.count_sent(count, bytes);
-                            ResolvedNextHop::Fragments(connection, relay)
-                        }
-                    };
-                    (resolved, connection.limits())
-                }
-                None => return self.context.counters.drop_no_route.count(),
+                Some(connection) => resolve_sleeve(snapshot, connection, frames, delivery, class),
+                None => None,
             },
             NextHop::Vxlan { mtu, .. } => {
                 let id = |name| snapshot.tables.ids.get(&name).map(|id| u32::from(*id));
                 let Some((src, dst)) = id(peers.src).zip(id(peers.dst)) else {
                     return self.context.counters.drop_no_short_id.count();
                 };
+
                 let limits = Limits {
                     mtu,
                     max_payload: u16::MAX,
                     fragmentation: false,
                 };
-                (
+                Some((
                     ResolvedNextHop::Vxlan(next_hop, dst << 12 | src, class),
                     limits,
-                )
+                ))
             }
         };
+        let Some((resolved, limits)) = resolved else {
+            return self.context.counters.drop_no_route.count();
+        };
+
         let kind = fragment::kind(frames.head());
         let flooded = delivery == Delivery::Flood || is_for_group(frames.head());
+
         for index in 0..frames.count() {
             let len = frames.len(index);
             let handling = handling(kind, len, limits, flooded);
@@ -344,6 +372,7 @@ impl FrameSender {
                 out.copy_from_slice(fragment);
             }
         });
+
         match fragments {
             0 => self.context.counters.drop_too_big.count(),
             _ => self.context.counters.fragmented.count(),
@@ -364,6 +393,7 @@ impl FrameSender {
         if mtu == 0 || frame.len() <= usize::from(mtu) + ETH_LEN {
             return false;
         }
+
         match fragment::kind(frame) {
             Kind::Ipv6 if mtu < IPV6_MIN_MTU => return false,
             Kind::Other => return false,
@@ -382,6 +412,7 @@ impl FrameSender {
                 }
             }
         }
+
         true
     }
 
@@ -390,6 +421,7 @@ impl FrameSender {
         let Some(answer) = icmp::too_big(frame, mtu) else {
             return self.context.counters.drop_too_big.count();
         };
+
         self.context.counters.too_big.count();
         let back = PeerPair {
             src: peers.dst,

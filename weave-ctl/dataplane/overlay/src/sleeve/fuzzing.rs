@@ -18,11 +18,13 @@ pub fn packet(data: &[u8]) {
     let Ok((_, records)) = packet::split(data) else {
         return;
     };
+
     assert!(
         super::stream::packets(data)
             .iter()
             .all(|packet| packet.end <= data.len())
     );
+
     let mut reassembler = super::reassembly::Reassembler::default();
     let read: Vec<_> = packet::records(records).filter_map(Result::ok).collect();
     let mut written = Vec::new();
@@ -34,6 +36,7 @@ pub fn packet(data: &[u8]) {
                 Some(probe)
             );
         }
+
         if let Some((fragment, data)) = super::reassembly::Fragment::parse(record.frame) {
             assert!(record.frame.starts_with(&fragment.header()));
             assert!(
@@ -42,23 +45,20 @@ pub fn packet(data: &[u8]) {
                     .is_none_or(|whole| whole.len() == usize::from(fragment.total))
             );
         }
+
         assert_eq!(
             packet::append_record(&mut written, record.src, record.dst, record.frame),
             Ok(())
         );
     }
+
     assert!(packet::records(&written).eq(read.into_iter().map(Ok)));
 }
 
 /// Decrypts arbitrary bytes as an encrypted packet, which must fail. The same bytes, encrypted here, must be accepted
 /// once.
 pub fn open(data: &[u8]) {
-    let session = |outbound| Session {
-        key: SessionKey::new([7; 32]),
-        outbound,
-        aes_gcm: false,
-    };
-    let opener = Opener::new(&session(false));
+    let opener = Opener::new(&fixed_session(false));
     let mut forged = data.to_vec();
     assert!(opener.open(&mut forged).is_err());
     assert_eq!(forged, data);
@@ -66,7 +66,7 @@ pub fn open(data: &[u8]) {
     let mut sealed = vec![1; SEALED_OVERHEAD];
     sealed.extend_from_slice(data);
     assert_eq!(
-        Sealer::new(&session(true)).seal(Df::from(data.len().is_multiple_of(2)), &mut sealed),
+        Sealer::new(&fixed_session(true)).seal(Df::from(data.len().is_multiple_of(2)), &mut sealed),
         Ok(())
     );
     assert!(
@@ -75,6 +75,15 @@ pub fn open(data: &[u8]) {
             .is_ok_and(|records| records == data)
     );
     assert_eq!(opener.open(&mut sealed), Err(OpenError::Replay));
+}
+
+/// Returns one end of a session with a fixed key.
+fn fixed_session(outbound: bool) -> Session {
+    Session {
+        key: SessionKey::new([7; 32]),
+        outbound,
+        aes_gcm: false,
+    }
 }
 
 /// Feeds a [`Forwarder`] with events in any order. Each event has three bytes: type and two bytes of data.
@@ -88,6 +97,7 @@ pub fn forwarder(data: &[u8]) {
     };
     let mut now = Now::ZERO;
     let mut forwarder = Forwarder::new(now, 1, remote, headers);
+
     for [kind, high, low] in data.as_chunks::<3>().0 {
         let value = u16::from_be_bytes([*high, *low]);
         let before = (forwarder.usable(), forwarder.remote(), forwarder.limits());
@@ -118,6 +128,7 @@ pub fn forwarder(data: &[u8]) {
                 actions
             }
         };
+
         check(&forwarder, before, &actions);
     }
 }
@@ -130,10 +141,12 @@ fn check(forwarder: &Forwarder, before: State, actions: &[Action]) {
     assert_eq!(before.0 != forwarder.usable(), reported(Action::Changed));
     assert_eq!(before.1 != forwarder.remote(), reported(Action::Moved));
     assert_eq!(before.2 != forwarder.limits(), reported(Action::Limits));
+
     let sends = actions
         .iter()
         .any(|action| matches!(action, Action::Send(_)));
     assert!(!sends || forwarder.remote().is_some());
+
     let limits = forwarder.limits();
     assert!(limits.mtu >= MIN_MTU && limits.max_payload <= packet::MAX_PAYLOAD);
     assert!(actions.len() < 10);
@@ -144,6 +157,7 @@ pub fn frame(data: &[u8]) {
     let Some((mtu, frame)) = data.split_first_chunk::<2>() else {
         return;
     };
+
     let mtu = u16::from_be_bytes(*mtu);
     let mut scratch = Vec::new();
     let _ = packet::kind(frame);
@@ -155,6 +169,7 @@ pub fn frame(data: &[u8]) {
         assert!(fragment.len() <= usize::from(mtu) + packet::ETH_LEN);
         assert_eq!(fragment::kind(fragment), kind);
     });
+
     if let Some(answer) = icmp::too_big(frame, mtu) {
         assert!(answer.len() <= packet::ETH_LEN + usize::from(icmp::IPV6_MIN_MTU));
         assert_eq!(

@@ -47,6 +47,7 @@ fn datagrams(pcap: &[u8]) -> Vec<Datagram> {
     let mut datagrams = Vec::new();
     let mut incomplete: HashMap<(u8, [u8; 2]), Parts> = HashMap::new();
     let mut rest = &pcap[24..];
+
     while !rest.is_empty() {
         let size = u32::from_le_bytes(rest[8..12].try_into().unwrap()) as usize;
         let (frame, tail) = rest[16..].split_at(size);
@@ -54,6 +55,7 @@ fn datagrams(pcap: &[u8]) -> Vec<Datagram> {
         let Some(ip) = fragment::parse(frame).filter(|ip| ip.header[9] == 17) else {
             continue;
         };
+
         let from = ip.header[15];
         let to = ip.header[19];
         let offset = usize::from(ip.fragment & 0x1fff) * 8;
@@ -70,6 +72,7 @@ fn datagrams(pcap: &[u8]) -> Vec<Datagram> {
             incomplete.remove(&id);
             whole
         };
+
         assert_eq!(
             whole[..4],
             [0x1a, 0x7f, 0x1a, 0x7f],
@@ -79,6 +82,7 @@ fn datagrams(pcap: &[u8]) -> Vec<Datagram> {
             usize::from(u16::from_be_bytes([whole[4], whole[5]])),
             whole.len()
         );
+
         datagrams.push(Datagram {
             from,
             to,
@@ -86,6 +90,7 @@ fn datagrams(pcap: &[u8]) -> Vec<Datagram> {
             payload: whole[8..].to_vec(),
         });
     }
+
     datagrams
 }
 
@@ -113,6 +118,7 @@ impl Capture {
             self.frames += 1;
             let known = [name(1), name(2), name(3)];
             assert!(known.contains(&record.src) && known.contains(&record.dst));
+
             match packet::kind(record.frame) {
                 Kind::Special(special) => {
                     assert_eq!(
@@ -140,6 +146,7 @@ impl Capture {
                 }
             }
         }
+
         assert_eq!(written, records);
     }
 
@@ -156,6 +163,7 @@ fn plain(pcap: &[u8], packets: usize) -> Capture {
     let mut capture = Capture::default();
     let datagrams = datagrams(pcap);
     assert_eq!(datagrams.len(), packets);
+
     for datagram in datagrams {
         let (sender, records) = packet::split(&datagram.payload).unwrap();
         assert_eq!(sender, name(datagram.from));
@@ -164,6 +172,7 @@ fn plain(pcap: &[u8], packets: usize) -> Capture {
         assert_eq!(start, datagram.payload[..PLAIN_OVERHEAD]);
         capture.check_records(&datagram, records);
     }
+
     capture
 }
 
@@ -179,6 +188,7 @@ fn keys(keylog: &str) -> HashMap<(u8, u8), (Opener, Cipher)> {
             .map(|at| u8::from_str_radix(&fields["sessionkey"][at..at + 2], 16).unwrap())
             .collect();
         let key = SessionKey::new(key.try_into().unwrap());
+
         let local = host("local");
         let remote = host("remote");
         let outbound = fields["outbound"] == "true";
@@ -198,6 +208,7 @@ fn keys(keylog: &str) -> HashMap<(u8, u8), (Opener, Cipher)> {
             );
         }
     }
+
     keys
 }
 
@@ -206,11 +217,13 @@ fn sealed(pcap: &[u8], packets: usize, keylog: &str) -> Capture {
     let mut capture = Capture::default();
     let datagrams = datagrams(pcap);
     assert_eq!(datagrams.len(), packets);
+
     for datagram in datagrams {
         let (sender, _) = packet::split(&datagram.payload).unwrap();
         assert_eq!(sender, name(datagram.from));
         let number = u64::from_be_bytes(datagram.payload[6..14].try_into().unwrap());
         assert_eq!(number >> 63 != 0, datagram.df);
+
         let (opener, theirs) = &keys[&(datagram.from, datagram.to)];
         let mut opened = datagram.payload.clone();
         let mut records = opener.open(&mut opened).unwrap().to_vec();
@@ -219,10 +232,12 @@ fn sealed(pcap: &[u8], packets: usize, keylog: &str) -> Capture {
             opener.open(&mut datagram.payload.clone()),
             Err(OpenError::Replay)
         );
+
         let tag = theirs.seal(number, &mut records).unwrap();
         assert_eq!(datagram.payload[14..SEALED_OVERHEAD], tag);
         assert_eq!(datagram.payload[SEALED_OVERHEAD..], records);
     }
+
     capture
 }
 
@@ -230,6 +245,7 @@ fn sealed(pcap: &[u8], packets: usize, keylog: &str) -> Capture {
 fn unencrypted_packets_match_the_capture() {
     let capture = plain(PLAIN, 73);
     capture.expect(&[((1, 2), 12_400_655_149_262_150_001)], 85);
+
     for host in [1, 2] {
         assert!(
             capture
@@ -242,6 +258,7 @@ fn unencrypted_packets_match_the_capture() {
                 .contains(&(host, SpecialFrame::MtuTest { mtu: 1438 }))
         );
     }
+
     assert_eq!(capture.relayed, 0);
     plain(BLACK_HOLE, 84).expect(&[((1, 2), 6_722_030_063_911_567_799)], 86);
 }
@@ -250,6 +267,7 @@ fn unencrypted_packets_match_the_capture() {
 fn encrypted_packets_match_the_capture() {
     let capture = sealed(SEALED, 75, KEYS);
     capture.expect(&[((1, 2), 7_090_652_550_026_890_871)], 87);
+
     for host in [1, 2] {
         assert!(
             capture
@@ -273,6 +291,7 @@ fn relayed_packets_match_the_capture() {
     let capture = plain(RELAY, 70);
     capture.expect(&conn_uids, 74);
     assert!(capture.relayed > 0);
+
     let conn_uids = [
         ((1, 2), 8_341_742_022_355_791_402),
         ((2, 3), 8_423_544_458_513_484_876),
@@ -295,10 +314,12 @@ fn the_mtu_search_sends_the_tests_of_weave_net_2() {
             };
             Some(mtu)
         });
+
     let there = SocketAddr::from(([172, 31, 0, 2], 6783));
     let mut forwarder = Forwarder::new(Now::ZERO, 1, Some(there), Headers::default());
     let mut actions = forwarder.on_control(Now::ZERO, CONTROL_ACK, &[]);
     actions.extend(forwarder.on_event(Now::ZERO, PathEvent::TooBig { path_mtu: 1500 }));
+
     let mut tested = Vec::new();
     let mut now = Now::ZERO;
     // The capture ends before either side verifies the result.
@@ -311,11 +332,13 @@ fn the_mtu_search_sends_the_tests_of_weave_net_2() {
                 }
             }
         }
+
         if actions.is_empty() {
             now = forwarder.next_deadline();
             actions = forwarder.tick(now);
         }
     }
+
     assert_eq!(tested, captured.collect::<Vec<_>>());
     assert_eq!(forwarder.limits().mtu, 1238);
 }

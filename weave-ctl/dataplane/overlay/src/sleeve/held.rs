@@ -87,6 +87,7 @@ impl Held {
         if now < queue.report_at {
             return false;
         }
+
         queue.report_at = now + REPORT_INTERVAL;
         true
     }
@@ -98,11 +99,13 @@ impl Held {
             bytes,
             since: now,
         };
+
         let queue = self.queues.entry(dst).or_default();
         let has_room = self.usage.of(frame.sender()) + frame.size() <= MAX_BYTES - self.usage.total;
         if !has_room || queue.usage.of(frame.sender()) + frame.size() > MAX_PEER_BYTES {
             return false;
         }
+
         queue.usage.add(&frame);
         self.usage.add(&frame);
         queue.frames.push_back(frame);
@@ -122,6 +125,7 @@ impl Held {
                 count += 1;
             }
         }
+
         self.queues
             .retain(|_, queue| !queue.frames.is_empty() || now < queue.report_at);
         count
@@ -139,6 +143,7 @@ impl Held {
                 frames.push((dst, frame));
             }
         }
+
         frames
     }
 }

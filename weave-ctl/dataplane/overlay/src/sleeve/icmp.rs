@@ -26,43 +26,37 @@ pub(crate) fn too_big(frame: &[u8], mtu: u16) -> Option<Vec<u8>> {
     if (dst[0] | src[0]) & 1 != 0 {
         return None;
     }
+
     let answer = match &ethernet[12..] {
         [8, 0] => ipv4(frame, mtu)?,
         [0x86, 0xdd] => ipv6(packet, mtu)?,
         _ => return None,
     };
+
     Some([src, dst, &ethernet[12..], &answer].concat())
 }
 
 fn ipv4(frame: &[u8], mtu: u16) -> Option<Vec<u8>> {
     let packet = fragment::parse(frame)?;
     let header = packet.header;
-    let address = |at: usize| {
-        header
-            .get(at..at + 4)?
-            .try_into()
-            .ok()
-            .map(Ipv4Addr::from_octets)
-    };
-    let src = address(12)?;
-    let dst = address(16)?;
-    let invalid_address = |ip: Ipv4Addr| {
-        ip.is_multicast() || ip.is_broadcast() || ip.is_unspecified() || ip.is_loopback()
-    };
+    let src = Ipv4Addr::from_octets(*header.get(12..)?.first_chunk()?);
+    let dst = Ipv4Addr::from_octets(*header.get(16..)?.first_chunk()?);
+
     // Destination unreachable, source quench, redirect, time exceeded, parameter problem.
-    let error =
+    let is_icmp_error =
         header[9] == 1 && matches!(packet.payload.first(), None | Some(3 | 4 | 5 | 11 | 12));
+    let is_later_fragment = packet.fragment & 0x1fff != 0;
     if header[0] >> 4 != 4
-        || packet.fragment & 0x1fff != 0
-        || invalid_address(src)
-        || invalid_address(dst)
-        || error
+        || is_later_fragment
+        || is_special_ipv4(src)
+        || is_special_ipv4(dst)
+        || is_icmp_error
     {
         return None;
     }
+
     let quoted = &packet.payload[..packet.payload.len().min(8)];
-    // Type 3, code 4: "fragmentation needed".
-    // "Destination unreachable", because fragmentation is needed.
+    // Type 3, code 4: "destination unreachable, fragmentation needed".
     let mut icmp = [&[3, 4, 0, 0, 0, 0][..], &mtu.to_be_bytes(), header, quoted].concat();
     let sum = checksum(&[&icmp]);
     icmp[2..4].copy_from_slice(&sum.to_be_bytes());
@@ -72,6 +66,7 @@ fn ipv4(frame: &[u8], mtu: u16) -> Option<Vec<u8>> {
     ip.extend_from_slice(&[0, 0, 0, 0, 64, 1, 0, 0]);
     ip.extend_from_slice(&dst.octets());
     ip.extend_from_slice(&src.octets());
+
     let sum = checksum(&[&ip]);
     ip[10..12].copy_from_slice(&sum.to_be_bytes());
     ip.extend_from_slice(&icmp);
@@ -90,24 +85,17 @@ fn ipv6(packet: &[u8], mtu: u16) -> Option<Vec<u8>> {
     if end <= usize::from(IPV6_MIN_MTU) || header[0] >> 4 != 6 {
         return None;
     }
+
     let packet = packet.get(..end)?;
-    let address = |at: usize| {
-        header
-            .get(at..at + 16)?
-            .try_into()
-            .ok()
-            .map(Ipv6Addr::from_octets)
-    };
-    let src = address(8)?;
-    let dst = address(24)?;
-    let invalid_address =
-        |ip: Ipv6Addr| ip.is_multicast() || ip.is_unspecified() || ip.is_loopback();
-    if invalid_address(src)
-        || invalid_address(dst)
+    let src = Ipv6Addr::from_octets(*header.get(8..)?.first_chunk()?);
+    let dst = Ipv6Addr::from_octets(*header.get(24..)?.first_chunk()?);
+    if is_special_ipv6(src)
+        || is_special_ipv6(dst)
         || !may_be_answered(header[6], &packet[IPV6_HEADER_LEN..])
     {
         return None;
     }
+
     let quoted = &packet[..packet
         .len()
         .min(usize::from(IPV6_MIN_MTU) - IPV6_HEADER_LEN - ICMP_HEADER_LEN)];
@@ -116,6 +104,7 @@ fn ipv6(packet: &[u8], mtu: u16) -> Option<Vec<u8>> {
     let mut icmp = vec![2, 0, 0, 0];
     icmp.extend_from_slice(&u32::from(mtu.max(IPV6_MIN_MTU)).to_be_bytes());
     icmp.extend_from_slice(quoted);
+
     let pseudo_header = [0, 0, 0, 58];
     let sum = checksum(&[
         &src.octets(),
@@ -135,6 +124,16 @@ fn ipv6(packet: &[u8], mtu: u16) -> Option<Vec<u8>> {
     Some(ip)
 }
 
+/// Returns whether an address cannot be either end of an ICMP error.
+fn is_special_ipv4(ip: Ipv4Addr) -> bool {
+    ip.is_multicast() || ip.is_broadcast() || ip.is_unspecified() || ip.is_loopback()
+}
+
+/// Returns whether an address cannot be either end of an ICMPv6 error.
+fn is_special_ipv6(ip: Ipv6Addr) -> bool {
+    ip.is_multicast() || ip.is_unspecified() || ip.is_loopback()
+}
+
 /// Returns whether an IPv6 packet may be answered by an ICMPv6 error: it must not be an ICMPv6 error, a
 /// redirect, or a fragment other than the first. Follows the chain of extension headers from `next`.
 fn may_be_answered(mut next: u8, mut rest: &[u8]) -> bool {
@@ -152,6 +151,7 @@ fn may_be_answered(mut next: u8, mut rest: &[u8]) -> bool {
             (0 | 43 | 44 | 51 | 60, _) => return false,
             _ => return true,
         };
+
         let Some((header, tail)) = rest.split_at_checked(length) else {
             return false;
         };

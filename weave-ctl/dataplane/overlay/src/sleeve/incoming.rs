@@ -1,5 +1,7 @@
 //! Incoming half of a worker: reads packets from its UDP sockets, writes frames for this host to the TAP,
 //! and relays other frames.
+//!
+//! Packets arrive in UDP, on a peer's TCP stream, or in fragments through a relay. Each is decrypted and split into records, and each record is then reported to the daemon as a special frame, reassembled, delivered or relayed.
 
 use std::io::IoSliceMut;
 use std::net::SocketAddr;
@@ -113,8 +115,10 @@ impl Incoming {
         let Ok(count) = socket.receive(&mut buffers, &mut meta) else {
             return;
         };
+
         let snapshot = self.reader.latest();
         self.batch = BatchCache::default();
+
         for (index, meta) in meta.iter().take(count).enumerate() {
             let start = index * MESSAGE_BUFFER_LEN;
             let end = start + meta.len.min(MESSAGE_BUFFER_LEN);
@@ -132,6 +136,7 @@ impl Incoming {
                 self.on_packet(&snapshot, arrival, buffer, range);
             }
         }
+
         self.finish_batch(&snapshot, buffer);
     }
 
@@ -152,6 +157,7 @@ impl Incoming {
 
     fn finish_batch(&mut self, snapshot: &Snapshot, buffer: &[u8]) {
         self.coalescer.flush(buffer, &mut self.sender);
+
         if !self.reassembled.is_empty() {
             let mut buffer = std::mem::take(&mut self.reassembled_bytes);
             for (arrival, range) in std::mem::take(&mut self.reassembled) {
@@ -161,6 +167,7 @@ impl Incoming {
             buffer.clear();
             self.reassembled_bytes = buffer;
         }
+
         self.sender.flush();
     }
 
@@ -173,12 +180,14 @@ impl Incoming {
     ) {
         let counters = &self.sender.context.counters;
         counters.received_packets.count();
+
         let Some(bytes) = buffer.get_mut(range.clone()) else {
             return;
         };
         let Ok((name, _)) = packet::split(bytes) else {
             return counters.drop_malformed.count();
         };
+
         let connection = match self
             .batch
             .connection
@@ -191,6 +200,7 @@ impl Incoming {
                 None => return counters.drop_unknown_sender.count(),
             },
         };
+
         let (from, mark) = match arrival {
             Arrival::Udp(from, mark) => (Some(from), mark),
             Arrival::Stream(peer) if peer == connection.remote => (None, 0),
@@ -199,6 +209,7 @@ impl Incoming {
             }
             _ => return counters.drop_unknown_sender.count(),
         };
+
         let mut trusted = true;
         let start = match &connection.shared.opener {
             Some(opener) => match opener.open(bytes) {
@@ -209,7 +220,8 @@ impl Incoming {
                         OpenError::Forged => counters.drop_forged.count(),
                         OpenError::Replay => counters.drop_replay.count(),
                     }
-                    return self.batch.connection = Some(connection);
+                    self.batch.connection = Some(connection);
+                    return;
                 }
             },
             None => {
@@ -219,6 +231,7 @@ impl Incoming {
                 NAME_LEN
             }
         };
+
         connection
             .peer
             .traffic
@@ -226,6 +239,7 @@ impl Incoming {
         if may_mark(mark) {
             ecn::mark_all(bytes.get_mut(start..).unwrap_or_default(), mark);
         }
+
         let buffer = &*buffer;
         let records = buffer
             .get(range.start + start..range.end)
@@ -241,6 +255,7 @@ impl Incoming {
                 Err(_) => counters.drop_malformed.count(),
             }
         }
+
         self.batch.connection = Some(connection);
     }
 
@@ -261,6 +276,7 @@ impl Incoming {
             Kind::Special(special) => Some(special),
             Kind::Damaged => return counters.drop_special.count(),
         };
+
         let is_between_ends = src == connection.remote && dst == context.own_name;
         if let Some(special) = special {
             if !is_between_ends {
@@ -268,12 +284,14 @@ impl Incoming {
             }
             return self.on_special_frame(connection, arrival.route(), trusted, special);
         }
+
         if !trusted {
             return counters.drop_wrong_source.count();
         }
         if src == context.own_name {
             return counters.drop_own_source.count();
         }
+
         if let Some((fragment, data)) = Fragment::parse(frame) {
             // The peer's own frames count once they are reassembled.
             if fragment.content == Content::Frames && !is_between_ends {
@@ -284,13 +302,15 @@ impl Incoming {
                 _ => self.on_fragment(snapshot, connection, PeerPair { src, dst }, fragment, data),
             };
         }
+
         connection.peer.frames.count_received(1);
         let is_relayed = snapshot.allowed.is_some() && src != connection.remote;
-        if is_relayed
-            && !(snapshot.tables.shares_tree && dst == context.own_name && is_for_group(frame))
-        {
+        let is_shared_flood =
+            snapshot.tables.shares_tree && dst == context.own_name && is_for_group(frame);
+        if is_relayed && !is_shared_flood {
             return counters.drop_forged_origin.count();
         }
+
         let tag = match self.batch.known {
             Some((known, tag)) if known == src => tag,
             _ => {
@@ -310,6 +330,7 @@ impl Incoming {
                 tag
             }
         };
+
         let flag = match context.source {
             FrameSource::Bpf if is_relayed => RELAYED_TAG,
             // Open vSwitch would pass on a frame for an unknown MAC address.
@@ -317,6 +338,7 @@ impl Incoming {
             _ => 0,
         };
         let tag = tag.map(|tag| tag | flag);
+
         if dst == context.own_name {
             self.deliver(snapshot, connection, src, tag, frame, buffer);
         } else {
@@ -334,10 +356,11 @@ impl Incoming {
         data: &[u8],
     ) {
         let counters = &self.sender.context.counters;
-        // Probes may come before the topology does.
+        // Probes are exempt, because they may arrive before the topology lists their sender.
         if fragment.content == Content::Frames && !snapshot.tables.known.contains(&peers.src) {
             return counters.drop_unknown_peer.count();
         }
+
         if peers.dst == self.sender.context.own_name {
             if let Some(packet) = self.reassembler.add(peers.src, fragment, data) {
                 let start = self.reassembled_bytes.len();
@@ -351,6 +374,7 @@ impl Incoming {
             }
             return;
         }
+
         let Some(hop_limit) = fragment.hop_limit.checked_sub(1) else {
             return counters.drop_hop_limit.count();
         };
@@ -358,11 +382,12 @@ impl Incoming {
             hop_limit,
             ..fragment
         };
+
         match snapshot.relay(peers.dst) {
             None => counters.drop_no_route.count(),
             Some(next) if next.remote == connection.remote => counters.drop_returning.count(),
             Some(next) => {
-                // Hosts probe relays that they never use.
+                // Don't count probes, because hosts also probe relays that they never use.
                 if fragment.content == Content::Frames {
                     counters.relayed.count();
                 }
@@ -392,6 +417,7 @@ impl Incoming {
             (SpecialFrame::MtuTest { mtu }, Route::Udp(_)) => PathEvent::MtuTest { mtu },
             _ => return context.counters.drop_special.count(),
         };
+
         let origin = if trusted {
             Origin::Neighbour
         } else {
@@ -400,6 +426,7 @@ impl Incoming {
         if !connection.may_report(context.now(), origin) {
             return context.counters.drop_special_rate.count();
         }
+
         context.counters.special.count();
         (context.events)(connection.id, event);
     }
@@ -416,6 +443,7 @@ impl Incoming {
                 .sender
                 .hold(&mut self.reader, peers, &Frames::single(frame));
         }
+
         let counters = &self.sender.context.counters;
         let Some(next_hop) = snapshot.tables.unicast.get(&peers.dst) else {
             return if snapshot.tables.known.contains(&peers.dst) {
@@ -424,6 +452,7 @@ impl Incoming {
                 counters.drop_unknown_peer.count()
             };
         };
+
         let returning = match next_hop {
             NextHop::Sleeve(id) => snapshot
                 .connections
@@ -438,6 +467,7 @@ impl Incoming {
         if returning {
             return counters.drop_returning.count();
         }
+
         counters.relayed.count();
         self.sender.send(
             snapshot,
@@ -466,6 +496,7 @@ impl Incoming {
         if src_mac == [0; 6] || src_mac[0] & 1 != 0 {
             return context.counters.drop_bad_source_mac.count();
         }
+
         // If the frame gets a VLAN tag, the fast path learns the source address instead. BPF also checks the frame.
         let is_left_to_bpf = tag.is_some() && context.source == FrameSource::Bpf;
         let allowed = if is_left_to_bpf {
@@ -484,6 +515,7 @@ impl Incoming {
                 };
                 checker.admit(packet, src, src != connection.remote)
             });
+
         // A flood that is not for this host may be for those behind it, which check it themselves.
         if let Some(authority) = authority {
             if (tag.is_none() || checked.is_some()) && !self.learn(src_mac, src, authority) {
@@ -493,6 +525,7 @@ impl Incoming {
                 checked.and_then(|(_, packet)| self.local_holder(snapshot, &packet, dst_mac));
             self.inject(snapshot, src, tag, holder, frame, buffer);
         }
+
         let is_checked_unicast = snapshot.allowed.is_some() && dst_mac[0] & 1 == 0;
         if self.sender.context.source != FrameSource::Bridge
             || is_checked_unicast
@@ -500,6 +533,7 @@ impl Incoming {
         {
             return;
         }
+
         if !on_tree(snapshot, connection, src) {
             return self.sender.context.counters.flood_astray.count();
         }
@@ -515,6 +549,7 @@ impl Incoming {
         if self.batch.learnt == Some((mac, src, authority)) {
             return true;
         }
+
         let context = &self.sender.context;
         match self.macs.learn_remote(mac, src, authority, context.now()) {
             Ok(Some(_)) => context.counters.moved.count(),
@@ -524,6 +559,7 @@ impl Incoming {
                 return false;
             }
         }
+
         self.batch.learnt = Some((mac, src, authority));
         true
     }
@@ -564,11 +600,13 @@ impl Incoming {
         {
             return;
         }
+
         if let Some(holder) = holder {
             self.sender.context.counters.readdressed.count();
             let frame = [&holder, frame.get(holder.len()..).unwrap_or_default()].concat();
             return write_single(&frame, 0, tag, &mut self.sender);
         }
+
         let start = frame.as_ptr().addr().wrapping_sub(buffer.as_ptr().addr());
         let range = start..start.wrapping_add(frame.len());
         self.coalescer.push(buffer, range, tag, &mut self.sender);

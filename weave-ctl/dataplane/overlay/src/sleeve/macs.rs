@@ -87,10 +87,12 @@ impl Macs {
         if *self.container_macs() == macs {
             return;
         }
+
         self.container_macs
             .write()
             .unwrap_or_else(PoisonError::into_inner)
             .clone_from(&macs);
+
         for mac in macs {
             let mut shard = self.write(mac);
             if shard
@@ -154,6 +156,7 @@ impl Macs {
                     .map(|(mac, entry)| (*mac, entry.location, entry.last_seen)),
             );
         }
+
         list.sort_unstable_by_key(|(mac, ..)| *mac);
         list
     }
@@ -168,6 +171,7 @@ impl Macs {
         if mac[0] & 1 != 0 || mac == [0; 6] {
             return Ok(None);
         }
+
         let known = self.read(mac).get(&mac).copied();
         let mut is_granted = authority == Authority::Granted;
         match known {
@@ -183,15 +187,18 @@ impl Macs {
             Some(known) if !authority.takes_remote(known.is_granted) => return Ok(None),
             _ => {}
         }
+
         if location != Location::Local && self.container_macs().contains(&mac) {
             return Err(Spoofed);
         }
+
         let mut shard = self.write(mac);
         let entry = Entry {
             location,
             last_seen: now,
             is_granted,
         };
+
         if let Some(known) = shard.get_mut(&mac) {
             let before = std::mem::replace(known, entry).location;
             return Ok(Some(before).filter(|before| *before != location));
@@ -199,6 +206,7 @@ impl Macs {
         if shard.len() < MAX_MACS as usize / SHARDS {
             shard.insert(mac, entry);
         }
+
         Ok(None)
     }
 

@@ -48,6 +48,7 @@ impl Sample {
         if self.vlan {
             frame.extend([0x81, 0, 0, 5]);
         }
+
         let l4_header = if self.tcp { 20 + 4 * self.options } else { 8 };
         let l4_len = l4_header + self.payload.len();
         let protocol = if self.tcp { 6 } else { 17 };
@@ -68,6 +69,7 @@ impl Sample {
             let sum = checksum(&[&frame[l3..]]);
             frame[l3 + 10..l3 + 12].copy_from_slice(&sum.to_be_bytes());
         }
+
         frame.extend([0x30, 0x39, 0x1f, 0x90]);
         if self.tcp {
             frame.extend(self.seq.to_be_bytes());
@@ -91,6 +93,7 @@ impl Sample {
             frame.extend([0, 0]);
         }
         frame.extend(&self.payload);
+
         let header = VnetHeader {
             flags: NEEDS_CSUM,
             gso_type: match (self.tcp, self.v6) {
@@ -103,6 +106,7 @@ impl Sample {
             csum_start: self.l4() as u16,
             csum_offset: if self.tcp { 16 } else { 6 },
         };
+
         let at = self.l4() + usize::from(header.csum_offset);
         let partial = !checksum(&[&pseudo(&frame, self.l3(), l4_len)]);
         frame[at..at + 2].copy_from_slice(&partial.to_be_bytes());
@@ -133,6 +137,7 @@ fn assert_valid(frame: &[u8], l3: usize) {
         frame[l3 + if v6 { 5 } else { 3 }],
     ]);
     assert_eq!(usize::from(ip_len), frame.len() - if v6 { l4 } else { l3 });
+
     if !v6 {
         assert_eq!(checksum(&[&frame[l3..l4]]), 0, "IP header");
     }
@@ -174,6 +179,7 @@ fn coalesce(frames: &[Vec<u8>], tag: Option<u16>) -> Vec<(VnetHeader, Vec<u8>)> 
             buffer.len() - frame.len()..buffer.len()
         })
         .collect();
+
     let mut coalescer = Coalescer::default();
     let mut writes = Writes::default();
     for range in ranges {

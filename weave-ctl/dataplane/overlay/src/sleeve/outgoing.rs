@@ -1,5 +1,7 @@
 //! Outgoing half of a worker: reads containers' frames from one queue of the TAP, and sends them to other peers over
 //! UDP.
+//!
+//! The destination peer of a frame comes from the prefix that the fast path has added, or else from the MAC address table. With host keys, the destination IP address overrides that choice.
 
 use std::io;
 use std::sync::Arc;
@@ -73,6 +75,7 @@ impl Outgoing {
         let mut bytes = 0;
         let mut result = Ok(());
         let mut has_backlog = true;
+
         for _ in 0..BATCH {
             match self.tap.read(buffer) {
                 Ok(len) => {
@@ -95,13 +98,16 @@ impl Outgoing {
                 break;
             }
         }
+
         self.sender.flush();
         self.round = has_backlog.then(|| self.round.take().unwrap_or_default());
+
         let now = self.sender.context.now();
         if now.saturating_sub(self.swept) >= SWEEP_INTERVAL {
             self.swept = now;
             self.macs.sweep(now);
         }
+
         result
     }
 
@@ -111,6 +117,7 @@ impl Outgoing {
         let Some((mut header, data)) = VnetHeader::split(data) else {
             return context.counters.drop_malformed_capture.count();
         };
+
         let prefix = match context.source {
             FrameSource::Bpf => SleevePrefix::read(data),
             FrameSource::Ovs => tags_to_prefix(data),
@@ -123,9 +130,11 @@ impl Outgoing {
                 without_prefix(data)
             }
         };
+
         let Some(frames) = frame.and_then(|frame| Frames::new(header, frame).ok()) else {
             return context.counters.drop_malformed_capture.count();
         };
+
         let (_, src_mac) = macs(frames.head()).unwrap_or_default();
         // With the source address zero, a container could forge this host's probes and fragments.
         if src_mac == [0; 6] || src_mac[0] & 1 != 0 {
@@ -136,6 +145,7 @@ impl Outgoing {
         {
             return context.counters.drop_busy.count();
         }
+
         match prefix {
             Some(prefix) => self.send_by_prefix(snapshot, prefix, &frames),
             None => self.send_by_mac(snapshot, &frames),
@@ -149,12 +159,13 @@ impl Outgoing {
         let Some((src, dst)) = peer(prefix.src).zip(peer(prefix.dst)) else {
             return self.sender.context.counters.drop_unknown_peer.count();
         };
+
         let peers = PeerPair { src, dst };
         if self.sender.context.source == FrameSource::Ovs
             && snapshot.allowed.is_some()
             && src == own_name
         {
-            // Open vSwitch lets any peer take a MAC address, so its choice comes last.
+            // Open vSwitch lets any peer take a MAC address, so prefer the location in sleeve's own table to the destination that it has chosen.
             let learnt = macs(frames.head()).and_then(|(dst_mac, _)| self.macs.lookup(dst_mac));
             let by_mac = match learnt {
                 Some(Location::Peer(peer)) => Some(peer),
@@ -182,6 +193,7 @@ impl Outgoing {
             };
             checker.route(&allowed::parse(frames.head()), by_mac)
         });
+
         match (route, by_mac) {
             (Route::Refused, _) => {}
             (Route::To(dst), _) if dst == src => context.counters.drop_local_destination.count(),
@@ -202,6 +214,7 @@ impl Outgoing {
                 .sender
                 .flood(snapshot, PeerPair { src, dst: src }, frames);
         };
+
         context.counters.flood_copies.add(recipients.len() as u64);
         for dst in recipients {
             let peers = PeerPair { src, dst };
@@ -229,6 +242,7 @@ impl Outgoing {
         let Some((dst_mac, src_mac)) = macs(frames.head()) else {
             return counters.drop_malformed_capture.count();
         };
+
         if self
             .macs
             .learn_local(src_mac, self.sender.context.now())
@@ -236,9 +250,11 @@ impl Outgoing {
         {
             counters.moved.count();
         }
+
         if dst_mac == SPANNING_TREE {
             return counters.drop_spanning_tree.count();
         }
+
         match self.macs.lookup(dst_mac) {
             Some(Location::Local) => counters.drop_local_destination.count(),
             Some(Location::Peer(dst)) => self.send_checked(snapshot, Some(dst), frames),
@@ -260,6 +276,7 @@ fn tags_to_prefix(data: &mut [u8]) -> Option<SleevePrefix> {
     let [.., 0x81, 0, dst_high, dst_low, 0x81, 0, src_high, src_low] = *head else {
         return None;
     };
+
     let [dst, src] =
         [[dst_high, dst_low], [src_high, src_low]].map(|id| u16::from_be_bytes(id).to_ne_bytes());
     head.copy_within(..12, PREFIX_LEN);

@@ -98,16 +98,19 @@ impl<'a> Iterator for Records<'a> {
             if all.is_empty() {
                 return None;
             }
+
             let Some((header, rest)) = all.split_first_chunk::<RECORD_HEADER_LEN>() else {
                 return Some(Err(DecodeError::TrailingGarbage(all.len())));
             };
             let [src @ .., _, _, _, _, _, _, _, _] = header;
             let [_, _, _, _, _, _, dst @ .., high, low] = header;
             let expected = usize::from(u16::from_be_bytes([*high, *low]));
+
             let Some((frame, rest)) = rest.split_at_checked(expected) else {
                 let got = rest.len();
                 return Some(Err(DecodeError::TooShort { expected, got }));
             };
+
             self.rest = rest;
             let peers = PeerName::from_bytes(src).zip(PeerName::from_bytes(dst));
             if let Some((src, dst)) = peers
@@ -182,6 +185,7 @@ pub(crate) fn append_special(
     let len = special_len(special);
     packet.extend_from_slice(&record_header(src, dst, len));
     let end = packet.len() + usize::from(len);
+
     match special {
         SpecialFrame::Heartbeat { conn_uid } => {
             packet.extend_from_slice(&[0; ETH_LEN]);
@@ -190,6 +194,7 @@ pub(crate) fn append_special(
         SpecialFrame::Probe(probe) => packet.extend(probe::encode(probe)),
         _ => {}
     }
+
     packet.resize(end, 0);
 }
 
@@ -211,14 +216,17 @@ pub(crate) fn kind(frame: &[u8]) -> Kind {
     let Some((head, rest)) = frame.split_first_chunk::<ETH_LEN>() else {
         return Kind::Damaged;
     };
+
     if *head != [0; ETH_LEN] {
         return probe::decode(frame).map_or(Kind::Data, |probe| {
             Kind::Special(SpecialFrame::Probe(probe))
         });
     }
+
     if let Ok(conn_uid) = rest.try_into().map(u64::from_be_bytes) {
         return Kind::Special(SpecialFrame::Heartbeat { conn_uid });
     }
+
     if frame.len() == FRAGMENTATION_TEST_LEN {
         return if rest.iter().all(|byte| *byte == 0) {
             Kind::Special(SpecialFrame::FragmentationTest)
@@ -226,6 +234,7 @@ pub(crate) fn kind(frame: &[u8]) -> Kind {
             Kind::Damaged
         };
     }
+
     u16::try_from(rest.len()).map_or(Kind::Damaged, |mtu| {
         Kind::Special(SpecialFrame::MtuTest { mtu })
     })

@@ -38,6 +38,7 @@ impl Peers {
         if let Some(peer) = by_name.get(&name).and_then(Weak::upgrade) {
             return peer;
         }
+
         let peer = Arc::new(Peer {
             stream: StreamQueue::default(),
             traffic: TrafficCounters::default(),
@@ -45,6 +46,7 @@ impl Peers {
         });
         by_name.retain(|_, peer| peer.strong_count() > 0);
         by_name.insert(name, Arc::downgrade(&peer));
+
         peer
     }
 }

@@ -27,15 +27,17 @@ pub(crate) fn encode(probe: Probe) -> Vec<u8> {
         Some(SocketAddr::V6(observed)) => (OBSERVED_IPV6, observed.ip().octets().to_vec()),
     };
     let token = probe.token.to_be_bytes();
+
     let mut frame = vec![PROBE | direction | family, probe.tunnels];
     frame.extend_from_slice(&token[..4]);
-    // No container may use the source address zero.
+    // The source MAC address is zero. No container may use that, so none can forge a probe.
     frame.extend_from_slice(&[0; 6]);
     frame.extend_from_slice(&token[4..]);
     frame.extend(address);
     if let Some(observed) = probe.observed {
         frame.extend(observed.port().to_be_bytes());
     }
+
     frame
 }
 
@@ -63,12 +65,14 @@ pub(crate) fn decode(frame: &[u8]) -> Option<Probe> {
     else {
         return None;
     };
+
     let observed = match flags & (OBSERVED_IPV4 | OBSERVED_IPV6) {
         0 => None,
         OBSERVED_IPV4 => Some(read_address::<4>(rest)?),
         OBSERVED_IPV6 => Some(read_address::<16>(rest)?),
         _ => return None,
     };
+
     Some(Probe {
         token: u64::from_be_bytes([a, b, c, d, e, f, g, h]),
         is_reply: flags & REPLY != 0,
@@ -104,6 +108,7 @@ impl<'a> ProbePacket<'a> {
         if !connection.has_probes() {
             return Err(io::ErrorKind::Unsupported.into());
         }
+
         // Frames on a fast route would push a probe on a slow one out of the replay window. Probes therefore take the
         // numbers of packets without DF, of which weave peers send few.
         let bytes =
@@ -111,6 +116,7 @@ impl<'a> ProbePacket<'a> {
         if bytes.len() > usize::from(packet::MAX_PAYLOAD) {
             return Err(io::ErrorKind::InvalidInput.into());
         }
+
         Ok(Self {
             context,
             connection,
@@ -135,6 +141,7 @@ impl<'a> ProbePacket<'a> {
             Err(error) if error.raw_os_error() == Some(libc::EMSGSIZE) => {}
             Err(error) => return Err(error),
         }
+
         let headers = Headers {
             ipv6: to.is_ipv6(),
             sealed: self.connection.sealed(),
@@ -146,6 +153,7 @@ impl<'a> ProbePacket<'a> {
         {
             (self.context.events)(self.connection.id, PathEvent::TooBig { path_mtu });
         }
+
         Ok(())
     }
 
@@ -162,6 +170,7 @@ impl<'a> ProbePacket<'a> {
         if !self.connection.sealed() {
             return Err(io::ErrorKind::Unsupported.into());
         }
+
         let mut queue = SendQueue::new(Arc::new(self.context.clone()));
         queue.push_packet(next, self.connection.remote, Content::Probe, &self.bytes);
         queue.flush();

@@ -47,6 +47,7 @@ impl Fragment {
         else {
             return None;
         };
+
         let content = match content {
             0 => Content::Frames,
             1 => Content::Probe,
@@ -59,8 +60,9 @@ impl Fragment {
             offset: u16::from_be_bytes([e, f]),
             total: u16::from_be_bytes([g, h]),
         };
-        (usize::from(fragment.offset) + data.len() <= fragment.total.into() && !data.is_empty())
-            .then_some((fragment, data))
+
+        let end = usize::from(fragment.offset) + data.len();
+        (end <= usize::from(fragment.total) && !data.is_empty()).then_some((fragment, data))
     }
 
     pub(crate) fn header(self) -> [u8; ETH_LEN] {
@@ -102,12 +104,13 @@ impl Reassembler {
         data: &[u8],
     ) -> Option<Vec<u8>> {
         let id = (src, fragment.content, fragment.id);
-        let earlier = self.0.iter().position(|(known, _)| *known == id);
-        let earlier = match earlier {
-            Some(at) => self.0.remove(at),
-            None => None,
-        };
+        let earlier = self
+            .0
+            .iter()
+            .position(|(known, _)| *known == id)
+            .and_then(|at| self.0.remove(at));
         let mut packet = earlier.map(|(.., packet)| packet).unwrap_or_default();
+
         // IDs repeat, so the rest of an earlier packet may still wait.
         if fragment.offset == 0 {
             packet.clear();
@@ -115,10 +118,12 @@ impl Reassembler {
         if packet.len() != usize::from(fragment.offset) {
             return None;
         }
+
         packet.extend_from_slice(data);
         if packet.len() == usize::from(fragment.total) {
             return Some(packet);
         }
+
         self.0.truncate(MAX_INCOMPLETE - 1);
         self.0.push_front((id, packet));
         None

@@ -11,37 +11,55 @@ use super::reassembly::{Content, Fragment};
 use super::seal::{Opener, Sealer};
 use super::{Probe, Session, probe};
 
+/// Encodes a probe. It is a reply if `observed` is a socket address.
+fn probe_frame(observed: &str) -> Vec<u8> {
+    let observed = observed.parse().ok();
+
+    probe::encode(Probe {
+        token: 0x0102_0304_0506_0708,
+        is_reply: observed.is_some(),
+        mtu: 0,
+        tunnels: 5,
+        observed,
+    })
+}
+
+fn fragment_frame(content: Content) -> Vec<u8> {
+    let fragment = Fragment {
+        content,
+        hop_limit: 9,
+        id: 1,
+        offset: 2,
+        total: 300,
+    };
+
+    [&fragment.header()[..], b"part"].concat()
+}
+
 #[test]
 fn the_recorded_sample_of_sleeves_packets_is_unchanged() {
     let mut sample = Sample::open(&format!("protocol-{}/udp-packets", DIALECT.1));
     let [from, to, session_id] = [1, 2, 3].map(|name| PeerName::from_u64(name).unwrap());
-    let probe = |observed: &str| {
-        let observed = observed.parse().ok();
-        probe::encode(Probe {
-            token: 0x0102_0304_0506_0708,
-            is_reply: observed.is_some(),
-            mtu: 0,
-            tunnels: 5,
-            observed,
-        })
-    };
-    let fragment = |content| {
-        let fragment = Fragment {
-            content,
-            hop_limit: 9,
-            id: 1,
-            offset: 2,
-            total: 300,
-        };
-        [&fragment.header()[..], b"part"].concat()
-    };
+
     for (name, frame, df) in [
-        ("frame", Vec::from_iter(2..22), Df::Set),
-        ("probe", probe("none"), Df::Clear),
-        ("reply over IPv4", probe("192.0.2.1:6783"), Df::Clear),
-        ("reply over IPv6", probe("[2001:db8::1]:6783"), Df::Clear),
-        ("fragment of frames", fragment(Content::Frames), Df::Set),
-        ("fragment of a probe", fragment(Content::Probe), Df::Set),
+        ("frame", (2..22).collect::<Vec<u8>>(), Df::Set),
+        ("probe", probe_frame("none"), Df::Clear),
+        ("reply over IPv4", probe_frame("192.0.2.1:6783"), Df::Clear),
+        (
+            "reply over IPv6",
+            probe_frame("[2001:db8::1]:6783"),
+            Df::Clear,
+        ),
+        (
+            "fragment of frames",
+            fragment_frame(Content::Frames),
+            Df::Set,
+        ),
+        (
+            "fragment of a probe",
+            fragment_frame(Content::Probe),
+            Df::Set,
+        ),
     ] {
         for (cipher, aes_gcm) in [("AES-GCM", true), ("XSalsa20", false)] {
             let session = |outbound| Session {
@@ -49,6 +67,7 @@ fn the_recorded_sample_of_sleeves_packets_is_unchanged() {
                 outbound,
                 aes_gcm,
             };
+
             let mut bytes = Vec::new();
             packet::start(&mut bytes, session_id, true);
             packet::append_record(&mut bytes, from, to, &frame).unwrap();

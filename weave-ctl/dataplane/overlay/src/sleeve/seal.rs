@@ -78,18 +78,21 @@ impl Sealer {
         let Some((head, records)) = packet.split_first_chunk_mut::<SEALED_OVERHEAD>() else {
             return Err(SealError::Short(len));
         };
+
         // The numbers only have to be unique, so no memory ordering is required. The counter keeps growing after the
         // last number, but would wrap to zero only after 2^63 further calls.
         let number = self.next[usize::from(df == Df::Set)].fetch_add(1, Ordering::Relaxed);
         if number & DF != 0 {
             return Err(SealError::Exhausted);
         }
+
         let number = if df == Df::Set { number | DF } else { number };
         let tag = match &self.cipher {
             Algorithm::Salsa(cipher) => cipher.seal(number, records),
             Algorithm::Gcm(cipher) => cipher.seal(number, records),
         };
         let tag = tag.ok_or(SealError::Short(len))?;
+
         head[NAME_LEN..NAME_LEN + NUMBER_LEN].copy_from_slice(&number.to_be_bytes());
         head[NAME_LEN + NUMBER_LEN..].copy_from_slice(&tag);
         Ok(())
@@ -124,11 +127,13 @@ impl Opener {
             .ok_or(OpenError::Short)?;
         let tag: &[u8; TAG_LEN] = tag.try_into().map_err(|_| OpenError::Short)?;
         let number = u64::from_be_bytes(*number);
+
         let opened = match &self.cipher {
             Algorithm::Salsa(cipher) => cipher.open(number, records, tag),
             Algorithm::Gcm(cipher) => cipher.open(number, records, tag),
         };
         opened.ok_or(OpenError::Forged)?;
+
         let window = &self.windows[usize::from(number & DF != 0)];
         // A poisoned lock can be ignored: no code under the lock can panic.
         let mut window = window.lock().unwrap_or_else(PoisonError::into_inner);
@@ -171,6 +176,7 @@ impl Window {
         } else if self.next - number > WINDOW || self.seen[word(number)] & bit(number) != 0 {
             return false;
         }
+
         self.seen[word(number)] |= bit(number);
         true
     }
@@ -180,6 +186,7 @@ impl Window {
         if skipped >= WINDOW {
             return self.seen.fill(0);
         }
+
         let mut at = self.next;
         let end = self.next + skipped + 1;
         while at < end {

@@ -1,5 +1,7 @@
 //! Send segmentation: splits GSO packets read from the TAP into frames as on a wire, and completes their
 //! checksums.
+//!
+//! `VnetHeader` describes the offloads of one read. A GSO packet is not split in advance: each segment is built on demand, directly in the buffer from which it is sent.
 
 use super::checksum::{fold, sum, word};
 use super::packet::ETH_LEN;
@@ -69,6 +71,7 @@ impl VnetHeader {
             self.csum_start,
             self.csum_offset,
         ];
+
         for (to, number) in bytes[2..].chunks_exact_mut(2).zip(rest) {
             to.copy_from_slice(&number.to_ne_bytes());
         }
@@ -126,6 +129,7 @@ impl<'a> Frames<'a> {
         if frame.len() < ETH_LEN {
             return Err(Malformed);
         }
+
         if header.gso_type == GSO_NONE {
             if header.flags & NEEDS_CSUM != 0 {
                 finish_checksum(header, frame).ok_or(Malformed)?;
@@ -135,6 +139,7 @@ impl<'a> Frames<'a> {
                 segmentation: None,
             });
         }
+
         let segmentation = Segmentation::new(header, frame).ok_or(Malformed)?;
         Ok(Self {
             frame,
@@ -164,6 +169,7 @@ impl<'a> Frames<'a> {
         let Some(segmentation) = &self.segmentation else {
             return self.frame.len();
         };
+
         let start = segmentation.headers + index * segmentation.size;
         segmentation.headers
             + self
@@ -217,28 +223,32 @@ impl Segmentation {
             0x86dd => true,
             _ => return None,
         };
+
         let l4 = usize::from(header.csum_start);
         let tcp = match (header.gso_type & !GSO_ECN, v6) {
             (GSO_TCPV4, false) | (GSO_TCPV6, true) => true,
             (GSO_UDP_L4, _) => false,
             _ => return None,
         };
-        if header.flags & NEEDS_CSUM == 0 || l4 < l3 + if v6 { 40 } else { 20 } {
+
+        let min_ip_header = if v6 { 40 } else { 20 };
+        if header.flags & NEEDS_CSUM == 0 || l4 < l3 + min_ip_header {
             return None;
         }
-        let headers = l4
-            + if tcp {
-                usize::from(frame.get(l4 + 12)? >> 4) * 4
-            } else {
-                8
-            };
-        if headers < l4 + if tcp { 20 } else { 8 } || headers > frame.len() || header.gso_size == 0
-        {
+
+        let (l4_header, min_l4_header) = if tcp {
+            (usize::from(frame.get(l4 + 12)? >> 4) * 4, 20)
+        } else {
+            (8, 8)
+        };
+        let headers = l4 + l4_header;
+        if l4_header < min_l4_header || headers > frame.len() || header.gso_size == 0 {
             return None;
         }
         if !v6 && usize::from(frame.get(l3)? & 15) * 4 != l4 - l3 {
             return None;
         }
+
         let size = usize::from(header.gso_size);
         let addresses = if v6 {
             l3 + 8..l3 + 40
@@ -266,6 +276,7 @@ impl Segmentation {
         if out.len() != total {
             return None;
         }
+
         let (head, rest) = out.split_at_mut_checked(self.headers)?;
         head.copy_from_slice(frame.get(..self.headers)?);
         rest.copy_from_slice(payload);
@@ -282,6 +293,7 @@ impl Segmentation {
             let checksum = !fold(sum(l3));
             l3.get_mut(10..12)?.copy_from_slice(&checksum.to_ne_bytes());
         }
+
         let length = (total - self.l4) as u16;
         let at = if self.tcp {
             self.tcp_header(l4, index)?
@@ -289,6 +301,7 @@ impl Segmentation {
             put(l4, 4, length)?;
             6
         };
+
         put(l4, at, 0)?;
         let whole = self.pseudo + word(length) + sum(l4) + sum(rest);
         let checksum = match !fold(whole) {
@@ -303,9 +316,11 @@ impl Segmentation {
     fn tcp_header(&self, l4: &mut [u8], index: usize) -> Option<usize> {
         const FIN_PSH: u8 = 0x09;
         const CWR: u8 = 0x80;
+
         let seq = u32::from_be_bytes(*l4.get(4..)?.first_chunk()?);
         let seq = seq.wrapping_add((index * self.size) as u32);
         l4.get_mut(4..8)?.copy_from_slice(&seq.to_be_bytes());
+
         let flags = l4.get_mut(13)?;
         if index + 1 < self.count {
             *flags &= !FIN_PSH;
@@ -313,6 +328,7 @@ impl Segmentation {
         if index > 0 {
             *flags &= !CWR;
         }
+
         Some(usize::from(TCP_CHECKSUM))
     }
 }

@@ -1,5 +1,7 @@
 //! Send queue of a sleeve worker thread: gathers frames by neighbour and path while a batch is processed, laid out
 //! so that one system call sends many packets (wire.md 6.8, "Aggregation").
+//!
+//! `SendQueue` keeps one `PacketBuilder` for each neighbour and path. A builder packs frames into packets and encrypts them in place. Consecutive packets of equal size form one GSO message, and a flush sends the messages for several neighbours together.
 
 use std::io;
 use std::sync::Arc;
@@ -99,12 +101,14 @@ impl SendQueue {
     ) -> Option<&mut [u8]> {
         let index = self.builder(connection, df)?;
         let builder = self.builders.get_mut(index)?;
-        // A builder for each class would reorder a TCP connection, only some of whose packets use ECN.
+
+        // Send what is queued when the class changes. A separate builder for each class would reorder a TCP connection in which only some packets use ECN.
         if builder.class != class {
             builder.finish(&self.context);
             builder.send(&self.context, builder.buffer.len());
             builder.class = class;
         }
+
         builder.reserve_frame(&self.context, peers, len)
     }
 
@@ -128,6 +132,7 @@ impl SendQueue {
                     self.context.counters.drop_too_big.count();
                     return None;
                 };
+
                 packet::start(
                     &mut self.whole,
                     connection.our_session_id(self.context.own_name),
@@ -152,6 +157,7 @@ impl SendQueue {
         let Some((connection, next)) = self.uncut.take() else {
             return;
         };
+
         let mut whole = std::mem::take(&mut self.whole);
         if let Some(sealer) = &connection.shared.sealer
             && sealer.seal(Df::Set, &mut whole).is_ok()
@@ -173,6 +179,7 @@ impl SendQueue {
         let Some(&[.., high, low]) = packet.first_chunk::<{ NAME_LEN + NUMBER_LEN }>() else {
             return;
         };
+
         let fragment = Fragment {
             content,
             hop_limit: HOP_LIMIT,
@@ -207,6 +214,7 @@ impl SendQueue {
             } else {
                 room(packet_overhead(next.sealed())).max(MIN_FRAGMENT)
             };
+
             let (now, later) = data.split_at(room.min(data.len()));
             let Some((header, space)) = self
                 .reserve_frame(next, Df::Set, 0, peers, ETH_LEN + now.len())
@@ -214,6 +222,7 @@ impl SendQueue {
             else {
                 return;
             };
+
             *header = fragment.header();
             space.copy_from_slice(now);
             fragment.offset += now.len() as u16;
@@ -222,19 +231,23 @@ impl SendQueue {
     }
 
     fn builder(&mut self, connection: &Arc<Connection>, df: Df) -> Option<usize> {
-        let same = |builder: &PacketBuilder| {
-            builder.df == df && Arc::ptr_eq(&builder.connection, connection)
-        };
-        if let Some(index) = self.builders.iter().position(same) {
+        let existing = self
+            .builders
+            .iter()
+            .position(|builder| builder.df == df && Arc::ptr_eq(&builder.connection, connection));
+        if let Some(index) = existing {
             return Some(index);
         }
+
         if connection.state.remote.is_none() && connection.state.transport != Transport::Tcp {
             self.context.counters.drop_no_contact.count();
             return None;
         }
+
         if self.builders.len() >= MAX_BUILDERS {
             self.flush();
         }
+
         watch_path_mtu(&self.context, connection);
         let buffer = self.spare.pop().unwrap_or_default();
         self.builders.push(PacketBuilder {
@@ -256,14 +269,17 @@ impl SendQueue {
         for builder in &mut self.builders {
             builder.finish(&self.context);
         }
+
         for df in [Df::Set, Df::Clear] {
             self.send_together(df);
         }
+
         for mut builder in self.builders.drain(..) {
             builder.send(&self.context, builder.buffer.len());
             builder.buffer.clear();
             self.spare.push(builder.buffer);
         }
+
         self.vxlan.flush();
     }
 
@@ -273,19 +289,23 @@ impl SendQueue {
         if self.builders.len() < 2 {
             return;
         }
+
         let context = &self.context;
         let socket = context.socket(df);
-        let can_send = |builder: &&mut PacketBuilder| {
-            builder.connection.state.transport != Transport::Tcp
-                && builder.df == df
-                && !builder.buffer.is_empty()
-                && (builder.finished <= 1 || socket.supports_gso())
-        };
-        let mut ready: Vec<&mut PacketBuilder> =
-            self.builders.iter_mut().filter(can_send).collect();
+        let mut ready: Vec<&mut PacketBuilder> = self
+            .builders
+            .iter_mut()
+            .filter(|builder| {
+                builder.connection.state.transport != Transport::Tcp
+                    && builder.df == df
+                    && !builder.buffer.is_empty()
+                    && (builder.finished <= 1 || socket.supports_gso())
+            })
+            .collect();
         if ready.len() < 2 {
             return;
         }
+
         let messages: Vec<Message<'_>> = ready
             .iter()
             .filter_map(|builder| builder.message())
@@ -295,6 +315,7 @@ impl SendQueue {
         if messages.len() != ready.len() {
             return;
         }
+
         let Ok(sent) = socket.send(&messages) else {
             return;
         };
@@ -328,6 +349,7 @@ impl PacketBuilder {
             .peer
             .traffic
             .record_sent(count, self.buffer.len() as u64);
+
         self.buffer.clear();
         self.start = 0;
         self.finished = 0;
@@ -342,6 +364,7 @@ impl PacketBuilder {
         let max_payload = usize::from(self.connection.limits().max_payload);
         let record = RECORD_HEADER_LEN + len;
         let overhead = packet_overhead(self.connection.sealed());
+
         if self.frames > 0 {
             let packet = self.buffer.len() - self.start;
             let full = self.frames >= MAX_FRAMES
@@ -351,6 +374,7 @@ impl PacketBuilder {
                 self.finish(context);
             }
         }
+
         if self.frames == 0 {
             let max_packet_len = if self.df == Df::Set {
                 max_payload
@@ -361,16 +385,19 @@ impl PacketBuilder {
                 context.counters.drop_too_big.count();
                 return None;
             }
+
             // A message has the same size limit as a packet.
             let message_len = self.buffer.len() + overhead + record;
             if message_len > usize::from(MAX_PAYLOAD) || self.finished >= MAX_SEGMENTS {
                 self.send(context, self.start);
             }
+
             self.start = self.buffer.len();
             self.buffer
                 .extend_from_slice(&self.connection.our_session_id(context.own_name).to_bytes());
             self.buffer.resize(self.start + overhead, 0);
         }
+
         let header = record_header(peers.src, peers.dst, u16::try_from(len).ok()?);
         self.buffer.extend_from_slice(&header);
         let at = self.buffer.len();
@@ -386,6 +413,7 @@ impl PacketBuilder {
         if self.frames == 0 {
             return;
         }
+
         self.frames = 0;
         if let (Some(sealer), Some(packet)) = (
             &self.connection.shared.sealer,
@@ -396,6 +424,7 @@ impl PacketBuilder {
             self.buffer.truncate(self.start);
             return;
         }
+
         let len = self.buffer.len() - self.start;
         // Only the last packet of a message may be shorter than the others, and none may be longer.
         if self.finished > 0 && len > self.segment {
@@ -404,6 +433,7 @@ impl PacketBuilder {
         if self.finished == 0 {
             self.segment = len;
         }
+
         self.finished += 1;
         self.start = self.buffer.len();
         if len < self.segment || len > usize::from(self.connection.limits().max_payload) {
@@ -423,6 +453,7 @@ impl PacketBuilder {
                 self.segment,
             );
         }
+
         self.buffer.drain(..end);
         self.start -= end.min(self.start);
         self.finished = 0;
@@ -439,6 +470,7 @@ fn transmit(
     segment: usize,
 ) {
     let count = packets.len().div_ceil(segment.max(1)) as u64;
+
     if connection.state.transport == Transport::Tcp {
         return if connection.peer.stream.push(packets.chunks(segment.max(1))) {
             connection
@@ -449,9 +481,11 @@ fn transmit(
             context.counters.drop_busy.add(count)
         };
     }
+
     let Some(remote) = connection.state.remote else {
         return context.counters.drop_no_contact.count();
     };
+
     let socket = context.socket(df);
     let message = |contents, segment| Message {
         remote,
@@ -460,10 +494,12 @@ fn transmit(
         segment,
         class,
     };
+
     connection
         .peer
         .traffic
         .record_sent(count, packets.len() as u64);
+
     if count > 1 && socket.supports_gso() {
         let error = match socket.send(&[message(packets, u16::try_from(segment).ok())]) {
             Ok(_) => {
@@ -480,6 +516,7 @@ fn transmit(
             _ => return on_send_error(context, connection, df, &error, count),
         }
     }
+
     for (done, packet) in packets.chunks(segment.max(1)).enumerate() {
         match socket.send(&[message(packet, None)]) {
             Ok(_) => {
@@ -514,21 +551,35 @@ fn on_send_error(
     }
 }
 
-/// Reports once in a second if the kernel believes that packets of the size in use are too long.
+/// Reports, at most once a second, if the kernel believes that packets of the size in use are too long.
 /// Sending does not fail because of ICMP errors, so nothing else would show them.
 fn watch_path_mtu(context: &ThreadContext, connection: &Connection) {
     let second = context.now().as_secs();
     let checked = &connection.shared.mtu_checked;
-    if checked.load(Ordering::Relaxed) != second
-        && connection.state.transport == Transport::Udp
-        && checked.swap(second, Ordering::Relaxed) != second
-        && let Some(remote) = connection.state.remote
-        && let Ok(path_mtu) = path_mtu(connection.state.local, remote)
-        && let headers = (Headers {ipv6: remote.is_ipv6(), sealed: connection.sealed()})
-        && path_mtu.saturating_sub(headers.ip_udp()) < connection.limits().max_payload
-        // Before the first search there is no size in use.
-        && connection.limits().max_payload < MAX_PAYLOAD
-    {
+    let is_due =
+        checked.load(Ordering::Relaxed) != second && connection.state.transport == Transport::Udp;
+    if !is_due {
+        return;
+    }
+    // Only the thread that updates the time does the check.
+    if checked.swap(second, Ordering::Relaxed) == second {
+        return;
+    }
+
+    let Some(remote) = connection.state.remote else {
+        return;
+    };
+    let Ok(path_mtu) = path_mtu(connection.state.local, remote) else {
+        return;
+    };
+
+    let headers = Headers {
+        ipv6: remote.is_ipv6(),
+        sealed: connection.sealed(),
+    };
+    let max_payload = connection.limits().max_payload;
+    // Until the first MTU search, the limit is `MAX_PAYLOAD`, and no size is in use.
+    if path_mtu.saturating_sub(headers.ip_udp()) < max_payload && max_payload < MAX_PAYLOAD {
         (context.events)(connection.id, PathEvent::MtuHint { path_mtu });
     }
 }

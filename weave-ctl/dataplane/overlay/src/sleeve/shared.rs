@@ -18,7 +18,7 @@ use super::{FrameSource, PathEvent};
 /// Callback for special frames and path MTU changes, called by the worker threads.
 pub(crate) type OnPathEvent = Arc<dyn Fn(SessionId, PathEvent) + Send + Sync>;
 
-/// Receiver of the datagrams of another protocol on sleeve's port, which it tells by returning true. It must not block.
+/// Callback for another protocol that shares sleeve's port. It returns true if it has taken the datagram. It must not block.
 pub(crate) type Divert = Box<dyn Fn(SocketAddr, &[u8]) -> bool + Send + Sync>;
 
 /// Callback for the first frames to a peer whose path opens on demand, called by the worker threads. It must not block.

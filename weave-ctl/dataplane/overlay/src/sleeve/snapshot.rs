@@ -1,5 +1,7 @@
 //! Snapshot of connections and forwarding tables for sleeve's worker threads. The daemon replaces the snapshot as
 //! a whole, and each thread adopts the new one between two batches, so that no packet takes a lock.
+//!
+//! The daemon publishes through `SharedSnapshot`. Each thread has a `SnapshotReader`, which notices a new snapshot by its generation number.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -125,11 +127,13 @@ impl Connection {
         let mut packet = Vec::new();
         packet::start(&mut packet, self.our_session_id(own_name), self.sealed());
         packet::append_special(&mut packet, own_name, self.remote, special);
+
         if let Some(sealer) = &self.shared.sealer {
             sealer
                 .seal(sequence, &mut packet)
                 .map_err(io::Error::other)?;
         }
+
         Ok(packet)
     }
 
@@ -143,6 +147,7 @@ impl Connection {
         } else {
             unauthenticated
         };
+
         let period = now.as_millis() as u64 / REPORT_PERIOD_MS + 1;
         let before = reports.load(Ordering::Relaxed);
         let count = if before >> 32 == period & 0xffff_ffff {
@@ -150,6 +155,7 @@ impl Connection {
         } else {
             0
         };
+
         reports.store(
             period << 32 | (count + 1).min(MAX_REPORTS + 1),
             Ordering::Relaxed,
@@ -196,14 +202,16 @@ impl Snapshot {
         let Some(connection) = self.connections.get_mut(&id) else {
             return;
         };
+
         *connection = Arc::new(Connection {
             state,
             ..Connection::clone(connection)
         });
+
         if let Some(current) = self
             .by_peer
             .get_mut(&connection.their_session_id())
-            .filter(|l| l.id == id)
+            .filter(|known| known.id == id)
         {
             *current = Arc::clone(connection);
         }
@@ -214,6 +222,7 @@ impl Snapshot {
         let Some(connection) = self.connections.remove(&id) else {
             return;
         };
+
         if self
             .by_peer
             .get(&connection.their_session_id())
@@ -277,6 +286,7 @@ impl SnapshotReader {
             self.snapshot = self.published.get();
             self.seen = generation;
         }
+
         Arc::clone(&self.snapshot)
     }
 }

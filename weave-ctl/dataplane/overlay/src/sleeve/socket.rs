@@ -1,5 +1,7 @@
 //! UDP sockets of sleeve, with and without the "don't fragment" bit (DF). One system call sends or receives several
 //! messages, each with several packets.
+//!
+//! `DualSocket` pairs an IPv4 and an IPv6 socket with the same options, and picks one by the destination of a message. The module also asks the kernel for the path MTU, and wraps `poll` for the worker threads.
 
 use super::packet::Df;
 use std::io::{self, IoSlice, IoSliceMut};
@@ -92,12 +94,14 @@ impl DualSocket {
                 .then(|| Socket::open(SocketAddr::new(address, port), purpose))
                 .transpose()
         };
+
         let ipv4 = open(Ipv4Addr::UNSPECIFIED.into())?;
         let ipv6 = match open(Ipv6Addr::UNSPECIFIED.into()) {
             // This host has no IPv6.
             Err(error) if ipv4.is_some() && error.raw_os_error() != Some(libc::EADDRINUSE) => None,
             opened => opened?,
         };
+
         let mut opened = ipv4.iter().chain(&ipv6);
         let gso = AtomicBool::new(opened.all(|socket| socket.state.max_gso_segments() > 1));
         Ok(Self { ipv4, ipv6, gso })
@@ -131,7 +135,8 @@ impl DualSocket {
             SocketAddr::V4(_) => (&self.ipv4, hops.as_ref().map(ControlMessage::Ipv4Ttl)),
             SocketAddr::V6(_) => (&self.ipv6, hops.as_ref().map(ControlMessage::Ipv6HopLimit)),
         };
-        let mut controls = Vec::from_iter(control);
+        let mut controls: Vec<_> = control.into_iter().collect();
+
         let ipv4_source;
         let ipv6_source;
         match (local, to) {
@@ -156,6 +161,7 @@ impl DualSocket {
             }
             _ => {}
         }
+
         let socket = socket
             .as_ref()
             .ok_or(io::ErrorKind::Unsupported)?
@@ -184,12 +190,14 @@ impl DualSocket {
         let ipv4 = first.remote.is_ipv4();
         let socket = if ipv4 { &self.ipv4 } else { &self.ipv6 };
         let socket = socket.as_ref().ok_or(io::ErrorKind::Unsupported)?;
+
         let other = messages
             .iter()
             .position(|message| message.remote.is_ipv4() != ipv4);
         let messages = messages
             .get(..other.unwrap_or(messages.len()))
             .unwrap_or_default();
+
         loop {
             match send_many(&socket.socket, messages) {
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
@@ -205,12 +213,15 @@ impl Socket {
             Purpose::Sleeve { df, index } => (df, index),
             Purpose::Vxlan => (Df::Set, 0),
         };
+
         let (socket, claim) =
             weave_sockets::open(Key::Udp(address, index), || Self::bind(address, purpose))?;
         let state = UdpSocketState::new((&socket).into())?;
+
         // `UdpSocketState::new` has set these options to other values.
         sockopt::set_df(&socket, address.ip(), df == Df::Set)?;
         let _ = set(&socket, libc::SOL_SOCKET, libc::SO_TIMESTAMPNS, 0);
+
         for (forced, plain) in [
             (libc::SO_RCVBUFFORCE, libc::SO_RCVBUF),
             (libc::SO_SNDBUFFORCE, libc::SO_SNDBUF),
@@ -220,6 +231,7 @@ impl Socket {
                 set(&socket, libc::SOL_SOCKET, plain, size)?;
             }
         }
+
         Ok(Self {
             socket,
             address,
@@ -234,6 +246,7 @@ impl Socket {
             Type::DGRAM,
             Some(Protocol::UDP),
         )?;
+
         match purpose {
             Purpose::Sleeve { .. } => socket.set_reuse_port(true)?,
             Purpose::Vxlan => sockopt::omit_checksum(&socket, address.ip())?,
@@ -242,6 +255,7 @@ impl Socket {
             socket.set_only_v6(true)?;
         }
         sockopt::set_freebind(&socket)?;
+
         socket.bind(&address.into())?;
         Ok(socket)
     }
@@ -281,14 +295,6 @@ const _: () = assert!(size_of::<Controls>() == 88 && align_of::<Controls>() == 8
 
 impl Controls {
     fn new(message: &Message<'_>) -> Self {
-        let header = |level, kind, len: usize| {
-            // SAFETY: a plain C struct of integers, for which zero is a valid value.
-            let mut header: libc::cmsghdr = unsafe { MaybeUninit::zeroed().assume_init() };
-            header.cmsg_level = level;
-            header.cmsg_type = kind;
-            header.cmsg_len = (size_of::<libc::cmsghdr>() + len) as _;
-            header
-        };
         let mut pktinfo = [0; 24];
         match (message.remote, message.local) {
             (SocketAddr::V4(_), IpAddr::V4(local)) => {
@@ -299,26 +305,30 @@ impl Controls {
             }
             _ => {}
         }
+
         let source = match message.remote {
             SocketAddr::V4(_) => {
-                header(libc::IPPROTO_IP, libc::IP_PKTINFO, size_of::<in_pktinfo>())
+                control_header(libc::IPPROTO_IP, libc::IP_PKTINFO, size_of::<in_pktinfo>())
             }
-            SocketAddr::V6(_) => header(
+            SocketAddr::V6(_) => control_header(
                 libc::IPPROTO_IPV6,
                 libc::IPV6_PKTINFO,
                 size_of::<in6_pktinfo>(),
             ),
         };
         let class = match message.remote {
-            SocketAddr::V4(_) => header(libc::IPPROTO_IP, libc::IP_TOS, size_of::<libc::c_int>()),
-            SocketAddr::V6(_) => header(
+            SocketAddr::V4(_) => {
+                control_header(libc::IPPROTO_IP, libc::IP_TOS, size_of::<libc::c_int>())
+            }
+            SocketAddr::V6(_) => control_header(
                 libc::IPPROTO_IPV6,
                 libc::IPV6_TCLASS,
                 size_of::<libc::c_int>(),
             ),
         };
+
         Self {
-            segment: header(libc::SOL_UDP, libc::UDP_SEGMENT, size_of::<u16>()),
+            segment: control_header(libc::SOL_UDP, libc::UDP_SEGMENT, size_of::<u16>()),
             size: [message.segment.unwrap_or(0), 0, 0, 0],
             class,
             class_value: [message.class.into(), 0],
@@ -328,12 +338,23 @@ impl Controls {
     }
 }
 
+/// Returns the header of a control message with `len` bytes of data.
+fn control_header(level: libc::c_int, kind: libc::c_int, len: usize) -> libc::cmsghdr {
+    // SAFETY: a plain C struct of integers, for which zero is a valid value.
+    let mut header: libc::cmsghdr = unsafe { MaybeUninit::zeroed().assume_init() };
+    header.cmsg_level = level;
+    header.cmsg_type = kind;
+    header.cmsg_len = (size_of::<libc::cmsghdr>() + len) as _;
+    header
+}
+
 /// Sends messages of one address family.
 fn send_many(socket: &RawSocket, messages: &[Message<'_>]) -> io::Result<usize> {
     let count = messages.len().min(MAX_MESSAGES);
     let mut headers = [const { MaybeUninit::<libc::mmsghdr>::zeroed() }; MAX_MESSAGES];
     let mut vectors = [const { MaybeUninit::<libc::iovec>::uninit() }; MAX_MESSAGES];
     let mut addresses = [const { MaybeUninit::<(SockAddr, Controls)>::uninit() }; MAX_MESSAGES];
+
     let slots = headers.iter_mut().zip(&mut vectors).zip(&mut addresses);
     for (message, ((header, vector), address)) in messages.iter().zip(slots) {
         let (address, controls) = address.write((message.remote.into(), Controls::new(message)));
@@ -341,6 +362,7 @@ fn send_many(socket: &RawSocket, messages: &[Message<'_>]) -> io::Result<usize> 
         let header = &mut unsafe { header.assume_init_mut() }.msg_hdr;
         header.msg_name = address.as_ptr().cast_mut().cast();
         header.msg_namelen = address.len();
+
         // A single packet without a class gets the source address only, which the kernel reads without allocating memory.
         let source = std::mem::offset_of!(Controls, source);
         let skipped = match (message.segment, message.class) {
@@ -348,18 +370,21 @@ fn send_many(socket: &RawSocket, messages: &[Message<'_>]) -> io::Result<usize> 
             (None, 0) => source,
             (None, _) => std::mem::offset_of!(Controls, class),
         };
+
         // `CMSG_SPACE` of the source address.
         let pktinfo = if message.remote.is_ipv4() { 32 } else { 40 };
         header.msg_controllen = (source - skipped + pktinfo) as _;
         header.msg_control = std::ptr::from_mut(controls)
             .wrapping_byte_add(skipped)
             .cast();
+
         header.msg_iov = vector.write(libc::iovec {
             iov_base: message.contents.as_ptr().cast_mut().cast(),
             iov_len: message.contents.len(),
         });
         header.msg_iovlen = 1;
     }
+
     // SAFETY: the first `count` headers are initialised, and point to data that outlives the call. The kernel
     // only reads the messages.
     let sent = unsafe {
@@ -389,12 +414,14 @@ pub(crate) fn path_mtu(local: IpAddr, remote: SocketAddr) -> io::Result<u16> {
         Some(Protocol::UDP),
     )?;
     sockopt::set_df(&socket, remote.ip(), true)?;
+
     if !local.is_unspecified() {
         // The source address is built from `remote` to keep its scope ID, which a link-local address needs.
         let mut from = weave_types::socket_address::with_port(remote, 0);
         from.set_ip(local);
         socket.bind(&from.into())?;
     }
+
     socket.connect(&remote.into())?;
     let mtu = match remote {
         SocketAddr::V4(_) => getsockopt(&socket, IpMtu)?,
@@ -422,6 +449,7 @@ pub(crate) fn wait<const N: usize>(
         events: libc::POLLIN,
         revents: 0,
     });
+
     // SAFETY: `polled` has N entries.
     let result = unsafe {
         libc::poll(
@@ -436,5 +464,6 @@ pub(crate) fn wait<const N: usize>(
             return Err(error);
         }
     }
+
     Ok(polled.map(|entry| entry.revents != 0))
 }

@@ -43,6 +43,7 @@ impl StreamQueue {
             bytes.extend_from_slice(&(packet.len() as u16).to_be_bytes());
             bytes.extend_from_slice(packet);
         }
+
         self.filled.notify_one();
         has_room
     }
@@ -60,9 +61,11 @@ impl StreamQueue {
 
 /// Returns the positions of the complete packets in bytes of a stream that begin with a length.
 pub(crate) fn packets(bytes: &[u8]) -> Vec<Range<usize>> {
-    let at = |start: usize| {
-        let len = u16::from_be_bytes(*bytes.get(start..)?.first_chunk()?);
-        Some(start + 2..start + 2 + usize::from(len)).filter(|packet| packet.end <= bytes.len())
-    };
-    std::iter::successors(at(0), |packet| at(packet.end)).collect()
+    std::iter::successors(packet_at(bytes, 0), |packet| packet_at(bytes, packet.end)).collect()
+}
+
+/// Returns the position of the packet whose length is stored at `start`, if the packet is complete.
+fn packet_at(bytes: &[u8], start: usize) -> Option<Range<usize>> {
+    let len = u16::from_be_bytes(*bytes.get(start..)?.first_chunk()?);
+    Some(start + 2..start + 2 + usize::from(len)).filter(|packet| packet.end <= bytes.len())
 }

@@ -41,15 +41,18 @@ impl Tap {
                 libc::makedev(10, 200),
             );
         }
+
         let queues: Vec<File> = (0..queues.max(1))
             .map(|_| open_queue(name))
             .collect::<io::Result<_>>()?;
+
         // Mode 1 gives the TAP no link-local address, so the kernel sends no IPv6 announcements through it. The file
         // does not exist if the kernel has no IPv6.
         let _ = fs::write(format!("/proc/sys/net/ipv6/conf/{name}/addr_gen_mode"), "1");
         let socket = UnixDatagram::unbound()?;
         configure(&socket, libc::SIOCSIFMTU, name, Argument { ifru_mtu: MTU })?;
         configure(&socket, libc::SIOCSIFFLAGS, name, flags(UP))?;
+
         let ifindex = nix::net::if_::if_nametoindex(name)?;
         Ok(queues
             .into_iter()
@@ -86,19 +89,22 @@ fn open_queue(name: &str) -> io::Result<File> {
         .custom_flags(libc::O_NONBLOCK)
         .open(DEVICE)?;
     configure(&queue, libc::TUNSETIFF, name, flags(KIND))?;
-    let offload = |offloads: u32| {
-        // SAFETY: the descriptor is open, and this request takes its argument by value.
-        let result = unsafe {
-            libc::ioctl(
-                queue.as_raw_fd(),
-                libc::TUNSETOFFLOAD,
-                libc::c_ulong::from(offloads),
-            )
-        };
-        nix::Error::result(result)
-    };
-    offload(TCP_OFFLOADS | UDP_OFFLOADS).or_else(|_| offload(TCP_OFFLOADS))?;
+
+    set_offloads(&queue, TCP_OFFLOADS | UDP_OFFLOADS)
+        .or_else(|_| set_offloads(&queue, TCP_OFFLOADS))?;
     Ok(queue)
+}
+
+fn set_offloads(queue: &File, offloads: u32) -> nix::Result<c_int> {
+    // SAFETY: the descriptor is open, and this request takes its argument by value.
+    let result = unsafe {
+        libc::ioctl(
+            queue.as_raw_fd(),
+            libc::TUNSETOFFLOAD,
+            libc::c_ulong::from(offloads),
+        )
+    };
+    nix::Error::result(result)
 }
 
 fn flags(bits: c_int) -> Argument {
@@ -124,9 +130,11 @@ fn configure(
             "the name is too long",
         ));
     }
+
     for (to, byte) in ifreq.ifr_name.iter_mut().zip(name.bytes()) {
         *to = byte as libc::c_char;
     }
+
     // SAFETY: the descriptor is open, and the kernel accesses no more than the `ifreq`, which outlives the call.
     nix::Error::result(unsafe { libc::ioctl(file.as_fd().as_raw_fd(), request, &raw mut ifreq) })?;
     Ok(())

@@ -65,13 +65,16 @@ impl VxlanOut {
         else {
             return None;
         };
+
         if HEADER_LEN + len > MAX_PAYLOAD {
             self.context.counters.drop_too_big.count();
             return None;
         }
+
         if self.packets.len() + self.tunnelled.len() >= MAX_MESSAGES {
             self.flush();
         }
+
         let start = self.buffer.len();
         if tunnel != 0 {
             let family = if remote.is_ipv6() { KernelHop::IPV6 } else { 0 };
@@ -85,6 +88,7 @@ impl VxlanOut {
                 tunnel,
                 ..KernelHop::default()
             };
+
             self.buffer.resize(start + len, 0);
             self.tunnelled.push((
                 Trailer {
@@ -96,6 +100,7 @@ impl VxlanOut {
             ));
             return self.buffer.get_mut(start..);
         }
+
         // VXLAN header (RFC 7348): the flag "VNI is valid", then the 24-bit VNI.
         self.buffer.extend_from_slice(&[8, 0, 0, 0]);
         self.buffer.extend_from_slice(&(vni << 8).to_be_bytes());
@@ -110,6 +115,7 @@ impl VxlanOut {
         if self.packets.is_empty() && self.tunnelled.is_empty() {
             return;
         }
+
         if self.flush_tunnelled().is_err() {
             self.context
                 .counters
@@ -117,6 +123,7 @@ impl VxlanOut {
                 .add(self.tunnelled.len() as u64);
         }
         self.tunnelled.clear();
+
         let counters = &self.context.counters;
         let messages: Vec<_> = self
             .packets
@@ -129,6 +136,7 @@ impl VxlanOut {
                 class: *class,
             })
             .collect();
+
         let mut rest = messages.as_slice();
         while !rest.is_empty() {
             // A packet that the kernel refuses is dropped, and the following ones are sent.
@@ -150,6 +158,7 @@ impl VxlanOut {
             };
             rest = rest.get(done..).unwrap_or_default();
         }
+
         self.packets.clear();
         self.buffer.clear();
     }
@@ -159,6 +168,7 @@ impl VxlanOut {
         let Some((first, _)) = self.tunnelled.first() else {
             return Ok(());
         };
+
         // All such tunnels use this host's own port. The device gets another index when it is repaired.
         let ifindex = nix::net::if_::if_nametoindex(vxlan_name(first.hop.port).as_str())?;
         let address = packet_address(ifindex, 0)?;
@@ -166,6 +176,7 @@ impl VxlanOut {
             Some(socket) => socket,
             none => none.insert(packet_socket()?),
         };
+
         let counters = &self.context.counters;
         for (trailer, range) in &self.tunnelled {
             let frame = self.buffer.get(range.clone()).unwrap_or_default();
@@ -176,17 +187,18 @@ impl VxlanOut {
                 _ => counters.drop_send_error.count(),
             }
         }
+
         Ok(())
     }
 }
 
-/// Returns a frame as the program of the VXLAN device expects it. `None` if that would take it for a heartbeat, and so
-/// obey a next hop in the frame's payload.
+/// Returns a frame in the format that the VXLAN device's program expects. Returns `None` if the program would mistake the frame for a heartbeat, and so obey a next hop in its payload.
 fn with_trailer(frame: &[u8], trailer: Trailer) -> Option<Vec<u8>> {
     let (macs, rest) = frame.split_first_chunk::<12>()?;
     if *rest.first_chunk::<2>()? == [0; 2] {
         return None;
     }
+
     let trailer = Trailer {
         macs: *macs,
         ..trailer

@@ -23,7 +23,7 @@ const MAX_PAUSE: Duration = Duration::from_secs(1);
 /// Number of fruitless attempts in a row at which the back-off stops growing.
 const MAX_MISSES: u32 = 8;
 
-/// Decides when polling pays.
+/// Decides when busy polling is worthwhile.
 #[derive(Default)]
 struct Backoff {
     misses: u32,
@@ -46,7 +46,7 @@ impl Backoff {
 
     fn on_miss(&mut self) {
         self.misses = (self.misses + 1).min(MAX_MISSES);
-        // The first two are free: a local reply may be quick although the remote one is not.
+        // The first two misses cause no back-off, because a local reply may be quick even if the remote one is not.
         self.skips = 2u32.pow(self.misses) / 8;
     }
 
@@ -69,10 +69,12 @@ impl Poller {
         if !self.has_several_cores || !self.backoff.begin_wait(began) {
             return wait(on, Timeout::Never);
         }
+
         let ready = wait(on, Timeout::Immediate)?;
         if ready.contains(&true) {
             return Ok(ready);
         }
+
         loop {
             std::thread::yield_now();
             let now = self.start.elapsed();
@@ -80,6 +82,7 @@ impl Poller {
             if waited >= CONTENDED {
                 self.backoff.on_contention(now, waited);
             }
+
             let ready = wait(on, Timeout::Immediate)?;
             if ready.contains(&true) {
                 self.backoff.on_hit();
@@ -107,21 +110,25 @@ pub(crate) fn run(
 ) -> io::Result<()> {
     let mut frame = vec![0; READ_BUFFER_LEN];
     let mut packets = vec![0; RECEIVE_BUFFER_LEN];
+
     let [df, df6] = sockets.df.both();
     let [fragmenting, fragmenting6] = sockets.fragmenting.both();
     let sockets = [df, df6, fragmenting, fragmenting6];
     let [a, b, c, d] = sockets.map(|socket| socket.map(Socket::as_fd));
     let descriptors = [Some(stop), Some(tap.as_fd()), a, b, c, d];
+
     let mut poller = Poller {
         backoff: Backoff::default(),
         start: Instant::now(),
         has_several_cores: std::thread::available_parallelism().is_ok_and(|cores| cores.get() > 1),
     };
+
     loop {
         let [is_stopped, has_frames, ready @ ..] = poller.wait(descriptors)?;
         if is_stopped {
             return Ok(());
         }
+
         for (socket, is_ready) in sockets.into_iter().zip(ready) {
             if is_ready && let Some(socket) = socket {
                 incoming.process_batch(socket, &mut packets);

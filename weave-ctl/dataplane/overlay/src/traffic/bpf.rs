@@ -35,14 +35,17 @@ impl BpfMeter {
             previous: BTreeMap::new(),
             wakeups: Arc::default(),
         };
+
         for id in inherited {
             let totals = sum_traffic(&meter.totals, id)?;
             meter.previous.insert(id, totals);
         }
+
         // A flag that an earlier daemon has left set would suppress all wake-ups.
         for id in 0..MAX_PEERS {
             meter.flags.set(id, 0, 0).map_err(failed("TRAFFIC"))?;
         }
+
         Ok(meter)
     }
 }
@@ -56,9 +59,11 @@ impl Meter for BpfMeter {
         let TrafficSource::Kernel(id) = source else {
             return None;
         };
+
         let id = u32::from(id.get());
         let totals = sum_traffic(&self.totals, id).ok()?;
         let previous = self.previous.insert(id, totals).unwrap_or_default();
+
         // The totals begin at zero again when the short ID passes to another peer.
         let added = |total: u64, previous: u64| total.checked_sub(previous).unwrap_or(total);
         Some(TrafficSample {

@@ -27,7 +27,7 @@ pub trait Meter: Send {
     /// Returns the frames since the previous call; `None` if the source is not known.
     fn take(&mut self, source: TrafficSource) -> Option<TrafficSample>;
 
-    /// Has the next frame to a source announced.
+    /// Makes the data path announce the next frame to a source.
     fn rearm(&mut self, source: TrafficSource);
 }
 
@@ -81,6 +81,7 @@ impl Sampler {
     pub async fn next_samples(&mut self) -> Vec<TrafficSample> {
         let wakeups = self.meter.wakeups();
         let mut due = Instant::now() + SAMPLE_INTERVAL;
+
         loop {
             tokio::select! {
                 () = wakeups.added.notified() => {
@@ -106,6 +107,7 @@ impl Sampler {
             if self.awake.contains_key(&source) {
                 continue;
             }
+
             let earlier = self.meter.take(source);
             self.awake.insert(
                 source,
@@ -121,10 +123,11 @@ impl Sampler {
         let mut samples = Vec::new();
         for (source, awake) in &mut self.awake {
             awake.quiet_intervals += 1;
-            // This comes before the last reading, so that a frame is either read or announced.
+            // Rearm before the last reading, so that each frame is either counted or announced.
             if awake.quiet_intervals == QUIET_INTERVALS {
                 self.meter.rearm(*source);
             }
+
             let Some(mut sample) = self.meter.take(*source) else {
                 continue;
             };
@@ -132,6 +135,7 @@ impl Sampler {
                 sample.sent_packets += earlier.sent_packets;
                 sample.sent_bytes += earlier.sent_bytes;
             }
+
             if sample.sent_packets > 0 {
                 awake.quiet_intervals = 0;
             }
@@ -139,6 +143,7 @@ impl Sampler {
                 samples.push(sample);
             }
         }
+
         self.awake
             .retain(|_, awake| awake.quiet_intervals < QUIET_INTERVALS);
         samples

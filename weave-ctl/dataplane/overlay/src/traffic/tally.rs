@@ -58,12 +58,14 @@ impl Tallies {
             sent_bytes: AtomicU64::new(0),
             received_packets: AtomicU64::new(0),
         });
+
         let mut by_source = self
             .by_source
             .lock()
             .unwrap_or_else(PoisonError::into_inner);
         by_source.retain(|_, tally| tally.strong_count() > 0);
         by_source.insert(source, Arc::downgrade(&tally));
+
         tally
     }
 

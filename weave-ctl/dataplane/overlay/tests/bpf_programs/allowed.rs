@@ -40,6 +40,7 @@ fn addresses() -> AllowedAddresses {
         (THEIR_ID, "::/1"),
         (THEIR_ID, "fe80::7"),
     ];
+
     AllowedAddresses {
         owners: owners
             .map(|(prefix, id)| (prefix.parse().unwrap(), name(id)))
@@ -96,12 +97,14 @@ impl Host {
         let mut fixture = on_one_cpu(test);
         fixture.tc("weave_port", &arp(BROADCAST, LOCAL_MAC, OURS, OURS));
         fixture.set_local_mac(LOCAL_MAC, VETH);
+
         let mut flood = FloodHops {
             count: 1,
             from: OTHER_ID,
             ..FloodHops::default()
         };
         flood.hops[0] = OTHER_ID as u16;
+
         let sender = |short_id| Sender {
             short_id,
             mark: 0,
@@ -118,6 +121,7 @@ impl Host {
                 .into(),
             ..Tables::default()
         };
+
         let datapath = Self::start(&fixture, &tables);
         Self {
             fixture,
@@ -184,6 +188,7 @@ fn sources() -> Vec<(&'static str, Vec<u8>, &'static [u32])> {
         frame
     };
     let message = |source, kind, target| discovery(source, 58, &icmpv6(kind, target, OTHER_MAC));
+
     let mut other_sender = arp(BROADCAST, OTHER_MAC, THEIRS, OURS);
     other_sender[22..28].copy_from_slice(&UNKNOWN_MAC);
     let hidden = [
@@ -191,6 +196,7 @@ fn sources() -> Vec<(&'static str, Vec<u8>, &'static [u32])> {
         &icmpv6(136, "fd00::101", OTHER_MAC),
     ]
     .concat();
+
     vec![
         ("owned", ip(THEIRS, OURS), &[THEIR_ID]),
         ("granted", ip(FLOATING, OURS), &[THEIR_ID]),
@@ -263,12 +269,14 @@ fn a_frame_is_accepted_only_from_a_host_that_may_use_its_source() {
                 .maps
                 .set_mac(MacKey::new(OTHER_MAC), None)
                 .unwrap();
+
             let plain = vxlan(ip, OUR_IP, OUR_ID, peer, 64, &frame);
             let skips_stack = host.fixture.tc("weave_underlay", &plain).0 != NEXT;
             assert!(
                 is_allowed || !skips_stack,
                 "{what} from {peer:x}, unencrypted"
             );
+
             assert_eq!(
                 host.receives(peer, peer, &frame),
                 is_allowed,
@@ -281,6 +289,7 @@ fn a_frame_is_accepted_only_from_a_host_that_may_use_its_source() {
             );
         }
     }
+
     host.receives(
         OTHER_ID,
         OTHER_ID,
@@ -295,6 +304,7 @@ fn a_frame_is_accepted_only_from_a_host_that_may_use_its_source() {
         host.tables.shares_tree = shares_tree;
         host.datapath.apply(&host.tables).unwrap();
         host.fixture.set_remote_mac(REMOTE_MAC, OTHER_ID);
+
         for (dst, source, destination, is_flood) in [
             (LOCAL_MAC, THEIRS, OURS, false),
             (BROADCAST, THEIRS, OURS, false),
@@ -341,12 +351,14 @@ fn a_packet_goes_to_the_holder_of_its_destination_wherever_its_mac_is() {
         THEIR_ID,
         &arp(BROADCAST, REMOTE_MAC, FLOATING, FLOATING)
     ));
+
     assert!(host.receives(
         OTHER_ID,
         OTHER_ID,
         &packet(LOCAL_MAC, REMOTE_MAC, OTHERS, OURS)
     ));
     assert_eq!(host.peer_of(REMOTE_MAC), Some(THEIR_ID));
+
     for local in [LOCAL_MAC, name(OUR_ID).to_bytes()] {
         assert!(!host.receives(
             OTHER_ID,
@@ -377,6 +389,7 @@ fn a_packet_goes_to_the_holder_of_its_destination_wherever_its_mac_is() {
     ] {
         assert_eq!(host.counted_for(&refused), ["drop_unallowed_destination"]);
     }
+
     let foreign = packet(REMOTE_MAC, LOCAL_MAC, "192.0.2.1", THEIRS);
     assert_eq!(host.counted_for(&foreign), ["bridge_out", "sent_unallowed"]);
     let of_network = packet(BROADCAST, LOCAL_MAC, "10.32.0.200", "10.47.255.255");
@@ -388,6 +401,7 @@ fn a_packet_goes_to_the_holder_of_its_destination_wherever_its_mac_is() {
         .retain(|_, id| u32::from(*id) == OUR_ID);
     host.datapath = Host::start(&host.fixture, &host.tables);
     assert_eq!(host.peer_for(REMOTE_MAC, OTHERS), Some(OTHER_ID));
+
     host.tables.short_ids.insert(name(9), OTHER_ID as u16);
     host.datapath.apply(&host.tables).unwrap();
     assert_eq!(host.peer_for(REMOTE_MAC, OTHERS), None);
@@ -400,6 +414,7 @@ fn arp_and_neighbour_discovery_count_only_from_their_origin() {
     let mut host = Host::new("allowed-relayed");
     host.tables.shares_tree = true;
     host.datapath.apply(&host.tables).unwrap();
+
     let to_all = |source, payload: &[u8]| {
         let mut frame = ipv6_with(source, 58, payload);
         frame[..12].copy_from_slice([BROADCAST, OTHER_MAC].as_flattened());
@@ -409,6 +424,7 @@ fn arp_and_neighbour_discovery_count_only_from_their_origin() {
     let message = |source, kind, target| to_all(source, &icmpv6(kind, target, OTHER_MAC));
     let request = arp(BROADCAST, OTHER_MAC, THEIRS, OURS);
     let tagged = [&request[..12], &[0x81, 0, 0, 0], &request[12..]].concat();
+
     for (what, frame) in [
         ("request", request),
         ("tagged", tagged),
@@ -445,12 +461,14 @@ fn arp_and_neighbour_discovery_count_only_from_their_origin() {
 fn the_grant_of_a_router_opens_no_network_outside_its_scope() {
     const BEHIND: &str = "192.0.2.1";
     const FOREIGN: &str = "10.32.0.200";
+
     let mut host = Host::new("allowed-scope");
     let mut allowed = addresses();
     let routers = [THEIR_ID, OTHER_ID].map(|id| (name(id), "192.0.2.0/24".parse().unwrap()));
     allowed.grants.extend(routers);
     host.datapath.set_allowed(Some(Arc::new(allowed))).unwrap();
     host.datapath.apply(&host.tables).unwrap();
+
     for (peer, destination, is_accepted) in [
         (THEIR_ID, FOREIGN, true),
         (OTHER_ID, OURS, true),

@@ -10,12 +10,15 @@ impl Fixture {
     pub(crate) fn decrypted(&mut self, packet: &[u8]) -> (u32, Vec<u8>) {
         /// Bytes of `cb` in `struct __sk_buff`.
         const CB: std::ops::Range<usize> = 48..68;
+
         let mut context = [0; 192];
         let mut result = (REDIRECT, packet.to_vec());
+
         for hook in [Hook::Esp, Hook::VxlanIn] {
             if result.0 != REDIRECT {
                 break;
             }
+
             let mut out = vec![0; 4096];
             let mut after = [0; 192];
             let run = TestRunOptions {
@@ -29,6 +32,7 @@ impl Fixture {
             context[CB].copy_from_slice(&after[CB]);
             result = (ran.return_value, out);
         }
+
         result
     }
 }
@@ -49,6 +53,7 @@ fn decrypted_packets_belong_to_the_peer_of_their_tunnel() {
     );
     fixture.decrypted(&packet(theirs, OTHER_ID, &heartbeat(7, 104)));
     assert_eq!(fixture.maps.neighbour(THEIR_ID).unwrap().packets_in, 1);
+
     let mut events = maps::open_events(&fixture.dir.0).unwrap();
     let mut reported = std::iter::from_fn(|| Heartbeat::read(&events.next()?));
     assert_eq!(

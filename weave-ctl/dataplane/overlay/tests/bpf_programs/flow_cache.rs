@@ -21,7 +21,7 @@ pub(crate) fn on_one_cpu(test: &str) -> Fixture {
 impl Fixture {
     /// Creates one container on this host, which may use these addresses, and one on another host.
     fn two_containers(&mut self, addresses: &[&str]) {
-        let addresses = Vec::from_iter(addresses.iter().map(|ip| ip.parse().unwrap()));
+        let addresses: Vec<_> = addresses.iter().map(|ip| ip.parse().unwrap()).collect();
         self.maps
             .set_source(LO, Some(datapath::source(LOCAL_MAC, &addresses, &[])))
             .unwrap();
@@ -74,11 +74,11 @@ fn received() -> Vec<Vec<u8>> {
     if can_decapsulate_other_version() {
         frames.push(ipv6_frame(LOCAL_MAC, REMOTE_MAC, 100));
     }
-    Vec::from_iter(
-        frames
-            .iter()
-            .map(|frame| vxlan(THEIR_IP, OUR_IP, OUR_ID, THEIR_ID, 64, frame)),
-    )
+
+    frames
+        .iter()
+        .map(|frame| vxlan(THEIR_IP, OUR_IP, OUR_ID, THEIR_ID, 64, frame))
+        .collect()
 }
 
 #[test]
@@ -97,6 +97,7 @@ fn a_packet_that_differs_in_any_bit_gets_its_own_result() {
             other[bit / 8] ^= 1 << (bit % 8);
             fixture.cache(program, packet);
             let cached = fixture.tc(program, &other);
+
             // Frames from an unknown MAC address bypass the cache, so this gives the uncached result.
             fixture.maps.set_mac(MacKey::new(source), None).unwrap();
             assert_eq!(cached, fixture.tc(program, &other), "{program}, bit {bit}");
@@ -108,6 +109,7 @@ fn a_packet_that_differs_in_any_bit_gets_its_own_result() {
 #[ignore = "needs root"]
 fn changes_of_the_maps_apply_to_the_next_packet() {
     let mut fixture = on_one_cpu("cache-changes");
+
     let sending: &[(&str, Change)] = &[
         ("address withdrawn", |fixture| {
             let source = datapath::source(LOCAL_MAC, &[], &[]);
@@ -137,6 +139,7 @@ fn changes_of_the_maps_apply_to_the_next_packet() {
         }),
         ("limited", Fixture::limit_port),
     ];
+
     let receiving: &[(&str, Change)] = &[
         ("sender removed", |fixture| {
             fixture.maps.sync_senders(&[].into()).unwrap()
@@ -149,6 +152,7 @@ fn changes_of_the_maps_apply_to_the_next_packet() {
         }),
         ("limited", Fixture::limit_port),
     ];
+
     let config = fixture.maps.config().unwrap();
     let peers = fixture.maps.peers().unwrap();
     let senders = peers.iter().map(|(&short_id, hop)| {
@@ -162,6 +166,7 @@ fn changes_of_the_maps_apply_to_the_next_packet() {
         )
     });
     let senders = senders.collect();
+
     for (program, packets, changes) in [
         (PORT_PROGRAM, sent().to_vec(), sending),
         (UNDERLAY, received(), receiving),
@@ -171,12 +176,14 @@ fn changes_of_the_maps_apply_to_the_next_packet() {
                 let before = fixture.cache(program, packet);
                 change(&mut fixture);
                 assert_ne!(fixture.tc(program, packet), before, "{program}: {name}");
+
                 fixture.maps.set_config(config).unwrap();
                 fixture.maps.sync_peers(&peers).unwrap();
                 fixture.maps.sync_senders(&senders).unwrap();
             }
         }
     }
+
     for (program, packets, source) in [
         (PORT_PROGRAM, sent().to_vec(), LOCAL_MAC),
         (UNDERLAY, received(), REMOTE_MAC),
@@ -205,11 +212,13 @@ fn the_program_for_netkit_sends_or_leaves_frames_untouched() {
             fixture.cache(PORT_PROGRAM, &frame)
         );
     }
+
     let [mut forged, mut advertisement] = sent();
     forged[29] = 2;
     advertisement[20] = 58;
     advertisement[54] = 134;
     let too_long = ipv4_frame(REMOTE_MAC, LOCAL_MAC, 1417, true);
+
     let before = fixture.maps.counters().unwrap();
     for frame in [
         forged,

@@ -8,6 +8,7 @@ fn frames_for_a_known_peer_get_a_vxlan_header() {
     let mut fixture = Fixture::new("encap");
     fixture.set_remote_mac(REMOTE_MAC, THEIR_ID);
     let frame = ipv4_frame(REMOTE_MAC, LOCAL_MAC, 100, true);
+
     let before = fixture.maps.counters().unwrap();
     let (verdict, out) = fixture.tc("weave_port", &frame);
     assert_eq!(verdict, REDIRECT);
@@ -15,6 +16,7 @@ fn frames_for_a_known_peer_get_a_vxlan_header() {
         fixture.counted_since(&before),
         [("encap", 1), ("learnt", 1)]
     );
+
     assert_eq!(out.len(), frame.len() + 50);
     assert_eq!(
         out[..14],
@@ -42,6 +44,7 @@ fn frames_for_a_known_peer_get_a_vxlan_header() {
         "VNI of wire.md 8.4"
     );
     assert_eq!(out[50..], frame, "the inner frame is untouched");
+
     let learnt = fixture.mac(LOCAL_MAC).unwrap();
     assert_eq!(
         (learnt.flags, learnt.ifindex, learnt.last_seen_s),
@@ -54,6 +57,7 @@ fn frames_for_a_known_peer_get_a_vxlan_header() {
 fn other_frames_of_a_container() {
     let mut fixture = Fixture::new("port");
     fixture.set_local_mac(REMOTE_MAC, VETH);
+
     let table: [(&str, Vec<u8>, u32, &str); 6] = [
         (
             "to another local port",
@@ -92,6 +96,7 @@ fn other_frames_of_a_container() {
             "drop_bad_source_mac",
         ),
     ];
+
     fixture.tc("weave_port", &ipv4_frame(REMOTE_MAC, LOCAL_MAC, 60, true));
     for (what, frame, verdict, counter) in table {
         let before = fixture.maps.counters().unwrap();
@@ -105,6 +110,7 @@ fn other_frames_of_a_container() {
 fn vxlan_packets_for_this_host_are_decapsulated() {
     let mut fixture = Fixture::new("decap");
     fixture.set_local_mac(LOCAL_MAC, VETH);
+
     for (inner, is_supported) in [
         (ipv4_frame(LOCAL_MAC, REMOTE_MAC, 84, true), true),
         (
@@ -128,6 +134,7 @@ fn vxlan_packets_for_this_host_are_decapsulated() {
             is_supported
         );
     }
+
     let entry = fixture.mac(REMOTE_MAC).unwrap();
     assert_eq!(
         (entry.flags, u32::from(entry.peer)),
@@ -144,6 +151,7 @@ fn verdicts_for_packets_on_the_underlay() {
     let inner = ipv4_frame(LOCAL_MAC, REMOTE_MAC, 60, true);
     let good = vxlan(THEIR_IP, OUR_IP, OUR_ID, THEIR_ID, 64, &inner);
     fixture.tc("weave_underlay", &good);
+
     let other_port = {
         let mut p = good.clone();
         p[36] = 0x12;
@@ -164,6 +172,7 @@ fn verdicts_for_packets_on_the_underlay() {
         f[12..14].copy_from_slice(&[8, 6]);
         f
     };
+
     let table: [(&str, Vec<u8>, u32, &[&str]); 12] = [
         ("another UDP port", other_port, NEXT, &[]),
         ("fragments go to the network stack", fragment, NEXT, &[]),
@@ -237,6 +246,7 @@ fn verdicts_for_packets_on_the_underlay() {
             &["to_stack"],
         ),
     ];
+
     for (what, packet, verdict, counters) in table {
         let before = fixture.maps.counters().unwrap();
         assert_eq!(
@@ -259,6 +269,7 @@ fn vxlan_packets_for_another_peer_are_relayed() {
     let mut fixture = Fixture::new("relay");
     let inner = ipv4_frame(LOCAL_MAC, REMOTE_MAC, 60, true);
     let packet = vxlan(THEIR_IP, OUR_IP, OTHER_ID, THEIR_ID, 64, &inner);
+
     for xdp in [false, true] {
         let before = fixture.maps.counters().unwrap();
         let (verdict, out) = if xdp {
@@ -271,6 +282,7 @@ fn vxlan_packets_for_another_peer_are_relayed() {
             fixture.counted_since(&before),
             [(if xdp { "xdp_relay" } else { "relay" }, 1)]
         );
+
         assert_eq!(out[..12], [NEIGHBOUR_MAC, OWN_MAC].concat());
         assert_eq!(out[26..34], [OUR_IP, OTHER_IP].concat());
         assert_eq!(checksum(&out[14..34]), 0);
@@ -297,6 +309,7 @@ fn no_program_bypasses_ipsec() {
         fixture.tc("weave_underlay", &packet);
         fixture.counted_since(&before)
     };
+
     let clear = fixture.maps.peers().unwrap();
     let mut encrypted = clear.clone();
     encrypted.get_mut(&OTHER_ID).unwrap().flags |= NextHop::ENCRYPTED;
@@ -370,6 +383,7 @@ fn xdp_drops_only_vxlan_packets_of_unknown_senders() {
         ),
         ("a truncated frame", vec![0; 14], XDP_PASS),
     ];
+
     for (what, packet, verdict) in table {
         assert_eq!(fixture.xdp(&packet), (verdict, packet), "{what}");
     }
@@ -385,6 +399,7 @@ fn only_local_traffic_passes_while_disabled() {
         .maps
         .set_config(Config { flags: 0, ..config })
         .unwrap();
+
     let inner = ipv4_frame(LOCAL_MAC, REMOTE_MAC, 60, true);
     assert_eq!(
         fixture

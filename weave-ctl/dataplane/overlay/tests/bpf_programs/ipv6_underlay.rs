@@ -24,6 +24,7 @@ fn ipv6_fixture(test: &str) -> Fixture {
     let mut config = fixture.maps.config().unwrap();
     config.local_ips[1] = OUR_IP;
     fixture.maps.set_config(config).unwrap();
+
     let mut peers = fixture.maps.peers().unwrap();
     let ipv4 = peers[&THEIR_ID];
     peers.insert(
@@ -44,6 +45,7 @@ fn ipv6_fixture(test: &str) -> Fixture {
         peers.insert(via, hop);
     }
     fixture.maps.sync_peers(&peers).unwrap();
+
     let senders = peers.iter().map(|(id, hop)| {
         (
             hop.remote_ip,
@@ -55,6 +57,7 @@ fn ipv6_fixture(test: &str) -> Fixture {
         )
     });
     fixture.maps.sync_senders(&senders.collect()).unwrap();
+
     fixture.set_local_mac(LOCAL_MAC, VETH);
     fixture
 }
@@ -95,11 +98,13 @@ fn vxlan(from: Ipv6, dst: u32, src: u32, hop_limit: u8, inner: &[u8]) -> Vec<u8>
 fn frames_get_an_ipv6_header() {
     let mut fixture = ipv6_fixture("encap6");
     fixture.set_remote_mac(REMOTE_MAC, THEIR_ID);
+
     for frame in frames(REMOTE_MAC, LOCAL_MAC) {
         let before = fixture.maps.counters().unwrap();
         let (verdict, out) = fixture.tc("weave_port", &frame);
         assert_eq!(verdict, REDIRECT);
         assert!(fixture.counted_since(&before).contains(&("encap", 1)));
+
         assert_eq!(out.len(), frame.len() + 70);
         assert_eq!(
             out[..14],
@@ -140,12 +145,14 @@ fn frames_for_local_containers_lose_the_ipv6_header() {
             is_supported
         );
     }
+
     let [frame, _] = frames(LOCAL_MAC, REMOTE_MAC);
     let (verdict, _) = fixture.tc(
         "weave_underlay",
         &vxlan(ip(99), OUR_ID, THEIR_ID, 64, &frame),
     );
     assert_eq!(verdict, DROP, "an unknown sender");
+
     let mut elsewhere = vxlan(THEIR_IP, OUR_ID, THEIR_ID, 64, &frame);
     elsewhere[53] = 9;
     assert_eq!(
@@ -153,6 +160,7 @@ fn frames_for_local_containers_lose_the_ipv6_header() {
         NEXT,
         "for another host"
     );
+
     let mut fragment = vxlan(THEIR_IP, OUR_ID, THEIR_ID, 64, &frame);
     fragment[20] = 44;
     assert_eq!(
@@ -168,12 +176,14 @@ fn packets_for_other_peers_are_relayed() {
     let mut fixture = ipv6_fixture("relay6");
     let [frame, _] = frames(LOCAL_MAC, REMOTE_MAC);
     let packet = vxlan(THEIR_IP, OTHER_ID, THEIR_ID, 64, &frame);
+
     for (verdict, out) in [fixture.tc("weave_underlay", &packet), fixture.xdp(&packet)] {
         assert!([REDIRECT, XDP_TX].contains(&verdict));
         assert_eq!(out[21], 63, "hop limit");
         assert_eq!(out[22..54], [OUR_IP, OTHER_IP].map(ip_bytes).concat());
         assert_eq!(out[OUTER - 14..], frame);
     }
+
     assert_eq!(
         fixture
             .tc(

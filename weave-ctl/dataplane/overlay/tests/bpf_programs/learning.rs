@@ -7,6 +7,7 @@ use super::*;
 fn a_moved_address_is_updated_at_once() {
     let mut fixture = Fixture::new("moved");
     fixture.set_remote_mac(LOCAL_MAC, THEIR_ID);
+
     let before = fixture.maps.counters().unwrap();
     fixture.tc("weave_port", &ipv4_frame([0xff; 6], LOCAL_MAC, 60, true));
     assert_eq!(
@@ -15,6 +16,7 @@ fn a_moved_address_is_updated_at_once() {
         "the address is local now (wire.md 12.8)"
     );
     assert!(fixture.counted_since(&before).contains(&("moved", 1)));
+
     let packet = vxlan(
         OTHER_IP,
         OUR_IP,
@@ -44,6 +46,7 @@ fn a_peer_cannot_take_over_the_address_of_a_local_container() {
         )
         .unwrap();
     fixture.tc("weave_port", &ipv4_frame([0xff; 6], LOCAL_MAC, 60, true));
+
     for dst in [[0xff; 6], REMOTE_MAC] {
         let inner = ipv4_frame(dst, LOCAL_MAC, 60, true);
         let before = fixture.maps.counters().unwrap();
@@ -56,6 +59,7 @@ fn a_peer_cannot_take_over_the_address_of_a_local_container() {
             "the address is still local"
         );
     }
+
     // An address seen behind the container's interface, other than the interface's own, may move (wire.md
     // 12.8).
     let behind = [2, 0, 0, 0, 0, 9];

@@ -21,29 +21,34 @@ const BLOCKED: &str = "10.40.8.1";
 const GATEWAY: Ipv4Addr = Ipv4Addr::new(10, 40, 0, 254);
 const GATEWAY_MAC: [u8; 6] = [0x02, 0x77, 10, 40, 0, 0];
 
+/// Returns a network of this host. Its name decides whether it is internal, and whether it has a gateway.
+fn network_entry(name: &str, subnet: &str, state: State) -> Entry {
+    Entry {
+        network: Network {
+            name: name.parse().unwrap(),
+            subnet: subnet.parse().unwrap(),
+            internal: name == "internal",
+            gateway: (name == "shop").then(|| GATEWAY.into()),
+        },
+        state,
+        created: 0,
+        users: Vec::new(),
+        local: BTreeSet::from([Holder::User]),
+    }
+}
+
 impl Fixture {
     /// Creates the networks, and gives a port these addresses.
     fn join(&mut self, port: u32, addresses: &[&str]) {
-        let entry = |name: &str, subnet: &str, state| Entry {
-            network: Network {
-                name: name.parse().unwrap(),
-                subnet: subnet.parse().unwrap(),
-                internal: name == "internal",
-                gateway: (name == "shop").then(|| GATEWAY.into()),
-            },
-            state,
-            created: 0,
-            users: Vec::new(),
-            local: BTreeSet::from([Holder::User]),
-        };
         let entries = vec![
-            entry("shop", "10.40.0.0/22", State::Active),
-            entry("internal", "10.40.4.0/22", State::Active),
-            entry("blocked", "10.40.8.0/22", State::Blocked),
+            network_entry("shop", "10.40.0.0/22", State::Active),
+            network_entry("internal", "10.40.4.0/22", State::Active),
+            network_entry("blocked", "10.40.8.0/22", State::Blocked),
         ];
         let range = "10.32.0.0/12".parse().unwrap();
         let networks = Networks::new(None, Ipv6Range::new(range, "fd00::/64").ok(), entries);
-        let addresses = Vec::from_iter(addresses.iter().map(|ip| ip.parse().unwrap()));
+        let addresses: Vec<_> = addresses.iter().map(|ip| ip.parse().unwrap()).collect();
+
         self.maps
             .sync_subnets(subnets(&networks, Some(range)))
             .unwrap();
@@ -64,6 +69,7 @@ fn packet(source: &str, destination: &str) -> Vec<u8> {
         );
         return frame;
     }
+
     let mut frame = ipv4_frame(REMOTE_MAC, LOCAL_MAC, 100, true);
     frame[26..34].copy_from_slice(
         both.map(|ip| ip.parse::<Ipv4Addr>().unwrap().octets())
@@ -77,6 +83,7 @@ fn frames() -> Vec<(Vec<u8>, Option<&'static str>)> {
     let shop = packet(SHOP, "10.40.0.2");
     let behind = |header: &[u8]| [&shop[..12], header, &shop[12..]].concat();
     let solicitation = |source| ipv6_with(source, 58, &icmpv6(135, "fd00::8:2", LOCAL_MAC));
+
     vec![
         (shop.clone(), Some(SHOP)),
         (behind(&[0x81, 0, 0, 0]), Some(SHOP)),
@@ -109,6 +116,7 @@ fn a_port_sends_and_receives_only_the_frames_of_its_networks() {
     let mut fixture = on_one_cpu("networks");
     fixture.set_local_mac(LOCAL_MAC, LO);
     fixture.set_remote_mac(REMOTE_MAC, THEIR_ID);
+
     for own in [
         &[SHOP][..],
         &[PLAIN],
@@ -134,6 +142,7 @@ fn no_shortcut_leads_into_a_container_of_another_network() {
     let mut fixture = on_one_cpu("networks-shortcuts");
     fixture.set_local_mac(REMOTE_MAC, VETH);
     fixture.join(LO, &[PLAIN, SHOP]);
+
     for program in ["weave_port", "weave_underlay"] {
         for own in [SHOP, PLAIN] {
             fixture.join(VETH, &[own]);
@@ -154,6 +163,7 @@ fn no_shortcut_leads_into_a_container_of_another_network() {
 fn reports_reach_only_the_daemon_and_foreign_addresses_are_not_learnt() {
     let mut fixture = Fixture::new("networks-messages");
     fixture.join(LO, &[SHOP]);
+
     let before = fixture.maps.counters().unwrap();
     let report = ipv6_with(
         "::",

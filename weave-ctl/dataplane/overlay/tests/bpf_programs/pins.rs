@@ -8,12 +8,15 @@ fn pinned_maps_with_another_layout_are_not_reused() {
     let fixture = Fixture::new("shape");
     let dir = fixture.dir.0.clone();
     assert!(!fixture.loaded.adopted);
+
     let again = loader::load(&dir, loader::HostNat::Off, 1024).unwrap();
     assert!(again.adopted, "same version: state is kept");
+
     // Simulates another layout: the map SENDERS is pinned under the name PEERS.
     let pin = loader::maps_dir(&dir).join("PEERS");
     std::fs::remove_file(&pin).unwrap();
     std::fs::rename(loader::maps_dir(&dir).join("SENDERS"), &pin).unwrap();
+
     let fresh = loader::load(&dir, loader::HostNat::Off, 1024).unwrap();
     assert!(!fresh.adopted);
     Maps::open(&dir).unwrap().peers().unwrap();
@@ -33,6 +36,7 @@ fn maps_get_another_size_without_losing_their_entries() {
         };
         maps.set_mac(key(number), Some(entry)).unwrap();
     }
+
     let known = maps.macs().unwrap().len();
     let peers = maps.peers().unwrap();
     for (containers, entries) in [(30_000, known), (16, 32)] {
@@ -41,13 +45,15 @@ fn maps_get_another_size_without_losing_their_entries() {
                 .unwrap()
                 .adopted
         );
+
         let maps = Maps::open(dir).unwrap();
         let usage = maps.usage().unwrap();
         let resized = usage.iter().filter(|map| map.capacity == 2 * containers);
         assert_eq!(
-            Vec::from_iter(resized.map(|map| map.name)),
+            resized.map(|map| map.name).collect::<Vec<_>>(),
             ["MACS", "OWNERS"]
         );
+
         let macs = maps.macs().unwrap();
         assert_eq!(macs.len(), entries);
         assert!(macs.iter().any(|(mac, _)| *mac == key(77)));
@@ -63,10 +69,12 @@ fn pins_of_other_versions_are_removed() {
     for dir in [&old, &other] {
         std::fs::create_dir(dir).unwrap();
     }
+
     let link = loader::links_dir(&fixture.dir.0).join("port-7");
     let maps = loader::maps_dir(&fixture.dir.0);
     std::fs::rename(maps.join("SENDERS"), old.join("SENDERS")).unwrap();
     std::fs::rename(maps.join("COUNTERS"), &link).unwrap();
+
     loader::load(&fixture.dir.0, loader::HostNat::Off, 1024).unwrap();
     assert!(!old.exists() && !link.exists());
     assert!(other.exists(), "other directories are kept");

@@ -18,6 +18,7 @@ fn traffic_to_a_neighbour_is_reported_once_after_each_check() {
     let via = fixture.maps.peers().unwrap()[&THEIR_ID].via;
     let source = TrafficSource::Kernel(ShortId::new(via.into()).unwrap());
     let mut meter = BpfMeter::open(&fixture.dir.0, [via]).unwrap();
+
     for turn in ["at first", "after a check"] {
         for _ in 0..3 {
             let frame = ipv4_frame(REMOTE_MAC, LOCAL_MAC, 100, true);
@@ -29,6 +30,7 @@ fn traffic_to_a_neighbour_is_reported_once_after_each_check() {
         assert_eq!(meter.take(source).unwrap().sent_packets, 3);
         meter.rearm(source);
     }
+
     // A frame for a local container is not traffic to a neighbour.
     let packet = vxlan(
         THEIR_IP,
@@ -42,6 +44,15 @@ fn traffic_to_a_neighbour_is_reported_once_after_each_check() {
     assert!(events.next().is_none());
 }
 
+fn traffic([packets_in, bytes_in, packets_out, bytes_out]: [u64; 4]) -> NeighbourTraffic {
+    NeighbourTraffic {
+        packets_in,
+        bytes_in,
+        packets_out,
+        bytes_out,
+    }
+}
+
 #[test]
 #[ignore = "needs root"]
 fn packets_and_bytes_are_counted_by_neighbour() {
@@ -51,14 +62,9 @@ fn packets_and_bytes_are_counted_by_neighbour() {
     fixture.maps.sync_peers(&peers).unwrap();
     fixture.set_remote_mac(REMOTE_MAC, THEIR_ID);
     fixture.set_local_mac(LOCAL_MAC, VETH);
+
     let both =
         |fixture: &Fixture| [THEIR_ID, OTHER_ID].map(|id| fixture.maps.neighbour(id).unwrap());
-    let traffic = |[packets_in, bytes_in, packets_out, bytes_out]: [u64; 4]| NeighbourTraffic {
-        packets_in,
-        bytes_in,
-        packets_out,
-        bytes_out,
-    };
     let none = traffic([0; 4]);
 
     let frame = ipv4_frame(REMOTE_MAC, LOCAL_MAC, 100, true);
@@ -70,6 +76,7 @@ fn packets_and_bytes_are_counted_by_neighbour() {
         [traffic([0, 0, 3, 342]), none],
         "sent by BPF"
     );
+
     let mut arp = frame.clone();
     arp[13] = 6;
     assert_eq!(fixture.tc("weave_port", &arp).0, REDIRECT);
@@ -136,6 +143,7 @@ fn packets_and_bytes_are_counted_by_neighbour() {
     let both =
         |datapath: &Datapath| [THEIR_ID, OTHER_ID].map(|id| datapath.traffic(id as u16).unwrap());
     assert_eq!(both(&datapath), [theirs, other]);
+
     peers.remove(&OTHER_ID);
     let mut tables = Tables {
         peers,
@@ -143,6 +151,7 @@ fn packets_and_bytes_are_counted_by_neighbour() {
     };
     datapath.apply(&tables).unwrap();
     assert_eq!(both(&datapath), [theirs, none], "reset after the removal");
+
     tables.renumbered = vec![(THEIR_ID, 0x555)];
     datapath.apply(&tables).unwrap();
     assert_eq!(
@@ -177,6 +186,7 @@ fn packets_skip_the_stack_only_at_the_interface_of_their_sender() {
         64,
         &ipv4_frame(LOCAL_MAC, REMOTE_MAC, 60, true),
     );
+
     for ifindex in [LO, LO + 1, 0] {
         let sender = Sender {
             short_id: THEIR_ID,

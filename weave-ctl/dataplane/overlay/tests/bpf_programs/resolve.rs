@@ -45,6 +45,7 @@ fn reply(request: &[u8]) -> Vec<u8> {
         reply[32..38].copy_from_slice(&LOCAL_MAC);
         return reply;
     }
+
     let mut reply = discovery(136, REMOTE_MAC, TARGET.1, LOCAL_MAC, TARGET.1);
     // To the address of the requester.
     reply[38..54].copy_from_slice(&request[22..38]);
@@ -63,6 +64,7 @@ fn questions_for_a_known_address_are_not_flooded() {
     fixture.set_local_mac(LOCAL_MAC, LO);
     fixture.set_remote_mac(REMOTE_MAC, THEIR_ID);
     let owners: Hash<Ipv6, Owner> = Hash::open(&fixture.dir.0, "OWNERS").unwrap();
+
     let own = [10, 32, 0, 1];
     let own_ipv6 = "fd00::1";
     let families = [
@@ -90,15 +92,18 @@ fn questions_for_a_known_address_are_not_flooded() {
             ],
         ),
     ];
+
     for (to_owner, answered, wanted, request, answer, for_all) in families {
         let handle = |fixture: &mut Fixture, frame: &Vec<u8>| {
             let before = fixture.maps.counters().unwrap();
             let (verdict, out) = fixture.tc("weave_port", frame);
             let counted = fixture.counted_since(&before);
+
             if counted.contains(&(answered, 1)) {
                 assert_eq!(out, reply(frame), "{answered}");
                 return Treatment::Answered;
             }
+
             if counted.contains(&(to_owner, 1)) {
                 // The frame is at the end of the output: an IPv6 packet already has its VXLAN header, while ARP gets it
                 // later from the VXLAN device.
@@ -106,9 +111,11 @@ fn questions_for_a_known_address_are_not_flooded() {
                 assert_eq!(inner, [&REMOTE_MAC, &frame[6..]].concat(), "{to_owner}");
                 return Treatment::ToOwner;
             }
+
             assert_eq!((verdict, &out), (OK, frame), "{to_owner}");
             Treatment::Flooded
         };
+
         let receive_from_owner = |fixture: &mut Fixture| {
             // The answer is left to the VXLAN device, which this test does not have. The program of a port learns the
             // owner in the same way, so it is run instead.
@@ -121,12 +128,14 @@ fn questions_for_a_known_address_are_not_flooded() {
             fixture.tc("weave_port", &answer);
             fixture.set_remote_mac(REMOTE_MAC, THEIR_ID);
         };
+
         // The owner of the address is not known yet.
         assert_eq!(
             handle(&mut fixture, &request),
             Treatment::Flooded,
             "{to_owner}"
         );
+
         receive_from_owner(&mut fixture);
         let owner = || {
             let entries = owners.entries().unwrap();
@@ -137,6 +146,7 @@ fn questions_for_a_known_address_are_not_flooded() {
                 .1
         };
         assert_eq!((owner().mac, owner().asked_ns), (REMOTE_MAC, 0));
+
         for frame in &for_all {
             assert_eq!(
                 handle(&mut fixture, frame),
@@ -144,11 +154,13 @@ fn questions_for_a_known_address_are_not_flooded() {
                 "{to_owner}: a message for everybody"
             );
         }
+
         assert_eq!(
             handle(&mut fixture, &request),
             Treatment::Answered,
             "{to_owner}"
         );
+
         // The answer may be outdated, so the owner itself is asked next, and then everybody.
         assert_eq!(
             handle(&mut fixture, &request),
@@ -156,11 +168,13 @@ fn questions_for_a_known_address_are_not_flooded() {
             "{to_owner}"
         );
         assert_ne!(owner().asked_ns, 0);
+
         assert_eq!(
             handle(&mut fixture, &request),
             Treatment::Flooded,
             "{to_owner}"
         );
+
         receive_from_owner(&mut fixture);
         assert_eq!(
             handle(&mut fixture, &request),
@@ -176,12 +190,14 @@ fn questions_for_a_known_address_are_not_flooded() {
             Treatment::Flooded,
             "{to_owner}"
         );
+
         fixture.set_remote_mac(REMOTE_MAC, 0x999);
         assert_eq!(
             handle(&mut fixture, &request),
             Treatment::Flooded,
             "{to_owner}"
         );
+
         fixture.set_remote_mac(REMOTE_MAC, THEIR_ID);
         assert_eq!(
             handle(&mut fixture, &request),
@@ -202,6 +218,7 @@ fn an_address_that_moves_has_a_new_owner_at_once() {
             "weave_port",
             &discovery(136, mac, TARGET.1, [0x33, 0x33, 0, 0, 0, 1], TARGET.1),
         );
+
         let found: Vec<[u8; 6]> = owners
             .entries()
             .unwrap()

@@ -34,13 +34,14 @@ fn frames_with_foreign_source_addresses_are_dropped() {
     let ours = [10, 32, 0, 1];
     let source = |addrs: &[[u8; 4]], allowed: &str| {
         let ipv4 = addrs.iter().map(|addr| IpAddr::from(*addr));
-        let own = Vec::from_iter(ipv4.chain(["fd00::1".parse().unwrap()]));
+        let own: Vec<_> = ipv4.chain(["fd00::1".parse().unwrap()]).collect();
         datapath::source(
             LOCAL_MAC,
             &own,
             &allowed.parse::<Sources>().unwrap().ranges(&[].into()),
         )
     };
+
     let mut spoofed_ip = ipv4_frame([0xff; 6], LOCAL_MAC, 60, true);
     let spoofed_mac = [2, 0, 0, 0, 0, 9];
     spoofed_ip[14 + 12..14 + 16].copy_from_slice(&[10, 32, 0, 2]);
@@ -75,6 +76,7 @@ fn frames_with_foreign_source_addresses_are_dropped() {
             Some("drop_spoofed_mac"),
         ),
     ];
+
     // Receivers also accept packets behind VLAN tags. The kernel has removed one more tag before the program
     // runs.
     let own = ipv4_frame([0xff; 6], LOCAL_MAC, 60, true);
@@ -114,6 +116,7 @@ fn frames_with_foreign_source_addresses_are_dropped() {
             ),
         ]);
     }
+
     let mut with_options = spoofed_ip.clone();
     let mut fragment = spoofed_ip.clone();
     with_options[14] = 0x4f;
@@ -154,6 +157,7 @@ fn frames_with_foreign_source_addresses_are_dropped() {
             Some("drop_spoofed_ip"),
         ),
     ]);
+
     let listed = source(&[[10, 2, 1, 7], ours], "none");
     fixture.maps.set_source(LO, Some(listed)).unwrap();
     for (what, frame, dropped) in &table {
@@ -164,10 +168,12 @@ fn frames_with_foreign_source_addresses_are_dropped() {
         let counter = dropped.unwrap_or("to_bridge");
         assert!(counted.contains(&(counter, 1)), "{what}: {counted:?}");
     }
+
     assert!(
         fixture.mac(spoofed_mac).is_none(),
         "the address of a dropped frame must not be learnt"
     );
+
     // Containers with further networks, one without IPv4 addresses, and one without source validation.
     for (source, passes) in [
         (Some(source(&[], "0.0.0.0/0")), true),
@@ -229,6 +235,16 @@ fn fragment(next: u8, offset: u16, is_last: bool, rest: &[u8]) -> Vec<u8> {
     [&[next, 0, high, low, 0, 0, 0, 7], rest].concat()
 }
 
+/// Returns a frame from `source` in which `rest`, of the type `next`, follows this number of extension headers.
+fn behind_headers(source: &str, next: u8, headers: usize, rest: &[u8]) -> Vec<u8> {
+    let mut packet = behind_options(next, rest);
+    for _ in 1..headers {
+        packet = behind_options(OPTIONS, &packet);
+    }
+
+    ipv6_with(source, OPTIONS, &packet)
+}
+
 #[test]
 #[ignore = "needs root"]
 fn ipv6_packets_with_foreign_addresses_are_dropped() {
@@ -236,6 +252,7 @@ fn ipv6_packets_with_foreign_addresses_are_dropped() {
     const OWN: &str = "fd00::1";
     const LOCAL: &str = "fe80::ff:fe00:1";
     const FOREIGN: &str = "fd00::2";
+
     let other_mac = [2, 0, 0, 0, 0, 9];
     let tcp = [0x5a; 20];
     let solicitation =
@@ -249,13 +266,7 @@ fn ipv6_packets_with_foreign_addresses_are_dropped() {
     let ip = Some("drop_spoofed_ip");
     let mac = Some("drop_spoofed_mac");
     let ra = Some("drop_router_advertisement");
-    let long = |next: u8, headers, rest: &[u8]| {
-        let mut packet = behind_options(next, rest);
-        for _ in 1..headers {
-            packet = behind_options(OPTIONS, &packet);
-        }
-        ipv6_with(OWN, OPTIONS, &packet)
-    };
+
     let mut with_nonce = icmpv6(SOLICITATION, OWN, LOCAL_MAC);
     with_nonce[24..].copy_from_slice(&[14, 1, 1, 2, 3, 4, 5, 6]);
     let mut second_option = icmpv6(ADVERTISEMENT, OWN, LOCAL_MAC);
@@ -267,6 +278,7 @@ fn ipv6_packets_with_foreign_addresses_are_dropped() {
     );
     // The packet ends before the echo request, which is only padding: the next fragment continues there.
     cut_short[14 + 5] = 16;
+
     let table: Vec<(&str, Vec<u8>, Option<&str>)> = vec![
         ("its own", ipv6_with(OWN, TCP, &tcp), None),
         ("link-local", ipv6_with(LOCAL, TCP, &tcp), None),
@@ -374,13 +386,21 @@ fn ipv6_packets_with_foreign_addresses_are_dropped() {
             ipv6_with(OWN, OPTIONS, &behind_options(ICMPV6, &router)),
             ra,
         ),
-        ("TCP behind options", long(TCP, 7, &tcp), None),
+        (
+            "TCP behind options",
+            behind_headers(OWN, TCP, 7, &tcp),
+            None,
+        ),
         (
             "router advertisement behind many options",
-            long(ICMPV6, 7, &router),
+            behind_headers(OWN, ICMPV6, 7, &router),
             ra,
         ),
-        ("too many options", long(ICMPV6, 8, &echo), ip),
+        (
+            "too many options",
+            behind_headers(OWN, ICMPV6, 8, &echo),
+            ip,
+        ),
         (
             "options without an end",
             ipv6_with(OWN, OPTIONS, &[ICMPV6, 9, 0, 0, 0, 0, 0, 0]),
@@ -426,6 +446,7 @@ fn ipv6_packets_with_foreign_addresses_are_dropped() {
             ip,
         ),
     ];
+
     let own = ["10.32.0.1".parse().unwrap(), OWN.parse().unwrap()];
     fixture
         .maps
@@ -445,6 +466,7 @@ fn ipv6_packets_with_foreign_addresses_are_dropped() {
             assert!(counted.contains(&(counter, 1)), "{what}: {counted:?}");
         }
     }
+
     // Even a container that may use any address must not send router advertisements. Only a container without source
     // validation may.
     let without = |given: &[&str]| {
@@ -473,16 +495,19 @@ fn ipv6_packets_with_foreign_addresses_are_dropped() {
 fn each_address_of_a_long_ipv6_list_is_accepted() {
     let mut fixture = Fixture::new("spoof-long-list");
     // The link-local address takes the last entry.
-    let own =
-        Vec::from_iter((1..weave_common::MAX_SOURCE_IPS).map(|number| format!("fd00::{number}")));
-    let parsed = Vec::from_iter(own.iter().map(|ip| ip.parse().unwrap()));
+    let own: Vec<_> = (1..weave_common::MAX_SOURCE_IPS)
+        .map(|number| format!("fd00::{number}"))
+        .collect();
+    let parsed: Vec<_> = own.iter().map(|ip| ip.parse().unwrap()).collect();
     let source = datapath::source(LOCAL_MAC, &parsed, &[]);
     fixture.maps.set_source(LO, Some(source)).unwrap();
+
     let mut verdicts = |ip: &str| {
         let segment = ipv6_with(ip, TCP, &[0x5a; 20]);
         let claim = ipv6_with(&own[0], ICMPV6, &icmpv6(ADVERTISEMENT, ip, LOCAL_MAC));
         [segment, claim].map(|frame| fixture.tc("weave_port", &frame).0)
     };
+
     for ip in own.iter().map(String::as_str).chain(["fe80::ff:fe00:1"]) {
         assert_eq!(verdicts(ip), [OK; 2], "{ip}");
     }

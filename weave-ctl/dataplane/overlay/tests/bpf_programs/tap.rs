@@ -9,6 +9,7 @@ fn frames_for_a_peer_on_sleeve_go_to_the_tap_unchanged() {
     fixture.set_remote_mac(REMOTE_MAC, THEIR_ID);
     fixture.on_sleeve(THEIR_ID, OTHER_ID, TAP);
     fixture.set_local_mac(LOCAL_MAC, LO);
+
     let fits = ipv4_frame(REMOTE_MAC, LOCAL_MAC, 1400, true);
     let fragmentable = ipv4_frame(REMOTE_MAC, LOCAL_MAC, 1500, false);
     let arp = [&REMOTE_MAC[..], &LOCAL_MAC[..], &[8, 6], &[0; 28]].concat();
@@ -32,18 +33,21 @@ fn frames_for_a_peer_on_sleeve_go_to_the_tap_unchanged() {
             );
         }
     }
+
     let too_long = ipv4_frame(REMOTE_MAC, LOCAL_MAC, 1401, true);
     let (verdict, out) = fixture.tc("weave_port", &too_long);
     assert_eq!(
         (verdict, &out[34..36], &out[38..42]),
         (REDIRECT, &[3, 4][..], &[0, 0, 5, 0x78][..])
     );
+
     let before = fixture.maps.counters().unwrap();
     assert_eq!(
         fixture.tc("weave_vxlan_out", &too_long).0,
         REDIRECT,
         "userspace sends the ICMP error"
     );
+
     fixture.on_sleeve(THEIR_ID, OTHER_ID, 0);
     assert_eq!(fixture.tc("weave_vxlan_out", &fits).0, DROP, "no TAP");
     assert_eq!(
@@ -64,6 +68,7 @@ fn verdicts_for_frames_from_the_bridge_to_the_tap() {
     fixture.set_remote_mac(REMOTE_MAC, THEIR_ID);
     fixture.set_remote_mac(FAR, OTHER_ID);
     fixture.set_local_mac(LOCAL_MAC, 0);
+
     let frame = ipv4_frame(FAR, LOCAL_MAC, 1400, true);
     let prefix = [
         &b"wv"[..],
@@ -77,6 +82,7 @@ fn verdicts_for_frames_from_the_bridge_to_the_tap() {
         "a peer on sleeve"
     );
     assert_eq!(prefix.concat().len(), size_of::<SleevePrefix>());
+
     let table: [(&str, Vec<u8>, u32, &str); 4] = [
         (
             "a peer on the fast path",
@@ -103,6 +109,7 @@ fn verdicts_for_frames_from_the_bridge_to_the_tap() {
             "drop_spanning_tree",
         ),
     ];
+
     for (what, frame, verdict, counter) in table {
         let before = fixture.maps.counters().unwrap();
         assert_eq!(
@@ -112,8 +119,9 @@ fn verdicts_for_frames_from_the_bridge_to_the_tap() {
         );
         let counted: Vec<_> = fixture.counted_since(&before);
         let expected = Some((counter, 1)).filter(|(name, _)| !name.is_empty());
-        assert_eq!(counted, Vec::from_iter(expected), "{what}");
+        assert_eq!(counted, expected.into_iter().collect::<Vec<_>>(), "{what}");
     }
+
     let config = fixture.maps.config().unwrap();
     fixture
         .maps
@@ -142,9 +150,11 @@ fn vxlan_packets_for_a_peer_on_sleeve_go_to_the_network_stack() {
     let inner = ipv4_frame(LOCAL_MAC, REMOTE_MAC, 60, true);
     let packet = vxlan(THEIR_IP, OUR_IP, 0x555, THEIR_ID, 64, &inner);
     assert_eq!(fixture.xdp(&packet), (XDP_PASS, packet.clone()));
+
     let before = fixture.maps.counters().unwrap();
     assert_eq!(fixture.tc("weave_underlay", &packet), (NEXT, packet));
     assert_eq!(fixture.counted_since(&before), [("to_stack", 1)]);
+
     let before = fixture.maps.counters().unwrap();
     let back = vxlan(OTHER_IP, OUR_IP, 0x555, THEIR_ID, 64, &inner);
     assert_eq!(fixture.tc("weave_underlay", &back).0, DROP, "never back");

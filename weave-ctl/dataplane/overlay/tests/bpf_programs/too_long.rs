@@ -69,18 +69,21 @@ fn packets_exceeding_an_mtu_unknown_to_the_kernel_go_to_userspace() {
     let mut fixture = Fixture::new("lowmtu");
     fixture.set_remote_mac(REMOTE_MAC, THEIR_ID);
     fixture.set_local_mac(LOCAL_MAC, LO);
+
     let mut peers = fixture.maps.peers().unwrap();
     for hop in peers.values_mut() {
         hop.flags |= NextHop::MTU_LIMITED;
         hop.mtu = 1000;
     }
     fixture.maps.sync_peers(&peers).unwrap();
+
     let config = fixture.maps.config().unwrap();
     let config = Config {
         sleeve_ifindex: TAP,
         ..config
     };
     fixture.maps.set_config(config).unwrap();
+
     let [fits, long, fragmentable] = [(1000, true), (1001, true), (1001, false)]
         .map(|(len, df)| ipv4_frame(REMOTE_MAC, LOCAL_MAC, len, df));
     let relayed = |frame: &[u8]| vxlan(THEIR_IP, OUR_IP, OTHER_ID, THEIR_ID, 64, frame);
@@ -140,6 +143,7 @@ fn packets_exceeding_an_mtu_unknown_to_the_kernel_go_to_userspace() {
         assert_eq!(fixture.tc(program, &packet).0, verdict, "{what}");
         assert_eq!(fixture.counted_since(&before), [(counter, 1)], "{what}");
     }
+
     let packet = relayed(&long);
     assert_eq!(
         fixture.xdp(&packet),

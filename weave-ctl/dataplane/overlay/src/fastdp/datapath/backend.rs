@@ -19,8 +19,10 @@ impl Backend for Datapath {
         if self.vxlans.len() >= MAX_PORTS && !self.vxlans.contains_key(&port) {
             return Err(DatapathError::TooManyPorts(port).into());
         }
+
         self.attach(Hook::VxlanIn, name, ifindex)?;
         self.attach(Hook::VxlanOut, name, ifindex)?;
+
         let replaced = self.vxlans.insert(port, ifindex);
         if self.vxlans.len() == 1 || replaced == Some(self.config.vxlan_ifindex) {
             self.config.vxlan_ifindex = ifindex;
@@ -39,9 +41,11 @@ impl Backend for Datapath {
         if self.sleeve == wanted {
             return Ok(());
         }
+
         self.clear_sleeve()?;
         self.attach(Hook::SleeveIn, name, ifindex)?;
         self.attach(Hook::SleeveOut, name, ifindex)?;
+
         self.sleeve = wanted;
         self.config.sleeve_ifindex = ifindex;
         Ok(self.write_config()?)
@@ -70,15 +74,19 @@ impl Backend for Datapath {
             self.config.bridge_mac = name.to_bytes();
             self.set_flag(Config::SHARES_TREE, tables.shares_tree)?;
         }
-        // A short ID loses the addresses of its former peer before it leads to another one. Next hops are written in any case.
+
+        // Remove the former peer's addresses from a short ID before the ID is routed to another peer. An error is reported only at the end, so that the next hops are written in any case.
         self.allowed.set_hosts(tables);
         let allowed = self.write_allowed();
+
         if !tables.renumbered.is_empty() {
             self.move_macs(&tables.renumbered)?;
         }
+
         self.maps.sync_senders(&tables.senders)?;
         let removed = self.maps.sync_peers(&tables.peers)?;
         self.maps.sync_floods(&tables.floods)?;
+
         let renumbered = tables.renumbered.iter().flat_map(|(old, new)| [*old, *new]);
         for id in removed.iter().copied().chain(renumbered) {
             self.maps.reset_neighbour(id)?;
@@ -88,6 +96,7 @@ impl Backend for Datapath {
             self.maps
                 .remove_macs(|_, entry| !is_local(entry) && removed.contains(&entry.peer.into()))?;
         }
+
         Ok(allowed?)
     }
 

@@ -28,9 +28,10 @@ impl Datapath {
         let mut wanted = BTreeMap::new();
         for (kind, lists) in [(Listener::PORT, ports), (0, neighbours)] {
             // Each kind has half of the map, in which old and new entries must fit at once. Short lists come first.
-            let mut lists = Vec::from_iter(lists);
+            let mut lists: Vec<_> = lists.iter().collect();
             let end = wanted.len() + MAX_LISTENERS as usize / 4;
             lists.sort_by_key(|(_, groups)| groups.len());
+
             for (id, groups) in lists {
                 if wanted.len() + groups.len() < end {
                     let behind = kind | u64::from(*id);
@@ -43,9 +44,11 @@ impl Datapath {
                 }
             }
         }
+
         self.has_listeners = false;
         self.maps.sync_listeners(&wanted)?;
         self.has_listeners = true;
+
         ports
             .keys()
             .try_for_each(|ifindex| self.filter_port(*ifindex))?;
@@ -73,6 +76,7 @@ impl Datapath {
         } else {
             None
         };
+
         let until = now.map(|now| Duration::from(now) + LISTENERS_LEASE);
         self.config.listeners_until_ns = until.unwrap_or_default().as_nanos() as u64;
         self.write_config()

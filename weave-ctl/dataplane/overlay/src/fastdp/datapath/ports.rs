@@ -18,6 +18,7 @@ impl Datapath {
         if self.ports.get(&ifindex).is_some_and(|known| known == name) {
             return Ok(());
         }
+
         if self.mode == Mode::Tcx && !attach::link_pin(&self.bpf_dir, Hook::Port, ifindex).exists()
         {
             attach::attach_filter(self.program(Hook::Port)?, Hook::Port, name)?;
@@ -27,15 +28,18 @@ impl Datapath {
             self.attach(Hook::Port, name, ifindex)?;
         }
         self.ports.insert(ifindex, name.to_owned());
+
         if self.host_nat == HostNat::On || self.forwards {
             self.filter_port(ifindex)?;
         }
-        // The program of an earlier daemon may use maps that nobody updates any more.
+
+        // The program of an earlier daemon may use maps that nobody updates any more, so replace it at once.
         if !self.unlinked.contains(&ifindex)
             || attach::link_pin(&self.bpf_dir, Hook::Netkit, ifindex).exists()
         {
             self.link_netkit(name, ifindex)?;
         }
+
         Ok(())
     }
 
@@ -68,6 +72,7 @@ impl Datapath {
         if !self.forwards || netkit::has_program(ifindex).is_none() {
             return Ok(());
         }
+
         self.netkits.insert(ifindex);
         self.attach(Hook::Netkit, name, ifindex)
     }
@@ -81,12 +86,14 @@ impl Datapath {
         if std::mem::take(&mut self.has_new_ports) {
             return Ok(());
         }
+
         let next = self.unlinked.pop_first();
         let Some((ifindex, name)) =
             next.and_then(|index| Some((index, self.ports.get(&index)?.clone())))
         else {
             return Ok(());
         };
+
         self.attach(Hook::Port, &name, ifindex)?;
         if self.mode == Mode::Tcx {
             attach::remove_filter_of(Hook::Port, &name);
@@ -107,6 +114,7 @@ impl Datapath {
         if self.sources().get(&ifindex) == source.as_ref() {
             return Ok(());
         }
+
         self.maps.set_source(ifindex, source)?;
         if let Some(source) = source {
             // The address is registered before the container sends the first frame, so that no other peer can
@@ -142,6 +150,7 @@ impl Datapath {
         if self.maps.limited.written().contains_key(&ifindex) == is_limited {
             return Ok(());
         }
+
         self.maps.limited.set(ifindex, is_limited.then_some(1))?;
         let flags = MacEntry::local_flags(is_limited);
         for (mac, entry) in self.maps.macs()? {
@@ -149,6 +158,7 @@ impl Datapath {
                 self.maps.set_mac(mac, Some(MacEntry { flags, ..entry }))?;
             }
         }
+
         Ok(())
     }
 
@@ -170,10 +180,12 @@ impl Datapath {
     pub fn remove_port(&mut self, ifindex: u32) -> Result<(), DatapathError> {
         // An interface that vanished before its program was attached has only a source, with its MAC address.
         let is_known = self.ports.contains_key(&ifindex) || self.sources().contains_key(&ifindex);
+
         self.set_source(ifindex, None)?;
         self.set_limited(ifindex, false)?;
         self.maps.substitutes.set(ifindex, None)?;
         self.set_memberships(ifindex, &BTreeSet::new())?;
+
         self.unlinked.remove(&ifindex);
         if let Some(name) = self.ports.remove(&ifindex) {
             attach::detach(&self.bpf_dir, Hook::Port, &name, ifindex);
@@ -184,6 +196,7 @@ impl Datapath {
                 attach::detach(&self.bpf_dir, Hook::Netkit, &name, ifindex);
             }
         }
+
         if is_known {
             self.maps
                 .remove_macs(|_, entry| is_local(entry) && entry.ifindex == ifindex)?;

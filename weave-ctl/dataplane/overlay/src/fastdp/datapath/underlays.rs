@@ -27,6 +27,7 @@ impl Datapath {
             known.mtu = mtu;
             return Ok(());
         }
+
         if self.forwards {
             self.attach(Hook::Underlay, name, ifindex)?;
         }
@@ -35,6 +36,7 @@ impl Datapath {
             interface = %name, mode = %self.mode, xdp = %xdp.mode(), xdp_reason = %xdp.reason,
             "Underlay interface attached"
         );
+
         let underlay = Underlay {
             name: name.to_owned(),
             mtu,
@@ -53,15 +55,16 @@ impl Datapath {
         let to_change = self
             .underlays
             .get(&ifindex)
-            .filter(|u| u.guarded != Some(on));
+            .filter(|underlay| underlay.guarded != Some(on));
         match to_change.map(|underlay| underlay.name.clone()) {
             Some(name) if on => self.attach(Hook::Guard, &name, ifindex)?,
             Some(name) => attach::detach(&self.bpf_dir, Hook::Guard, &name, ifindex),
             None => {}
         }
+
         self.underlays
             .entry(ifindex)
-            .and_modify(|u| u.guarded = Some(on));
+            .and_modify(|underlay| underlay.guarded = Some(on));
         Ok(())
     }
 
@@ -92,9 +95,14 @@ impl Datapath {
     /// If the program cannot be loaded, or the configuration cannot be written. A failure to attach only leaves
     /// XDP off.
     pub fn reattach_xdp(&mut self, ifindex: u32) -> Result<(), DatapathError> {
-        let Some(name) = self.underlays.get(&ifindex).map(|u| u.name.clone()) else {
+        let Some(name) = self
+            .underlays
+            .get(&ifindex)
+            .map(|underlay| underlay.name.clone())
+        else {
             return Ok(());
         };
+
         let xdp = self.attach_xdp(&name, ifindex)?;
         if let Some(underlay) = self.underlays.get_mut(&ifindex) {
             underlay.xdp = xdp;
@@ -117,7 +125,8 @@ impl Datapath {
     /// Enables relaying in XDP if all underlay interfaces permit it, because the setting applies to all
     /// interfaces.
     fn relay_in_xdp(&mut self) -> Result<(), DatapathError> {
-        let relays = !self.underlays.is_empty() && self.underlays.values().all(|u| u.xdp.relays);
+        let relays = !self.underlays.is_empty()
+            && self.underlays.values().all(|underlay| underlay.xdp.relays);
         self.set_flag(Config::XDP_RELAY, relays)
     }
 

@@ -82,18 +82,22 @@ impl Gcm {
         let [_, _, _, _, nonce @ ..] = u128::from(number).to_be_bytes();
         let nonce = Nonce::assume_unique_for_key(nonce);
         let epoch = number >> EPOCH_SHIFT;
+
         let latest = &self.latest[(number >> 63) as usize];
         if let Some((known, key)) = &*latest.read().unwrap_or_else(PoisonError::into_inner)
             && *known == epoch
         {
             return apply(key, nonce);
         }
+
         let key = with_wiped_stack(|| self.derive(epoch))?;
         let result = apply(&key, nonce)?;
+
         let mut latest = latest.write().unwrap_or_else(PoisonError::into_inner);
         if latest.as_ref().is_none_or(|(known, _)| *known < epoch) {
             *latest = Some((epoch, key));
         }
+
         Some(result)
     }
 }

@@ -10,6 +10,7 @@ async fn a_neighbour_hands_over_only_floods_of_other_hosts_and_only_in_a_partial
     let (a, b, c) = (Host::new(1).await, Host::new(2).await, Host::new(3).await);
     a.connect(&b, 1, true).await;
     b.connect(&c, 2, true).await;
+
     let all = [&a, &b, &c];
     a.engine
         .set_tables(tables(&all, &[(&c, 1)], &[(&a, &[(&b, 1)])]));
@@ -27,12 +28,14 @@ async fn a_neighbour_hands_over_only_floods_of_other_hosts_and_only_in_a_partial
         ..AllowedAddresses::default()
     };
     c.engine.set_allowed(Some(Arc::new(allowed)));
+
     let receiver =
         c.ns.run(|| UdpSocket::bind("0.0.0.0:9000"))
             .await
             .unwrap()
             .unwrap();
     receiver.set_read_timeout(Some(20 * SECOND)).unwrap();
+
     let source = SocketAddr::from((a.address(), 0));
     let sender =
         a.ns.run(move || UdpSocket::bind(source))
@@ -40,6 +43,7 @@ async fn a_neighbour_hands_over_only_floods_of_other_hosts_and_only_in_a_partial
             .unwrap()
             .unwrap();
     sender.set_broadcast(true).unwrap();
+
     for (shares_tree, refused) in [
         (false, Ipv4Addr::BROADCAST),
         (false, c.address()),
@@ -54,6 +58,7 @@ async fn a_neighbour_hands_over_only_floods_of_other_hosts_and_only_in_a_partial
         })
         .await;
     }
+
     sender.send_to(b"ok", (Ipv4Addr::BROADCAST, 9000)).unwrap();
     let mut first = [0; 2];
     receiver.recv(&mut first).unwrap();

@@ -6,8 +6,10 @@ use super::*;
 #[ignore = "needs root"]
 async fn held_frames_are_reported_and_leave_in_order_once_there_is_a_path() {
     const COUNT: u8 = 50;
+
     let (a, b) = pair(true).await;
     a.assert_ping(&b, 56).await;
+
     let demands = Arc::new(Mutex::new(Vec::new()));
     let reported = Arc::clone(&demands);
     a.engine
@@ -27,6 +29,7 @@ async fn held_frames_are_reported_and_leave_in_order_once_there_is_a_path() {
             .await
             .unwrap()
             .unwrap();
+
     for number in 0..COUNT {
         sender.send_to(&[number], target).unwrap();
     }

@@ -8,8 +8,11 @@ use crate::sleeve::{Probe, Route, Transport};
 impl Host {
     async fn probe(&self, id: SessionId, route: Route, probe: Probe) {
         let engine = Arc::clone(&self.engine);
-        let send = move || engine.probe(id, route, None, None, probe);
-        self.ns.run(send).await.unwrap().unwrap();
+        self.ns
+            .run(move || engine.probe(id, route, None, None, probe))
+            .await
+            .unwrap()
+            .unwrap();
     }
 
     async fn wait_probe(&self, id: SessionId, route: Route) {
@@ -43,6 +46,7 @@ fn add_session(a: &Host, b: &Host, serial: u8) -> SessionId {
     let id = SessionId::Exchange(serial.into());
     let session_id =
         |host: &Host| PeerName::from_u64(host.name.as_u64() + 256 * u64::from(serial)).unwrap();
+
     for (host, remote) in [(a, b), (b, a)] {
         let connection = SleeveConnection {
             id,
@@ -68,6 +72,7 @@ fn add_session(a: &Host, b: &Host, serial: u8) -> SessionId {
         };
         host.engine.add(connection, state);
     }
+
     id
 }
 
@@ -78,6 +83,7 @@ async fn a_probe_is_as_long_as_a_frame_and_passes_the_socket_for_nat_t() {
         let headers = Headers { ipv6, sealed };
         let (a, mut b) = pair_over(headers).await;
         let [near, far] = [1, 2].map(|end| SocketAddr::new(underlay_address(ipv6, 1, end), PORT));
+
         let mut engine = Arc::into_inner(b.engine).unwrap();
         let open = move || {
             engine.receive_esp(far.ip()).unwrap();
@@ -90,6 +96,7 @@ async fn a_probe_is_as_long_as_a_frame_and_passes_the_socket_for_nat_t() {
         a.probe(id, Route::Udp(far), padded(mtu)).await;
         b.wait_probe(id, Route::Udp(near)).await;
         assert!(a.events.lock().unwrap().is_empty());
+
         a.probe(id, Route::Udp(far), padded(mtu + 1)).await;
         a.wait_event((1, PathEvent::TooBig { path_mtu: 1500 }))
             .await;
@@ -102,15 +109,18 @@ async fn a_stream_carries_the_probes_of_successive_sessions() {
     let a = Host::new(1).await;
     let b = Host::new(2).await;
     let peer = a.engine.peer(b.name);
+
     for serial in [1, 2] {
         let id = add_session(&a, &b, serial);
         a.probe(id, Route::Tcp, padded(0)).await;
+
         let mut bytes = Vec::new();
         peer.stream.take(&mut bytes).await;
         b.engine.receive(a.name, &mut bytes);
         b.wait_probe(id, Route::Tcp).await;
         a.engine.remove(id);
     }
+
     assert_eq!(a.engine.traffic(b.name).unwrap().packets_out, 2);
 }
 
@@ -124,9 +134,11 @@ async fn relayed_probes_are_not_traffic_and_do_not_loop() {
     relay.connect(&b, 2, true).await;
     a.set_relays(&[(&relay, 1)]);
     relay.set_relays(&[(&b, 2)]);
+
     let id = add_session(&a, &b, 1);
     a.probe(id, Route::Relay(relay.name), padded(1414)).await;
     b.wait_probe(id, Route::Relay(relay.name)).await;
+
     for (host, peer) in [
         (&a, &relay),
         (&relay, &a),
@@ -153,13 +165,15 @@ async fn relayed_probes_are_not_traffic_and_do_not_loop() {
         host.connect(next, conn, true).await;
         host.set_relays(&[(&b, conn)]);
     }
+
     a.probe(id, Route::Relay(relay.name), padded(0)).await;
-    let has_ended = |_: &Host| {
-        circle
-            .iter()
-            .any(|(host, ..)| host.engine.counters().drop_hop_limit == 1)
-    };
-    relay.wait_for("the hop limit", has_ended).await;
+    relay
+        .wait_for("the hop limit", |_| {
+            circle
+                .iter()
+                .any(|(host, ..)| host.engine.counters().drop_hop_limit == 1)
+        })
+        .await;
 }
 
 #[tokio::test]
@@ -169,6 +183,7 @@ async fn floods_through_a_relay_are_traffic_only_for_the_relay() {
     let b = Host::new(2).await;
     let relay = Host::new(3).await;
     a.connect(&relay, 1, true).await;
+
     let id = add_session(&a, &b, 1);
     let tree = FloodTree {
         from: None,
@@ -180,9 +195,11 @@ async fn floods_through_a_relay_are_traffic_only_for_the_relay() {
         ..Tables::default()
     });
     a.ip("link set sleeve up").await;
+
     // Nobody answers the request for the address.
     a.command("ping", &format!("-c 1 -W 0.1 {}", b.address()))
         .await;
+
     let sent = |peer: &Host| {
         let sample = a.engine.meter().take(TrafficSource::Sleeve(peer.name));
         sample.unwrap().sent_packets
