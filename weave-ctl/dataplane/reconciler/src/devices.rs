@@ -84,15 +84,17 @@ impl Devices {
     ) -> Result<Link, NetError> {
         let nl = &host.nl;
         let config = bridge_config(&host.config, self.mtu);
+
         let mut found = nl.find_link(&config.name).await?;
         if found.is_none()
             && let Some(index) = self.bridge
             && let Some(renamed) = nl.link_by_index(index).await?
         {
-            // A second bridge would have the same addresses.
+            // Another program has renamed the bridge. Rename it back, because a new bridge would duplicate its addresses.
             bridge::rename(nl, &renamed, &config.name).await?;
             found = nl.find_link(&config.name).await?;
         }
+
         if let Some(fault) = bridge_check::bridge_fault(&config, found.as_ref()) {
             let result = bridge::ensure(nl, &config).await;
             found = result.as_ref().ok().cloned().or(found);
@@ -102,6 +104,7 @@ impl Devices {
             self.settings_due = now + SETTINGS_INTERVAL;
             bridge::apply_sysctls(nl, &config.name).await?;
         }
+
         let bridge = found.ok_or(NetError::NoBridge(config.name))?;
         self.bridge = Some(bridge.index);
         Ok(bridge)
@@ -117,6 +120,7 @@ impl Devices {
         if self.has_netkit.is_none() && self.reason_for_veth(&host.config, overlays).is_none() {
             self.has_netkit = Some(pair::has_netkit(&host.nl).await);
         }
+
         let netkit = self.reason_for_veth(&host.config, overlays).is_none();
         pair::choose(&host.nl, bridge, netkit).await
     }

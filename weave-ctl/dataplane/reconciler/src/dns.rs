@@ -53,11 +53,13 @@ async fn host_addresses(config: &Config, nl: &Netlink) -> Result<HostAddresses, 
         }
     }
 
-    let is_for_clients = |link: &&Link| {
-        link.is_gateway || [&options.docker_bridge, &options.weave_bridge].contains(&&link.name)
-    };
+    for bridge in &links {
+        let is_for_clients = bridge.is_gateway
+            || [&options.docker_bridge, &options.weave_bridge].contains(&&bridge.name);
+        if !is_for_clients {
+            continue;
+        }
 
-    for bridge in links.iter().filter(is_for_clients) {
         let mut subnets = nl.addresses(bridge.index).await?;
 
         if bridge.name == options.weave_bridge {
@@ -81,16 +83,17 @@ async fn host_addresses(config: &Config, nl: &Netlink) -> Result<HostAddresses, 
     Ok(addresses)
 }
 
-/// Keeps the AAAA records of this host's names true: looks which IPv6 addresses containers have after each change of the
-/// zone, and from time to time, because a container can remove its address unnoticed.
+/// Keeps the AAAA records of this host's names correct. Checks which IPv6 addresses the containers have after each change of the zone, and also periodically, because a container can remove its address unnoticed.
 pub(crate) async fn watch_ipv6_addresses(host: Arc<Shared>) {
     const SHORTEST_PAUSE: Duration = Duration::from_secs(1);
     const FURTHER_PAUSE: Duration = Duration::from_secs(4);
+
     let mut zone = host.node.zone_changes();
     loop {
         if let Ok(present) = ps::ipv6_addresses(&host.nl, &host.config.options.weave_bridge).await {
             host.node.tell(Input::ContainerIpv6(present)).await;
         }
+
         tokio::time::sleep(SHORTEST_PAUSE).await;
         let _ = tokio::time::timeout(FURTHER_PAUSE, zone.changed()).await;
     }

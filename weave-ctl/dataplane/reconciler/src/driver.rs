@@ -1,5 +1,7 @@
 //! The part of the data path that the daemon's loop drives itself. Nothing here waits, so heartbeats go on whatever the
 //! other tasks wait for.
+//!
+//! `PathDriver` sends and receives heartbeats and drives sleeve directly. Commands that need the kernel, and so may block, are queued for the worker task.
 
 use std::io;
 use std::os::fd::{AsRawFd, RawFd};
@@ -51,8 +53,9 @@ struct Ring(RingBuf<MapData>);
 impl Ring {
     /// Takes up to [`BATCH`] events. A malformed one is `None`.
     fn take(&mut self) -> Vec<Option<Heartbeat>> {
-        let events = std::iter::from_fn(|| Some(Heartbeat::read(&self.0.next()?)));
-        events.take(BATCH).collect()
+        std::iter::from_fn(|| Some(Heartbeat::read(&self.0.next()?)))
+            .take(BATCH)
+            .collect()
     }
 }
 
@@ -77,6 +80,15 @@ pub struct PathDriver {
     _samplers: JoinSet<()>,
 }
 
+/// Opens the ring buffer of the BPF programs, and registers it with the runtime.
+fn open_ring(host: &Shared) -> anyhow::Result<AsyncFd<Ring>> {
+    let ring = Ring(maps::open_events(&host.config.paths.bpf_dir)?);
+    // SAFETY: the ring owns its descriptor and lives as long as the registration.
+    unsafe { AsyncFd::register(ring) }
+        .map_err(io::Error::from)
+        .context("cannot wait for heartbeats")
+}
+
 /// Returns the traffic counters of the fast path, if there is one.
 fn fast_path_meter(host: &Shared, overlays: &Overlays) -> anyhow::Result<Option<Box<dyn Meter>>> {
     let Some(backend) = overlays.backend() else {
@@ -85,6 +97,7 @@ fn fast_path_meter(host: &Shared, overlays: &Overlays) -> anyhow::Result<Option<
     if let Some(open_vswitch) = overlays.open_vswitch() {
         return Ok(Some(open_vswitch.meter()));
     }
+
     let meter = BpfMeter::open(&host.config.paths.bpf_dir, backend.next_hops()?.into_keys())?;
     Ok(Some(Box::new(meter)))
 }
@@ -99,6 +112,7 @@ async fn report_traffic(mut sampler: Sampler, node: NodeHandle) {
 /// Returns the answer that refuses a command while the worker is overloaded; `None` if it must be carried out anyway.
 fn refusal(command: &KernelCommand) -> Option<Input> {
     const REASON: &str = "the kernel of this host is too slow for further changes";
+
     let session = match command {
         KernelCommand::Open(session, _) | KernelCommand::Reroute(session, _) => *session,
         KernelCommand::WeaveNetKey(conn, _) => SessionId::Connection(*conn),
@@ -108,6 +122,7 @@ fn refusal(command: &KernelCommand) -> Option<Input> {
         }
         _ => return None,
     };
+
     Some(match session {
         SessionId::Connection(conn) => Input::Mesh(MeshInput::Closed {
             conn,
@@ -119,24 +134,19 @@ fn refusal(command: &KernelCommand) -> Option<Input> {
 
 impl PathDriver {
     pub(crate) fn new(host: Arc<Shared>, overlays: &Overlays) -> anyhow::Result<Self> {
-        let open = |_| {
-            let ring = Ring(maps::open_events(&host.config.paths.bpf_dir)?);
-            // SAFETY: the ring owns its descriptor and lives as long as the registration.
-            unsafe { AsyncFd::register(ring) }
-                .map_err(io::Error::from)
-                .context("cannot wait for heartbeats")
-        };
         let fast_path = fast_path_meter(&host, overlays)?;
         let wakeups = fast_path.as_ref().map(|meter| meter.wakeups());
         let sleeve = overlays.engine().map(|engine| engine.meter());
+
         let mut samplers = JoinSet::new();
         for meter in fast_path.into_iter().chain(sleeve) {
             samplers.spawn(report_traffic(Sampler::new(meter), host.node.clone()));
         }
+
         Ok(Self {
             wakeups,
             _samplers: samplers,
-            ring: overlays.programs().map(open).transpose()?,
+            ring: overlays.programs().map(|_| open_ring(&host)).transpose()?,
             sleeve: overlays.sleeve.as_ref().ok().cloned(),
             sender: Sender::default(),
             is_bpf: overlays.is_bpf(),
@@ -154,12 +164,15 @@ impl PathDriver {
         let Some(ring) = &mut self.ring else {
             return std::future::pending().await;
         };
+
         let mut guard = ring.readable_mut().await?;
         let events = guard.get_inner_mut().take();
-        // The kernel sends no wake-up while events are left.
+
+        // Stay ready after a full batch, because the kernel sends no wake-up while events are left.
         if events.len() < BATCH {
             guard.clear_ready();
         }
+
         Ok(self.dispatch(events))
     }
 
@@ -181,6 +194,7 @@ impl PathDriver {
                 wakeups.add(TrafficSource::Kernel(id));
             }
         }
+
         heartbeats
     }
 
@@ -205,6 +219,7 @@ impl PathDriver {
                     }
                     Err(error) => Err(SendError::Other(error.to_string())),
                 };
+
                 return Some(Input::Path(PathInput::HeartbeatSent(session, result)));
             }
             PathCommand::Sleeve(command) => self.drive_sleeve(command),
@@ -225,6 +240,7 @@ impl PathDriver {
                 self.host.send(Command::Kernel(Box::new(command)));
             }
         }
+
         None
     }
 
@@ -240,6 +256,7 @@ impl PathDriver {
     fn drive_sleeve(&mut self, command: SleeveCommand) {
         let Some(sleeve) = &self.sleeve else { return };
         let engine = sleeve.engine();
+
         match command {
             SleeveCommand::Add(connection, state) => engine.add(connection, state),
             SleeveCommand::Update(session, state) => engine.update(session, state),
@@ -283,6 +300,7 @@ impl PathDriver {
         let engine = self.sleeve.as_ref()?.engine();
         let send = Box::new(engine.datagram_sender());
         let (endpoint, incoming) = udp::Endpoint::new(weave_mesh::secrets::fresh(), send);
+
         let receiver = Arc::clone(&endpoint);
         engine.divert(move |from, datagram| {
             let is_stream = datagram.starts_with(&udp::PREFIX);
@@ -291,10 +309,11 @@ impl PathDriver {
             }
             is_stream
         });
+
         Some((endpoint, incoming))
     }
 
-    /// Has the rules of network policy written.
+    /// Asks the worker to write the rules of network policy.
     pub fn enforce(&self, output: PolicyOutput) {
         self.host.send(Command::Policy(output));
     }
@@ -334,6 +353,7 @@ impl PathDriver {
                     .map(|(name, (_, groups))| (*name, groups.clone())),
             );
         }
+
         let by_id = filters
             .values()
             .filter_map(|(id, groups)| Some((u32::from((*id)?), groups.clone())));

@@ -32,10 +32,12 @@ impl DropHistory {
         overlay: &'static str,
         counters: BTreeMap<String, u64>,
     ) {
-        let before = BTreeMap::from_iter(drops(self.latest.get(overlay).unwrap_or(&counters)));
+        let before: BTreeMap<_, _> = drops(self.latest.get(overlay).unwrap_or(&counters)).collect();
+
         for (reason, total) in drops(&counters) {
             let rises = self.rises.entry((overlay, reason.to_owned())).or_default();
             let more = total.saturating_sub(before.get(reason).copied().unwrap_or(0));
+
             // Sending fails whenever an interface is down for a moment. Separate outages are not one lasting fault.
             if more == 0 && reason == "send_error" {
                 rises.clear();
@@ -43,19 +45,15 @@ impl DropHistory {
             rises.extend((more > 0).then_some((now, more)));
             rises.retain(|(at, _)| now.saturating_sub(*at) < WINDOW);
         }
+
         self.latest.insert(overlay, counters);
     }
 
     /// Returns the kinds of drops that go on.
     pub(crate) fn rising(&self, now: Now) -> Vec<RisingDrops> {
-        let goes_on = |rises: &VecDeque<(Now, u64)>| {
-            rises.len() >= MIN_RISES
-                && rises
-                    .back()
-                    .is_some_and(|(at, _)| now.saturating_sub(*at) < QUIET)
-        };
-        let rising = self.rises.iter().filter(|(_, rises)| goes_on(rises));
-        rising
+        self.rises
+            .iter()
+            .filter(|(_, rises)| keeps_rising(rises, now))
             .map(|((overlay, reason), rises)| RisingDrops {
                 overlay: (*overlay).to_owned(),
                 reason: reason.clone(),
@@ -63,6 +61,14 @@ impl DropHistory {
             })
             .collect()
     }
+}
+
+/// Returns whether a counter has risen often enough, and recently enough, to count as a lasting fault.
+fn keeps_rising(rises: &VecDeque<(Now, u64)>, now: Now) -> bool {
+    rises.len() >= MIN_RISES
+        && rises
+            .back()
+            .is_some_and(|(at, _)| now.saturating_sub(*at) < QUIET)
 }
 
 #[cfg(test)]

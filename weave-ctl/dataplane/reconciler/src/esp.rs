@@ -1,4 +1,6 @@
 //! Encryption of the fast path: carries out the commands for ESP tunnels, and provides what they need on the host.
+//!
+//! It opens, activates and closes tunnels for both weave and Weave Net peers, and reports each outcome to the node. A new tunnel is announced only once the firewall refuses unencrypted VXLAN from its peer.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr, UdpSocket};
@@ -28,21 +30,26 @@ const MIN_KERNEL_FOR_SOURCE_IP: [u32; 2] = [5, 19];
 /// Returns whether the VXLAN device sends from `local`. Otherwise its packets match none of the tunnel's states.
 fn device_sends_from(local: IpAddr, remote: SocketAddr) -> bool {
     let release = std::fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
-    let by_route = || {
-        let socket = UdpSocket::bind(if local.is_ipv4() {
-            "0.0.0.0:0"
-        } else {
-            "[::]:0"
-        })?;
-        // `connect` only looks up the route. It uses sleeve's port, one below that of VXLAN, because no IPsec policy
-        // matches that port.
-        socket.connect((remote.ip(), remote.port().wrapping_sub(1)))?;
-        socket.local_addr()
-    };
     let version = release
         .split('.')
         .map_while(|part| part.parse::<u32>().ok());
-    version.ge(MIN_KERNEL_FOR_SOURCE_IP) || by_route().is_ok_and(|source| source.ip() == local)
+
+    version.ge(MIN_KERNEL_FOR_SOURCE_IP)
+        || source_of_route(local, remote).is_ok_and(|source| source.ip() == local)
+}
+
+/// Returns the source address that the kernel chooses for packets to `remote`. `local` only selects the address family.
+fn source_of_route(local: IpAddr, remote: SocketAddr) -> std::io::Result<SocketAddr> {
+    let socket = UdpSocket::bind(if local.is_ipv4() {
+        "0.0.0.0:0"
+    } else {
+        "[::]:0"
+    })?;
+
+    // `connect` only looks up the route. It uses sleeve's port, one below that of VXLAN, because no IPsec policy
+    // matches that port.
+    socket.connect((remote.ip(), remote.port().wrapping_sub(1)))?;
+    socket.local_addr()
 }
 
 /// Returns the input that tells the owner of a tunnel to get new keys.
@@ -83,8 +90,10 @@ impl Esp {
     /// Adopts the tunnels that an earlier daemon has left, with their sockets for NAT-T.
     pub(crate) async fn adopt(nl: &Netlink, config: &Config, overlays: &Overlays) -> Self {
         let tunnels = Tunnels::adopt(nl.ns(), config.name).await;
-        let states = tunnels.iter().flat_map(Tunnels::states);
-        let locals: BTreeSet<IpAddr> = states
+
+        let locals: BTreeSet<IpAddr> = tunnels
+            .iter()
+            .flat_map(Tunnels::states)
             .filter(|state| state.ports.is_some())
             .map(|state| state.local)
             .collect();
@@ -93,6 +102,7 @@ impl Esp {
                 tracing::warn!(%error, "cannot receive NAT-T for the tunnels of an earlier daemon");
             }
         }
+
         Self {
             tunnels,
             no_device: None,
@@ -122,6 +132,7 @@ impl Esp {
                     .trusted_subnets
                     .contains(ip_addr(hop.remote_ip));
         }
+
         let tunnels = self.tunnels.as_ref();
         config.is_encrypted && tunnels.is_ok_and(|tunnels| tunnels.protects(selector_of(hop)))
     }
@@ -141,6 +152,7 @@ impl Esp {
         if config.options.no_esp {
             return Err(Failure::because("--no-esp"));
         }
+
         self.tunnels()?.check_support()?;
         if overlays.is_bpf() && !device_sends_from(local, remote) {
             let why = format!(
@@ -148,6 +160,7 @@ impl Esp {
             );
             return Err(Failure::Unusable(why));
         }
+
         Ok(())
     }
 
@@ -163,6 +176,7 @@ impl Esp {
         if datapath.esp_device().is_some() {
             return Ok(());
         }
+
         if self.no_device.is_none()
             && let Err(error) = connect_device(nl, datapath).await
         {
@@ -170,6 +184,7 @@ impl Esp {
             tracing::warn!(%error, "No xfrm device on this host; ESP needs IP protocol 50 and the VXLAN port");
             self.no_device = Some(error);
         }
+
         self.no_device.clone().map_or(Ok(()), Err)
     }
 
@@ -197,6 +212,7 @@ impl Esp {
     ) -> Result<(), Failure> {
         let remote = SocketAddr::new(tunnel.remote.ip(), host.config.vxlan_port());
         self.check_possible(&host.config, overlays, tunnel.local, remote)?;
+
         let is_nat_t = id.encapsulation == Encapsulation::Udp;
         let no_nat_t = |why: String| Failure::Unusable(format!("NAT-T is not available: {why}"));
         let mode = match self.provide_device(&host.nl, overlays).await {
@@ -206,14 +222,18 @@ impl Esp {
             Err(why) if is_nat_t => return Err(no_nat_t(why)),
             Err(_) => {
                 let inbound_port = tunnel.inbound_vxlan_port;
-                let created = overlays.ensure_vxlan(host, inbound_port).await;
-                created.map_err(|error| Failure::Unusable(one_line(&error)))?;
+                overlays
+                    .ensure_vxlan(host, inbound_port)
+                    .await
+                    .map_err(|error| Failure::Unusable(one_line(&error)))?;
                 Mode::Address { inbound_port }
             }
         };
+
         if is_nat_t {
             overlays.receive_esp(tunnel.local).map_err(no_nat_t)?;
         }
+
         let new = NewTunnel {
             owner: Owner::Weave(id),
             peer: tunnel.peer,
@@ -253,16 +273,12 @@ impl Esp {
                 inbound_port: remote.port(),
             },
         };
+
         self.close(now, owner.session());
-        let open = || -> Result<PathInput, Failure> {
-            self.check_possible(&host.config, overlays, path.local, remote)?;
-            self.tunnels()?.open(now, new, Some(offer))?;
-            Ok(PathInput::WeaveNetTunnel(
-                conn,
-                weave_net::TunnelEvent::Offer(offer),
-            ))
-        };
-        let answer = open();
+        let answer = self
+            .check_possible(&host.config, overlays, path.local, remote)
+            .and_then(|()| self.tunnels()?.open(now, new, Some(offer)))
+            .map(|()| PathInput::WeaveNetTunnel(conn, weave_net::TunnelEvent::Offer(offer)));
         self.announce(host, owner, answer).await;
     }
 
@@ -275,6 +291,7 @@ impl Esp {
                 return;
             }
         };
+
         let demanded = host.firewall.port_rules.demand_encryption(self.remotes());
         let node = host.node.clone();
         let missing =
@@ -300,6 +317,7 @@ impl Esp {
         let Ok(tunnels) = &mut self.tunnels else {
             return;
         };
+
         let input = match (tunnels.activate(now, owner, announced), owner) {
             (Ok(None), _) => return,
             (Ok(Some(slot)), Owner::Weave(id)) => {
@@ -310,6 +328,7 @@ impl Esp {
             }
             (Err(failure), _) => failed(owner, failure),
         };
+
         host.node.tell(Input::Path(input)).await;
     }
 
@@ -341,17 +360,21 @@ impl Esp {
         let Ok(tunnels) = &mut self.tunnels else {
             return Ok(());
         };
-        let encrypted = hops
+
+        let in_use = hops
             .values()
-            .filter(|hop| hop.flags & NextHop::ENCRYPTED != 0);
-        let in_use = encrypted.map(selector_of).collect();
+            .filter(|hop| hop.flags & NextHop::ENCRYPTED != 0)
+            .map(selector_of)
+            .collect();
         let checked = tunnels.check(now, &in_use, grace)?;
         host.repairs.record(&checked.repairs);
+
         tokio::spawn(
             host.firewall
                 .port_rules
                 .demand_encryption(tunnels.remotes()),
         );
+
         for owner in checked.worn {
             // Weave Net cannot replace keys.
             if let Owner::Weave(id) = owner {
@@ -360,6 +383,7 @@ impl Esp {
                     .await;
             }
         }
+
         if checked.deleted_states > 0 {
             tracing::warn!(
                 count = checked.deleted_states,
@@ -369,6 +393,7 @@ impl Esp {
         for owner in checked.lost {
             host.node.tell(Input::Path(lost(owner))).await;
         }
+
         Ok(())
     }
 
@@ -383,6 +408,7 @@ impl Esp {
         let Some(datapath) = overlays.programs_mut() else {
             return;
         };
+
         let Some(index) = datapath.esp_device() else {
             let has_slots = self
                 .tunnels
@@ -393,6 +419,7 @@ impl Esp {
             }
             return;
         };
+
         let found = links.iter().find(|link| link.index == index);
         let fault = match found {
             None => "was missing",
@@ -400,6 +427,7 @@ impl Esp {
             Some(link) if !link.up => "was down",
             Some(_) => return,
         };
+
         let result = async {
             if let Some(renamed) = found.filter(|link| link.name != device::NAME) {
                 nl.rename(renamed, device::NAME).await?;

@@ -1,4 +1,6 @@
 //! Addresses of the weave bridge (`weave expose`): saved, restored at start, and changed on request (control.md 7.4).
+//!
+//! The saved list of addresses determines both the addresses on the bridge and the firewall rules between this host and the weave network. The rules are installed before an address is added, and a change that fails is undone. Periodic checks restore whatever another program has removed.
 
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
@@ -33,6 +35,7 @@ pub(crate) async fn follow_networks(host: Arc<Shared>) {
     if host.node.started().await.is_err() {
         return;
     }
+
     let mut is_pending = false;
     while changes.changed().await.is_ok() {
         is_pending |= host.exposure.update_named().await;
@@ -90,7 +93,7 @@ struct Support {
     marking: Option<bool>,
 }
 
-/// Records the result of an attempt. On a kernel that has never accepted that part, the rules of nftables have to do.
+/// Records the result of an attempt. A failure is tolerated if the kernel has never accepted this part: the nftables rules alone must then suffice.
 fn tolerate_unsupported(
     has_worked: &mut Option<bool>,
     result: Result<(), NetError>,
@@ -104,6 +107,7 @@ fn tolerate_unsupported(
             *has_worked = Some(false);
         }
     }
+
     Ok(())
 }
 
@@ -141,11 +145,13 @@ impl Exposure {
             has_failed: AtomicBool::new(false),
             support: Mutex::default(),
         };
+
         if let Err(error) = exposure.apply(&list).await {
             tracing::warn!(
                 %error, "cannot install the firewall rules between this host and the weave network"
             );
         }
+
         for cidr in exposure.wanted_addresses(&list).await {
             if let Err(error) =
                 expose::add_address(&exposure.nl, &exposure.bridges.weave, cidr).await
@@ -153,6 +159,7 @@ impl Exposure {
                 tracing::warn!(%error, %cidr, "cannot restore an exposed address");
             }
         }
+
         Ok(exposure)
     }
 
@@ -160,13 +167,23 @@ impl Exposure {
     async fn wanted(&self, list: &[Exposed]) -> Vec<Exposed> {
         let rules = self.rules.lock().await;
         let mut all = expose::complete(list, self.ipv6);
-        all.retain(|one| may_exist(one, rules.as_deref().unwrap_or_default()));
+        all.retain(|exposed| may_exist(exposed, rules.as_deref().unwrap_or_default()));
         all
     }
 
     async fn wanted_addresses(&self, list: &[Exposed]) -> Vec<IpNetwork> {
-        let usable = Vec::from_iter(list.iter().filter(|one| self.may_use(one.cidr)).cloned());
-        let mut wanted = Vec::from_iter(self.wanted(&usable).await.iter().map(|one| one.cidr));
+        let usable: Vec<_> = list
+            .iter()
+            .filter(|exposed| self.may_use(exposed.cidr))
+            .cloned()
+            .collect();
+        let mut wanted: Vec<_> = self
+            .wanted(&usable)
+            .await
+            .iter()
+            .map(|exposed| exposed.cidr)
+            .collect();
+
         if !self.mtu_allows_ipv6().await {
             wanted.retain(IpNetwork::is_ipv4);
         }
@@ -188,18 +205,22 @@ impl Exposure {
         let list = self.published.borrow().clone();
         let had = self.wanted_addresses(&list).await;
         self.allowed.send_replace(allowed);
-        let forbidden = list
+
+        let forbidden: Vec<_> = list
             .iter()
-            .map(|one| one.cidr)
-            .filter(|cidr| !self.may_use(*cidr));
-        for address in ipv6::complete(self.ipv6, &Vec::from_iter(forbidden)) {
+            .map(|exposed| exposed.cidr)
+            .filter(|cidr| !self.may_use(*cidr))
+            .collect();
+        for address in ipv6::complete(self.ipv6, &forbidden) {
             expose::remove_address(&self.nl, &self.bridges.weave, address).await?;
         }
+
         for address in self.wanted_addresses(&list).await {
             if !had.contains(&address) {
                 expose::add_address(&self.nl, &self.bridges.weave, address).await?;
             }
         }
+
         Ok(())
     }
 
@@ -207,8 +228,8 @@ impl Exposure {
     pub(crate) fn addresses(&self, purpose: Use) -> Vec<IpNetwork> {
         let list = self.published.borrow();
         list.iter()
-            .filter(|one| one.uses.last() >= Some(&purpose))
-            .map(|one| one.cidr)
+            .filter(|exposed| exposed.uses.last() >= Some(&purpose))
+            .map(|exposed| exposed.cidr)
             .collect()
     }
 
@@ -216,8 +237,8 @@ impl Exposure {
     pub(crate) fn gateways(&self) -> Vec<IpNetwork> {
         let list = self.published.borrow();
         list.iter()
-            .filter(|one| one.uses.contains(&Use::Gateway))
-            .map(|one| one.cidr)
+            .filter(|exposed| exposed.uses.contains(&Use::Gateway))
+            .map(|exposed| exposed.cidr)
             .collect()
     }
 
@@ -233,27 +254,26 @@ impl Exposure {
 
     /// Marks exposed addresses as those for the host's resolver.
     pub(crate) async fn add_dns(&self, cidrs: &[IpNetwork]) -> Result<(), RequestError> {
-        let mark = |list: &mut Vec<Exposed>, cidr| {
-            for exposed in list {
-                exposed.with_dns |= exposed.cidr == cidr;
-            }
-        };
-
-        self.change(cidrs, mark, false).await.map(drop)
+        self.change(cidrs, |list, cidr| mark_for_dns(list, cidr), false)
+            .await
+            .map(drop)
     }
 
     /// Returns the addresses for the report.
     pub(crate) fn status(&self) -> Vec<HostAddress> {
-        let describe = |one: &Exposed| HostAddress {
-            address: one.cidr.to_string(),
-            uses: one
-                .uses
-                .iter()
-                .map(|purpose| purpose.name().to_owned())
-                .collect(),
-            admits: one.admits().to_owned(),
-        };
-        self.published.borrow().iter().map(describe).collect()
+        self.published
+            .borrow()
+            .iter()
+            .map(|exposed| HostAddress {
+                address: exposed.cidr.to_string(),
+                uses: exposed
+                    .uses
+                    .iter()
+                    .map(|purpose| purpose.name().to_owned())
+                    .collect(),
+                admits: exposed.admits().to_owned(),
+            })
+            .collect()
     }
 
     /// Sets the address ranges for which traffic from outside is not masqueraded.
@@ -261,11 +281,13 @@ impl Exposure {
         if *self.local.lock().await == local {
             return Ok(());
         }
+
         let list = self.list.lock().await;
         let before = std::mem::replace(&mut *self.local.lock().await, local);
         if list.is_empty() {
             return Ok(());
         }
+
         let applied = self.apply(&list).await;
         if applied.is_err() {
             *self.local.lock().await = before;
@@ -279,11 +301,13 @@ impl Exposure {
         if *self.secondary.lock().await == devices {
             return Ok(());
         }
+
         let list = self.list.lock().await;
         *self.secondary.lock().await = devices;
         if list.is_empty() {
             return Ok(());
         }
+
         self.apply(&list).await
     }
 
@@ -292,9 +316,10 @@ impl Exposure {
     async fn update_named(&self) -> bool {
         let mut list = self.list.lock().await;
         let networks = self.node.networks();
-        for one in &mut *list {
-            one.named = expose::named_subnets(one.cidr, &networks);
+        for exposed in &mut *list {
+            exposed.named = expose::named_subnets(exposed.cidr, &networks);
         }
+
         let before = self.published.send_replace(list.clone());
         before != *list
     }
@@ -332,11 +357,10 @@ impl Exposure {
 
     async fn save(&self, list: &[Exposed]) -> Result<(), RequestError> {
         let list = list.to_vec();
-        let saved = self
-            .store
+        self.store
             .write(move |store| store.save_exposed(&list))
-            .await;
-        saved.map_err(|error| RequestError::NotSaved(error.to_string()))
+            .await
+            .map_err(|error| RequestError::NotSaved(error.to_string()))
     }
 
     /// Restores exposed addresses and their routes that another program has removed.
@@ -345,10 +369,12 @@ impl Exposure {
         let Ok(list) = self.list.try_lock() else {
             return;
         };
+
         self.repair_barrier(&list, repairs).await;
         if list.is_empty() {
             return;
         }
+
         let nl = &self.nl;
         let name = &self.bridges.weave;
         // A missing bridge must be restored first.
@@ -358,14 +384,18 @@ impl Exposure {
         let Ok(present) = expose::addresses(nl, &bridge).await else {
             return;
         };
+
         for cidr in self.wanted_addresses(&list).await {
             // An interface has an IPv6 address only once, but an IPv4 address with several prefix lengths.
-            let is_same = |one: &IpNetwork| *one == cidr || cidr.is_ipv6() && one.ip() == cidr.ip();
-            if !present.iter().any(is_same) {
+            let is_present = present
+                .iter()
+                .any(|address| *address == cidr || (cidr.is_ipv6() && address.ip() == cidr.ip()));
+            if !is_present {
                 let what = format!("{name} had lost its address {cidr}");
                 repairs.add("exposed", what, expose::add_address(nl, name, cidr).await);
                 continue;
             }
+
             let restored = expose::restore_route(nl, &bridge, cidr).await;
             if !matches!(restored, Ok(false)) {
                 let network = expose::network_of(cidr);
@@ -395,6 +425,7 @@ impl Exposure {
             Some(true) => Marking::Supported,
             Some(false) | None => Marking::Unsupported,
         };
+
         let applied = barrier::apply(&self.nl, &self.bridges, &wanted, marking).await;
         tolerate_unsupported(&mut support.filter, applied)
     }
@@ -409,13 +440,16 @@ impl Exposure {
             .map(Into::into)
             .collect();
         let local = ipv6::complete(self.ipv6, &local);
+
         let secondary = self.secondary.lock().await.clone();
         let ns = self.nl.ns();
         let script = gateway::script(ns, &self.bridges, addresses, &local, &secondary).await?;
+
         let mut table = self.gateway.lock().await;
         // Addresses are about to rely on the rules, and a flush may not have been noticed yet.
         table.invalidate();
         let written = table.set(ns, Some(script)).await;
+
         let listed = match table.listed() {
             Some(listed) => Some(listed.to_owned()),
             None => gateway::rules(ns).await,
@@ -461,6 +495,7 @@ impl Exposure {
     pub(crate) async fn repair_rules(&self, repairs: &mut Repairs) {
         let list = self.list.lock().await;
         let is_listed = self.rules.lock().await.is_some();
+
         if list.is_empty() && !is_listed {
             // The host may lack nftables, which the start has logged and `doctor` reports.
             let _ = self.apply(&list).await;
@@ -492,14 +527,19 @@ impl Exposure {
         for cidr in cidrs {
             edit(&mut new, *cidr);
         }
+
         // The table may not be complete yet, so only `update_named` removes networks.
         let networks = self.node.networks();
-        for one in &mut new {
-            one.named.extend(expose::named_subnets(one.cidr, &networks));
+        for exposed in &mut new {
+            exposed
+                .named
+                .extend(expose::named_subnets(exposed.cidr, &networks));
         }
+
         if new == *list && !always {
             return Ok(false);
         }
+
         self.save(&new).await?;
         if let Err(error) = self.install(cidrs, &new, Step::Apply).await {
             // The first error is reported.
@@ -507,6 +547,7 @@ impl Exposure {
             let _ = self.save(&list).await;
             return Err(RequestError::internal(error));
         }
+
         self.published.send_replace(new.clone());
         Ok(std::mem::replace(&mut *list, new) != *list)
     }
@@ -521,12 +562,14 @@ impl Exposure {
     ) -> Result<(), NetError> {
         let nl = &self.nl;
         let name = &self.bridges.weave;
+
         let (mut wanted, gone): (Vec<_>, Vec<_>) = cidrs
             .iter()
-            .partition(|cidr| list.iter().any(|one| one.cidr == **cidr));
+            .partition(|cidr| list.iter().any(|exposed| exposed.cidr == **cidr));
         for address in ipv6::complete(self.ipv6, &gone) {
             expose::remove_address(nl, name, address).await?;
         }
+
         let applied = self.apply(list).await;
         if step == Step::Undo {
             // The firewall may still fail, and then has the rules from before the change.
@@ -535,6 +578,7 @@ impl Exposure {
         } else {
             applied?;
         }
+
         wanted.retain(|cidr| self.may_use(*cidr));
         let range = if self.mtu_allows_ipv6().await {
             self.ipv6
@@ -544,6 +588,7 @@ impl Exposure {
         for address in ipv6::complete(range, &wanted) {
             expose::add_address(nl, name, address).await?;
         }
+
         Ok(())
     }
 
@@ -552,15 +597,23 @@ impl Exposure {
         let applied = self.apply_rules(&addresses).await;
         let has_failed = !matches!(applied, Ok(()) | Err(NetError::NoProgram(_)));
         self.has_failed.store(has_failed, Ordering::Relaxed);
+
         self.apply_barrier(list).await?;
         match applied {
             // `hide` must work without nftables.
             Err(NetError::NoProgram(_)) if list.is_empty() => {}
             applied => applied?,
         }
+
         self.traffic_rules
             .expose(gateway::subnets(&addresses))
             .await
+    }
+}
+
+fn mark_for_dns(list: &mut [Exposed], cidr: IpNetwork) {
+    for exposed in list {
+        exposed.with_dns |= exposed.cidr == cidr;
     }
 }
 

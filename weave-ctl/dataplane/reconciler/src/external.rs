@@ -32,6 +32,7 @@ impl ExternalSubnets {
                 self.ended.insert(subnet, now);
             }
         }
+
         while self.ended.len() > MAX_NETWORKS {
             self.ended.pop_first();
         }
@@ -39,8 +40,13 @@ impl ExternalSubnets {
 
     /// Keeps Docker out of exactly the custom subnets that this host uses. `bridge` is an interface index.
     pub(crate) async fn reserve(&mut self, nl: &Netlink, bridge: u32) -> Result<(), NetError> {
-        let used = self.table.external().map(|entry| entry.network.subnet);
-        let wanted = Vec::from_iter(used.filter(|subnet| self.table.is_custom(*subnet)));
+        let wanted: Vec<_> = self
+            .table
+            .external()
+            .map(|entry| entry.network.subnet)
+            .filter(|subnet| self.table.is_custom(*subnet))
+            .collect();
+
         for &subnet in self
             .reserved
             .iter()
@@ -48,10 +54,12 @@ impl ExternalSubnets {
         {
             routes::release_subnet(nl, bridge, subnet.into()).await?;
         }
+
         self.reserved = wanted;
         for &subnet in &self.reserved {
             routes::reserve_subnet(nl, bridge, subnet.into()).await?;
         }
+
         Ok(())
     }
 
@@ -64,6 +72,7 @@ impl ExternalSubnets {
             .iter()
             .filter(|(_, end)| refused_at <= **end + IN_FLIGHT);
         let mut all = unjoined.chain(former.map(|(subnet, _)| *subnet));
+
         all.any(|subnet| {
             let both = ipv6::complete(self.table.ipv6(), &[subnet.into()]);
             both.iter().any(|subnet| subnet.contains(address))

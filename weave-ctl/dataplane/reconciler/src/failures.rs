@@ -34,6 +34,7 @@ impl Failures {
             };
             self.retry_at = Some(now + self.delay);
         }
+
         self.latest = Some((error, now));
     }
 

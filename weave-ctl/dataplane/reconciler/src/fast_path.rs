@@ -1,5 +1,7 @@
 //! Starts the fast path: chooses between BPF and Open vSwitch, removes what the other back end has left behind, and
 //! creates the network devices.
+//!
+//! `--datapath` can force a back end. By default BPF is tried first, then Open vSwitch. If neither works, the host has no fast path, and all frames take sleeve.
 
 use std::ops::{Deref, DerefMut};
 
@@ -90,29 +92,29 @@ impl Start<'_> {
     /// # Errors
     /// Fails if `--datapath` names a back end that does not work.
     pub(super) async fn run(&self) -> Result<FastPath> {
-        let refuse = |name: &str, error| {
-            anyhow!(
-                "--datapath={name}: {}. Without this option, weave uses whichever back end works",
-                one_line(&error)
-            )
-        };
         let fast_path = match self.config.options.datapath {
             _ if self.config.options.no_fastdp => {
                 tracing::info!("The fast path is disabled (--no-fastdp); frames take sleeve");
                 Err("--no-fastdp".to_owned())
             }
-            DatapathChoice::Bpf => Ok(self.bpf().await.map_err(|error| refuse("bpf", error))?),
-            DatapathChoice::Ovs => {
-                Ok(self.ovs(None).await.map_err(|error| refuse("ovs", error))?)
-            }
+            DatapathChoice::Bpf => Ok(self
+                .bpf()
+                .await
+                .map_err(|error| forced_backend_error("bpf", &error))?),
+            DatapathChoice::Ovs => Ok(self
+                .ovs(None)
+                .await
+                .map_err(|error| forced_backend_error("ovs", &error))?),
             DatapathChoice::Auto => self.auto().await,
         };
+
         if fast_path.is_err() {
             self.clear_bpf().await;
             if let Err(error) = devices::remove(self.nl).await {
                 tracing::warn!(%error, "the Open vSwitch datapath may remain");
             }
         }
+
         Ok(fast_path)
     }
 
@@ -122,10 +124,12 @@ impl Start<'_> {
             Ok(backend) => return Ok(backend),
             Err(error) => one_line(&error),
         };
+
         let no_ovs = match self.ovs(Some(no_bpf.clone())).await {
             Ok(backend) => return Ok(backend),
             Err(error) => one_line(&error),
         };
+
         let why = if no_ovs == no_bpf {
             no_bpf
         } else {
@@ -145,10 +149,12 @@ impl Start<'_> {
         let mut backend = ActiveBackend::Bpf(Box::new(load_programs(self.config)?));
         devices::remove(self.nl).await?;
         self.connect(&mut backend).await?;
+
         if let Some(datapath) = backend.programs_mut() {
             datapath.set_copy_dscp(self.config.options.copy_dscp)?;
             datapath.set_enabled(true)?;
         }
+
         Ok(backend)
     }
 
@@ -159,10 +165,12 @@ impl Start<'_> {
         if !adopts {
             self.clear_bpf().await;
         }
+
         let programs = no_bpf.map_or_else(|| load_without_forwarding(self.config), Err);
         if programs.is_err() {
             self.clear_bpf().await;
         }
+
         let node = self.node.clone();
         let on_heartbeat =
             Box::new(move |heartbeat| node.offer(Input::Path(PathInput::Heartbeat(heartbeat))));
@@ -175,7 +183,8 @@ impl Start<'_> {
         )?;
         let mut backend = ActiveBackend::Ovs(Box::new(switch));
         self.connect(&mut backend).await?;
-        // The devices for peers with other ports would keep sending flow misses to the earlier daemon.
+
+        // Take over the devices for peers with other ports, which would otherwise keep sending flow misses to the earlier daemon.
         for link in self.nl.links().await? {
             if let Some(port) = devices::vxlan_port(&link)
                 && backend.add_vxlan(&link.name, link.index, port).is_err()
@@ -183,6 +192,7 @@ impl Start<'_> {
                 self.nl.delete(&link).await?;
             }
         }
+
         tracing::info!(datapath = DATAPATH, "The fast path uses Open vSwitch");
         if self.config.options.copy_dscp {
             tracing::warn!(
@@ -192,6 +202,7 @@ impl Start<'_> {
         if let Err(why) = backend.programs() {
             tracing::warn!(error = %why, "{UNCHECKED}");
         }
+
         Ok(backend)
     }
 
@@ -205,26 +216,38 @@ impl Start<'_> {
         {
             tracing::warn!(%error, directory = %pins.display(), "cannot remove the BPF pins");
         }
-        let network = async {
-            let mut ports = Vec::new();
-            for link in self.nl.links().await? {
-                if has_networks && bridge::is_port(&link.name) {
-                    ports.push(link.index);
-                } else {
-                    // Filters, unlike pinned links, remain without their pins.
-                    attach::remove_filter(&link.name);
-                }
-            }
-            bridge::delete_vxlans(self.nl, self.bridge).await?;
-            if has_networks {
-                networks::end_forwarding(pins, &ports)?;
-            }
-            anyhow::Ok(())
-        };
-        if let Err(error) = network.await {
+
+        if let Err(error) = self.clear_bpf_devices(has_networks).await {
             tracing::warn!(%error, "filters or devices of the BPF fast path may remain");
         }
     }
+
+    /// Removes the filters and VXLAN devices of the BPF fast path. If there are named networks, the ports keep their programs, which then only isolate.
+    async fn clear_bpf_devices(&self, has_networks: bool) -> Result<()> {
+        let mut ports = Vec::new();
+        for link in self.nl.links().await? {
+            if has_networks && bridge::is_port(&link.name) {
+                ports.push(link.index);
+            } else {
+                // Filters, unlike pinned links, remain without their pins.
+                attach::remove_filter(&link.name);
+            }
+        }
+
+        bridge::delete_vxlans(self.nl, self.bridge).await?;
+        if has_networks {
+            networks::end_forwarding(&self.config.paths.bpf_dir, &ports)?;
+        }
+        Ok(())
+    }
+}
+
+/// Returns the error for a back end that `--datapath` demands, but that does not work.
+fn forced_backend_error(name: &str, error: &anyhow::Error) -> anyhow::Error {
+    anyhow!(
+        "--datapath={name}: {}. Without this option, weave uses whichever back end works",
+        one_line(error)
+    )
 }
 
 fn load_programs(config: &Config) -> Result<Datapath> {
@@ -243,14 +266,16 @@ fn load_programs(config: &Config) -> Result<Datapath> {
         host_nat,
         config.options.max_containers,
     )?;
+
     datapath.log_frames()?;
     Ok(datapath)
 }
 
 /// Loads programs that only check frames, or returns the reason why that is impossible.
 pub(super) fn load_without_forwarding(config: &Config) -> Result<Datapath, String> {
-    let loaded = load_programs(config).and_then(|programs| Ok(programs.without_forwarding()?));
-    loaded.map_err(|error| one_line(&error))
+    load_programs(config)
+        .and_then(|programs| Ok(programs.without_forwarding()?))
+        .map_err(|error| one_line(&error))
 }
 
 /// Creates the VXLAN device that receives on a UDP port, and adds it to the back end (wire.md 8.2).
@@ -273,6 +298,7 @@ pub(super) async fn receive_vxlan(
             bridge::ensure_vxlan(nl, &name, port, bridge, role).await?
         }
     };
+
     backend.add_vxlan(&name, link.index, port)
 }
 

@@ -67,18 +67,18 @@ impl Firewall {
         self.changed.subscribe()
     }
 
-    /// Has the rules adapted to the host's interfaces.
+    /// Requests that the rules be adapted to the host's interfaces.
     pub(crate) fn adapt(&self, links: &[Link]) {
         self.wanted
             .send_modify(|wanted| wanted.links = links.into());
     }
 
-    /// Has traffic from outside to these ranges left unmasqueraded (`--no-masq-local`).
+    /// Requests that traffic from outside to these ranges not be masqueraded (`--no-masq-local`).
     pub(crate) fn set_local_ranges(&self, ranges: Vec<Cidr>) {
         self.wanted.send_modify(|wanted| wanted.ranges = ranges);
     }
 
-    /// Has the mesh ports opened on the interfaces that lead to these peers.
+    /// Requests that the mesh ports be opened on the interfaces that lead to these peers.
     pub(crate) fn set_given_peers(&self, peers: Vec<SocketAddr>) {
         self.wanted.send_modify(|wanted| wanted.peers = peers);
     }
@@ -88,12 +88,14 @@ impl Firewall {
 pub(crate) async fn follow(host: Arc<Shared>) {
     let mut wanted = host.firewall.wanted.subscribe();
     let mut gateways = host.firewall.gateway_rules.changes();
+
     loop {
         let Wanted {
             links,
             ranges,
             peers,
         } = wanted.borrow_and_update().clone();
+
         if !links.is_empty() {
             if let Err(error) = host.exposure.adapt(&links).await {
                 let fault = "the firewall rules between weave and other bridges are out of date";
@@ -102,14 +104,17 @@ pub(crate) async fn follow(host: Arc<Shared>) {
             host.firewall.port_rules.adapt(&links, peers).await;
             host.firewall.traffic_rules.adapt(&links).await;
         }
+
         if let Err(error) = host.exposure.set_local_ranges(ranges).await {
             let fault = "the firewall rules of --no-masq-local are out of date";
             host.repairs.add("rules", fault, Err(error));
         }
+
         if let Err(error) = host.firewall.gateway_rules.install(&host).await {
             let fault = "the firewall rules of Docker's bridges are out of date";
             host.repairs.add("rules", fault, Err(error));
         }
+
         tokio::select! {
             _ = wanted.changed() => {}
             _ = gateways.changed() => {}
@@ -126,6 +131,7 @@ pub(crate) async fn repair(host: Arc<Shared>) {
     let mut subscription = None;
     let mut retry_delay = INTERVAL;
     let mut retry_at = Instant::now();
+
     loop {
         let is_poll = subscription.is_some();
         if !is_poll {
@@ -136,6 +142,7 @@ pub(crate) async fn repair(host: Arc<Shared>) {
                 Err(error) => tracing::debug!(%error, "polling the firewall for changes"),
             }
         }
+
         let began = Instant::now();
         let mut repairs = Repairs::default();
         let backends = if is_poll {
@@ -144,6 +151,7 @@ pub(crate) async fn repair(host: Arc<Shared>) {
             Backends::All
         };
         traffic_rules.repair(backends, &mut repairs).await;
+
         if !is_poll {
             host.firewall.changed.send_replace(());
             host.exposure.repair_rules(&mut repairs).await;
@@ -153,11 +161,13 @@ pub(crate) async fn repair(host: Arc<Shared>) {
                 .repair(&host, &mut repairs)
                 .await;
         }
+
         let mut pause = (began.elapsed() * PAUSE_FACTOR).min(MAX_PAUSE);
         if !repairs.is_empty() {
             pause = pause.max(REPAIR_DELAY);
             host.repairs.record(&repairs);
         }
+
         if !has_failed(&host).await {
             retry_delay = INTERVAL;
             retry_at = Instant::now();
@@ -166,7 +176,8 @@ pub(crate) async fn repair(host: Arc<Shared>) {
             retry_at = Instant::now() + retry_delay;
             retry_delay = (retry_delay * 2).min(MAX_PAUSE);
         }
-        // The pause begins now: after a flush the host is open, so a quiet host must repair it without a long wait.
+
+        // The pause counts from now, not from the next change. A flush leaves the host open, so after a quiet period it must be repaired without a long wait.
         let checked = Instant::now();
         if wait_for_change(subscription.as_ref(), &host, retry_at).await {
             subscription = None;
@@ -191,6 +202,7 @@ async fn wait_for_change(
         tokio::time::sleep(INTERVAL).await;
         return true;
     };
+
     loop {
         match tokio::time::timeout_at(weave_linux::ticks::next(INTERVAL), subscription.wait()).await
         {

@@ -46,7 +46,7 @@ pub(crate) struct Surroundings<'a> {
 }
 
 impl Gateways {
-    /// Makes the bridge with the address of a gateway work as that, and returns it.
+    /// Finds Docker's bridge with this address, sets it up as the gateway of its network, and returns it.
     pub(crate) async fn open(
         &mut self,
         around: &mut Surroundings<'_>,
@@ -123,7 +123,7 @@ impl Gateways {
         result.and(self.route(around.host).await)
     }
 
-    /// Closes a bridge, and links it to its network if that has a way out. Returns the entry for the BPF map then.
+    /// Attaches the filters to a bridge, and links it to its network unless that is internal. Returns the entry for the BPF map if there is a link.
     async fn connect(
         &mut self,
         around: &mut Surroundings<'_>,

@@ -1,4 +1,6 @@
 //! Handle through which other tasks use the host.
+//!
+//! Most methods of `HostHandle` queue a command for the worker and wait for its answer. The handle also holds the state that all tasks of the host share.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -159,6 +161,7 @@ impl HostHandle {
     pub async fn admit(&self, port: Link) -> Result<PortHold, RequestError> {
         let ifindex = port.index;
         let primary = port.clone();
+
         let hold = self
             .0
             .ask(|answer| Command::Admit(Box::new(port), answer))
@@ -168,12 +171,14 @@ impl HostHandle {
                 "cannot check the container's source addresses: {error}"
             ))
         })?;
+
         self.0.node.started().await?;
         let isolated = self
             .0
             .ask(|answer| Command::Isolate(ifindex, answer))
             .await?;
         isolated.map_err(|error| RequestError::BadRequest(format!("{error:#}")))?;
+
         self.adopt_secondary_ports(primary, Vec::new()).await?;
         Ok(hold)
     }
@@ -249,9 +254,13 @@ impl HostHandle {
         purpose: Use,
         masquerade: Masquerade,
     ) -> Result<(), RequestError> {
-        // Each container asks for its gateway again, which must not cost a report.
+        // Check only new addresses. Every container asks for its gateway again, and that must not cost a whole report.
         let present = self.addresses(Use::Service);
-        let new = Vec::from_iter(cidrs.iter().copied().filter(|cidr| !present.contains(cidr)));
+        let new: Vec<_> = cidrs
+            .iter()
+            .copied()
+            .filter(|cidr| !present.contains(cidr))
+            .collect();
         if !new.is_empty() {
             let new = ipv6::complete(self.config().ipv6, &new);
             self.check_peers_stay_reachable(&new).await?;
@@ -260,11 +269,13 @@ impl HostHandle {
                 .take_for_host(new.iter().map(IpNetwork::ip).collect())
                 .await?;
         }
+
         if self.0.exposure.expose(cidrs, purpose, masquerade).await? {
             self.settle().await?;
             // `status` and `doctor` report the warnings.
             self.0.node.enforce_again().await?;
         }
+
         Ok(())
     }
 
@@ -276,6 +287,7 @@ impl HostHandle {
             .await?
             .report
             .peer_addresses();
+
         for &address in cidrs {
             let found = overlap::cut_off_peer(
                 self.netlink(),
@@ -291,6 +303,7 @@ impl HostHandle {
                 )));
             }
         }
+
         Ok(())
     }
 
@@ -344,6 +357,7 @@ impl HostHandle {
     pub async fn complete(&self, report: NodeReport) -> Result<Report, RequestError> {
         let config = self.config();
         let report = Arc::new(report);
+
         let asked = self
             .0
             .ask(|answer| Command::Report(Arc::clone(&report), answer));
@@ -354,9 +368,11 @@ impl HostHandle {
                 ..report.report.clone()
             },
         };
+
         if let Some(policy) = &mut report.policy {
             policy.usage = self.policy().usage().await;
         }
+
         report.router.trusted_subnets = config.options.trusted_subnets.texts().collect();
         report.router.peers_behind = config.options.peers_behind.texts().collect();
         for (address, device) in refused::senders(self.0.nl.ns()).await {
@@ -367,6 +383,7 @@ impl HostHandle {
                 .notices
                 .insert(weave_api_types::Notice::PeerDropped(text));
         }
+
         report.host_addresses = self.0.exposure.status();
         report.repairs = self.0.repairs.report();
         Ok(report)

@@ -21,6 +21,7 @@ pub(crate) async fn follow(host: Arc<Shared>) {
     if host.node.started().await.is_err() {
         return;
     }
+
     while changes.changed().await.is_ok() {
         host.send(Command::Networks);
     }
@@ -55,10 +56,12 @@ impl Isolation {
         {
             self.forgotten = entries(datapath.maps().subnets()).collect();
         }
+
         let networks = self.with_forgotten(host.node.networks());
         if self.is_written && self.networks.as_ref() == Some(&networks) {
             return Ok(());
         }
+
         self.networks = Some(networks);
         self.write(&host.config, overlays)
     }
@@ -70,13 +73,18 @@ impl Isolation {
             let is_known = known
                 .in_force()
                 .any(|other| other.network.subnet.range().overlaps(range));
-            let is_inside =
-                |ip: &IpAddr| matches!(ip, IpAddr::V4(ip) if range.contains(ip.to_bits()));
-            !is_known && self.ports.values().flat_map(addresses).any(is_inside)
+            !is_known
+                && self
+                    .ports
+                    .values()
+                    .flat_map(addresses)
+                    .any(|ip| matches!(ip, IpAddr::V4(ip) if range.contains(ip.to_bits())))
         });
+
         if self.forgotten.is_empty() {
             return known;
         }
+
         let all = known.in_force().chain(&self.forgotten).cloned().collect();
         Arc::new(Networks::new(known.pool(), known.ipv6(), all))
     }
@@ -126,6 +134,7 @@ impl Isolation {
         if !self.is_written {
             return refreshed;
         }
+
         let port = self.ports.get(&ifindex);
         port.map_or(Ok(()), |port| self.write_port(overlays, port))
     }
@@ -135,18 +144,22 @@ impl Isolation {
         let Some(networks) = &self.networks else {
             return Ok(());
         };
+
         self.is_written = false;
         let subnets = subnets(networks, config.range);
         if !subnets.is_empty() {
             overlays.load_port_programs(config);
         }
+
         let mut result = Ok(());
         for port in self.ports.values() {
             result = result.and(self.write_port(overlays, port));
         }
+
         if let Ok(datapath) = overlays.port_programs() {
             datapath.set_networks(self.bridge, subnets)?;
         }
+
         self.is_written = true;
         result
     }
@@ -155,6 +168,7 @@ impl Isolation {
         let Some(networks) = &self.networks else {
             return Ok(());
         };
+
         let PortInfo { ifindex, name, .. } = port;
         let datapath = match overlays.port_programs() {
             Ok(datapath) => datapath,
@@ -167,10 +181,12 @@ impl Isolation {
                 ),
             },
         };
+
         datapath.set_memberships(*ifindex, &memberships(networks, addresses(port)))?;
         if networks.all().is_empty() {
             return Ok(());
         }
+
         match datapath.isolate_port(name, *ifindex) {
             // A short-lived container may be gone already.
             Err(_) if nix::net::if_::if_nametoindex(name.as_str()) != Ok(*ifindex) => Ok(()),

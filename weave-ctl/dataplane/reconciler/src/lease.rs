@@ -2,7 +2,6 @@
 //! frames at the end of the lease, with or without a daemon. The daemon also closes the ports of the containers, and takes
 //! the host's own addresses from the bridge. A restored host that is on hold is treated the same (control.md 8.8).
 
-use std::net::IpAddr;
 use std::time::Duration;
 
 use weave_linux::link::Link;
@@ -13,7 +12,7 @@ use crate::overlays::Overlays;
 /// Addresses that this host may use.
 #[derive(Default)]
 pub(crate) struct LeaseGuard {
-    /// `None` until the node has told them.
+    /// `None` until the node has reported them.
     allowed: Option<AddressUse>,
     /// Whether the lease was given up, so that no later one counts.
     is_given_up: bool,
@@ -28,9 +27,11 @@ impl LeaseGuard {
     /// Takes what the node allows. Returns whether that may open or close a port.
     pub(crate) fn set(&mut self, allowed: AddressUse) -> bool {
         use AddressUse::{Leased, Unlimited};
+
         if self.is_given_up {
             return false;
         }
+
         match (self.allowed.replace(allowed), &self.allowed) {
             (Some(Leased { ranges: old, .. }), Some(Leased { ranges, .. })) => old != *ranges,
             (None | Some(Unlimited), Some(Unlimited)) => false,
@@ -47,14 +48,15 @@ impl LeaseGuard {
     /// Returns whether a port has to be closed; `None` if that is not known yet.
     pub(crate) fn forbids(&self, port: &Link) -> Option<bool> {
         let allowed = self.allowed.as_ref()?;
-        let is_foreign = |address: &IpAddr| !allowed.allows(*address);
-        let has_foreign = || {
-            port.identity()
-                .is_some_and(|identity| identity.addrs.iter().any(is_foreign))
-        };
+
         Some(match allowed {
             AddressUse::Unlimited => false,
-            AddressUse::Leased { .. } => has_foreign(),
+            AddressUse::Leased { .. } => port.identity().is_some_and(|identity| {
+                identity
+                    .addrs
+                    .iter()
+                    .any(|address| !allowed.allows(*address))
+            }),
             AddressUse::Forbidden => true,
         })
     }
@@ -72,6 +74,7 @@ impl LeaseGuard {
             Some(AddressUse::Forbidden) => Some(Duration::ZERO),
             Some(AddressUse::Leased { until, .. }) => Some(*until),
         };
+
         if let Ok(datapath) = overlays.port_programs() {
             datapath.set_lease_end(end)?;
         }

@@ -61,6 +61,7 @@ impl Port {
         } else {
             None
         };
+
         Self {
             link,
             mac,
@@ -80,6 +81,7 @@ impl Port {
         {
             return None;
         }
+
         self.link.peer_nsid.zip(self.link.peer)
     }
 }
@@ -102,16 +104,19 @@ async fn follow_bridge(host: &Shared) -> Result<Infallible, NetError> {
     let reports = Reports::open(host.nl.ns(), bridge.index).await?;
     let mut ports = BTreeMap::new();
     let mut containers = Finder::default();
+
     loop {
         let began = Instant::now();
         let found = host.nl.link_by_index(bridge.index).await?;
         found.ok_or_else(|| NetError::NoBridge(bridge.name.clone()))?;
         read(host, bridge.index, &mut ports, &mut containers).await?;
+
         let due = ports
             .values()
             .map(|port| port.due)
             .fold(ticks::next(REREAD), Instant::min);
         sleep((4 * began.elapsed()).clamp(PAUSE.0, PAUSE.1)).await;
+
         // Messages of other hosts' containers pass the bridge too.
         loop {
             let senders = tokio::select! {
@@ -119,13 +124,15 @@ async fn follow_bridge(host: &Shared) -> Result<Infallible, NetError> {
                 () = host.links_changed.notified() => break,
                 () = sleep_until(due) => break,
             };
-            // Lost messages may be anybody's.
+
+            // If messages were lost, any port may have sent one.
             let has_sent = |mac: Option<Mac>| {
                 mac.is_some_and(|mac| senders.as_ref().is_none_or(|all| all.contains(&mac)))
             };
             for port in ports.values_mut() {
                 port.is_current &= !has_sent(port.mac) || port.readings > MAX_READINGS;
             }
+
             if has_sent(bridge.mac) || ports.values().any(|port| !port.is_current) {
                 break;
             }
@@ -144,6 +151,7 @@ async fn read(
     let mut links = host.nl.ports(bridge).await?;
     // The ports of the overlays are isolated.
     links.retain(|link| link.running && !link.port.is_some_and(|port| port.isolated));
+
     let mut earlier = std::mem::take(ports);
     for link in links {
         let known = earlier.remove(&link.index).filter(|port| port.link == link);
@@ -155,6 +163,7 @@ async fn read(
         }
         ports.insert(port.link.index, port);
     }
+
     containers.refresh();
     for port in ports.values_mut().filter(|port| !port.is_current) {
         port.groups = None;
@@ -167,10 +176,12 @@ async fn read(
         port.readings += 1;
         port.is_current = true;
     }
-    let listed = ports
+
+    let listed: BTreeMap<u32, Groups> = ports
         .iter()
-        .filter_map(|(index, port)| Some((*index, port.groups.clone()?)));
-    let listed: BTreeMap<u32, Groups> = listed.collect();
+        .filter_map(|(index, port)| Some((*index, port.groups.clone()?)))
+        .collect();
+
     let mut all = listeners::joined(host.nl.ns(), bridge).await;
     if listed.len() != ports.len() {
         all = None;
@@ -178,6 +189,7 @@ async fn read(
     if let Some(all) = &mut all {
         all.extend(listed.values().flatten());
     }
+
     host.listeners
         .send_modify(|listeners| listeners.ports = listed);
     host.node.tell(Input::Groups(all)).await;

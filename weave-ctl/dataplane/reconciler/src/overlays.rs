@@ -1,5 +1,7 @@
 //! Overlays of this host: the fast path (VXLAN in the kernel), sleeve (userspace), or both. An overlay is available
 //! if it can be started.
+//!
+//! `Overlays` holds each overlay, or the reason why it is missing. It passes tables and addresses on to them, and repairs their devices and programs when another process has changed them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -14,7 +16,7 @@ use weave_linux::{Mac, NetError, Netlink, migration, unprivileged};
 use weave_node::Input;
 use weave_node_handle::NodeHandle;
 use weave_overlay::fastdp::attach::{self, Hook, Mode, PRIORITY};
-use weave_overlay::fastdp::datapath::{Datapath, Underlay, vxlan_name};
+use weave_overlay::fastdp::datapath::{Datapath, vxlan_name};
 use weave_overlay::fastdp::networks;
 use weave_overlay::ovs::OpenVswitch;
 use weave_overlay::sleeve::FrameSource;
@@ -87,6 +89,7 @@ impl Overlays {
             ),
             Err(error) => tracing::warn!(%error, "interfaces of Weave Net 2 may remain"),
         }
+
         let start = Start {
             config,
             nl,
@@ -98,6 +101,7 @@ impl Overlays {
         let sleeve = start_sleeve(config, nl, &bridge, &mut fastdp, node.clone())
             .await
             .map_err(|error| one_line(&error));
+
         match (&fastdp, &sleeve) {
             (Err(_), Err(sleeve)) if unprivileged::is_container() => {
                 bail!(
@@ -114,8 +118,10 @@ impl Overlays {
             }
             _ => {}
         }
+
         let kind = fastdp.as_ref().map_or("bridge", |_| "bridged_fastdp");
         tracing::info!("Bridge type is {kind}");
+
         let mut overlays = Self {
             fastdp,
             sleeve,
@@ -123,6 +129,7 @@ impl Overlays {
             short_id,
             tables: None,
         };
+
         if networks::are_pinned(&config.paths.bpf_dir) {
             overlays.load_port_programs(config);
         }
@@ -188,9 +195,8 @@ impl Overlays {
 
     /// Returns whether the interface with this index is a VXLAN device, the xfrm device or the TAP.
     pub(crate) fn has_device(&self, index: u32) -> bool {
-        let has_vxlan =
-            |backend: &ActiveBackend| backend.vxlans().values().any(|vxlan| *vxlan == index);
-        self.backend().is_some_and(has_vxlan)
+        self.backend()
+            .is_some_and(|backend| backend.vxlans().values().any(|vxlan| *vxlan == index))
             || self.programs().and_then(Datapath::esp_device) == Some(index)
             || self
                 .engine()
@@ -210,6 +216,7 @@ impl Overlays {
         if self.tables.as_ref() == Some(&tables) {
             return Ok(());
         }
+
         let tables = self.tables.insert(tables);
         self.fastdp
             .as_mut()
@@ -260,9 +267,11 @@ impl Overlays {
         let Ok(datapath) = self.port_programs() else {
             return;
         };
+
         if let Err(error) = datapath.confirm_listeners().and(datapath.repair(now)) {
             tracing::debug!(%error, "cannot check the BPF maps, trying again");
         }
+
         if let Err(error) = datapath.link_next_port() {
             // The container may have ended. Otherwise the next reconciliation attaches the program.
             tracing::debug!(%error, "a new port has no BPF link yet");
@@ -300,6 +309,7 @@ impl Overlays {
         let Ok(backend) = &mut self.fastdp else {
             return false;
         };
+
         let mut was_broken = false;
         for (port, index) in backend.vxlans().clone() {
             let found = find(links, index);
@@ -310,6 +320,7 @@ impl Overlays {
             let Some(fault) = port_fault(Some(backend), found, (bridge, flags), links) else {
                 continue;
             };
+
             let result = async {
                 match found {
                     Some(link) if matches!(backend, ActiveBackend::Ovs(_)) => {
@@ -322,6 +333,7 @@ impl Overlays {
                 }
                 receive_vxlan(backend, &host.nl, bridge, &host.config, port).await
             };
+
             repairs.add(
                 "overlay",
                 format!("{} {fault}", vxlan_name(port)),
@@ -329,6 +341,7 @@ impl Overlays {
             );
             was_broken = true;
         }
+
         was_broken
     }
 
@@ -338,8 +351,10 @@ impl Overlays {
         let (Some(backend), Some(tables)) = (self.backend(), &self.tables) else {
             return Ok(());
         };
+
         let mut low = tables.peers.range(..u32::from(ShortId::PREFERRED.start));
         let refuses = low.any(|(_, hop)| hop.flags & NextHop::ENCRYPTED != 0);
+
         let vxlans = backend
             .vxlans()
             .values()
@@ -347,6 +362,7 @@ impl Overlays {
         for link in vxlans.filter(|link| link.refuses_gso != refuses) {
             nl.refuse_gso(link, refuses).await?;
         }
+
         Ok(())
     }
 
@@ -366,6 +382,7 @@ impl Overlays {
             (bridge, tap_flags(&self.fastdp)),
             links,
         );
+
         let error = sleeve.engine().error();
         let (fault, renew) = match (fault, error) {
             (Some(fault), _) if found.is_none() => (fault.to_owned(), true),
@@ -373,6 +390,7 @@ impl Overlays {
             (Some(fault), None) => (fault.to_owned(), false),
             (None, None) => return,
         };
+
         let result = async {
             if renew {
                 sleeve.engine_mut().restart()?;
@@ -380,6 +398,7 @@ impl Overlays {
             let ifindex = sleeve.engine().ifindex();
             add_tap_port(&host.config, ifindex, &mut self.fastdp, &host.nl, bridge).await
         };
+
         repairs.add("overlay", format!("{TAP} {fault}"), result.await);
     }
 
@@ -395,10 +414,12 @@ impl Overlays {
         let Ok(datapath) = self.port_programs() else {
             return;
         };
+
         let pinned = datapath.restore_pins();
         if !matches!(pinned, Ok(0)) {
             repairs.add("program", "the BPF maps were not pinned", pinned.map(drop));
         }
+
         let mode = datapath.mode();
         let mut hooks = datapath.hooks();
         hooks.sort_by_key(|(_, name, _)| bridge::is_port(name));
@@ -406,23 +427,29 @@ impl Overlays {
             if bridge::is_port(&name) && !are_ports_due && repairs.is_empty() {
                 break;
             }
-            let is_filter = hook == Hook::ToPort || mode == Mode::Clsact && hook != Hook::Netkit;
+
+            let is_filter = hook == Hook::ToPort || (mode == Mode::Clsact && hook != Hook::Netkit);
             let is_attached = if is_filter {
                 nl.has_filter(index, hook.direction(), PRIORITY).await.ok()
             } else {
                 attach::is_attached(hook, &name)
             };
+
             // The container may have ended meanwhile.
             if is_attached == Some(false) && nix::net::if_::if_nametoindex(name.as_str()).is_ok() {
                 let what = format!("{} was not attached to {name}", hook.program());
                 repairs.add("program", what, datapath.attach(hook, &name, index));
             }
         }
-        let lost = |(index, underlay): (&u32, &Underlay)| {
-            let link = find(links, *index)?;
-            (underlay.xdp.is_attached() && !link.xdp).then(|| (*index, underlay.name.clone()))
-        };
-        let lost: Vec<(u32, String)> = datapath.underlays().iter().filter_map(lost).collect();
+
+        let lost: Vec<(u32, String)> = datapath
+            .underlays()
+            .iter()
+            .filter_map(|(index, underlay)| {
+                let link = find(links, *index)?;
+                (underlay.xdp.is_attached() && !link.xdp).then(|| (*index, underlay.name.clone()))
+            })
+            .collect();
         for (index, name) in lost {
             let what = format!("the XDP program was not attached to {name}");
             repairs.add("program", what, datapath.reattach_xdp(index));
@@ -434,18 +461,21 @@ impl Overlays {
 pub(super) fn one_line(error: &anyhow::Error) -> String {
     let mut causes = error.chain().map(ToString::to_string).peekable();
     let mut distinct = Vec::new();
+
     while let Some(cause) = causes.next() {
         // Some errors include the text of their cause.
         if !causes.peek().is_some_and(|next| cause.ends_with(next)) {
             distinct.push(cause);
         }
     }
+
     let text = distinct.join(": ");
     let mut lines = text.lines();
     let first = lines.next().unwrap_or_default().to_owned();
     if lines.next().is_some() {
         tracing::debug!(error = %text, "full text of a shortened error");
     }
+
     first
 }
 
@@ -461,14 +491,17 @@ async fn start_sleeve(
         Ok(ActiveBackend::Bpf(_)) => FrameSource::Bpf,
         Err(_) => FrameSource::Bridge,
     };
+
     let workers = std::thread::available_parallelism()
         .map_or(1, usize::from)
         .min(MAX_WORKERS);
+
     // Sleeve also works over TCP, so a user who occupies its port costs only speed. The report names the conflict.
     let (host, port) = match config.udp_port_user {
         Some(_) => (Some(std::net::Ipv4Addr::LOCALHOST.into()), 0),
         None => (config.options.host, config.options.port),
     };
+
     let for_demand = node.clone();
     let engine = Engine::start(
         engine::Config {
@@ -482,6 +515,7 @@ async fn start_sleeve(
         },
         Arc::new(move |conn, arrived| node.offer(Input::Path(PathInput::Sleeve(conn, arrived)))),
     )?;
+
     engine.on_demand(move |peer| for_demand.offer(Input::Path(PathInput::Demand(peer))));
     add_tap_port(config, engine.ifindex(), fastdp, nl, bridge).await?;
     Ok(Sleeve(Arc::new(RwLock::new(engine))))
@@ -505,6 +539,7 @@ async fn add_tap_port(
         Ok(backend) => backend.set_sleeve(TAP, ifindex)?,
         Err(_) => weave_overlay::policy::guard_exit(&config.paths.bpf_dir, TAP)?,
     }
+
     bridge::add_overlay_port(nl, &tap, bridge, tap_flags(fastdp)).await?;
     Ok(())
 }

@@ -24,10 +24,12 @@ pub(crate) fn spawn<T: Send + 'static>(
             result = task => drop(sender.send(result)),
         }
     };
+
     let runtime = Handle::current();
     std::thread::Builder::new()
         .name(name.to_owned())
         .spawn(move || runtime.block_on(cancellable))
         .context("cannot start a thread")?;
+
     Ok(receiver)
 }

@@ -1,5 +1,7 @@
 //! Network policy in the kernel: a task writes the rules, ends connections that they forbid, and repairs what other
 //! programs change.
+//!
+//! The task takes snapshots from the node, compiles them for the BPF maps and for nftables, and reports whether they are in force. It also opens the addresses that WeaveDNS resolves for containers, and reads the samples of denied packets.
 
 mod connections;
 mod denials;
@@ -17,7 +19,7 @@ use std::time::{Duration, Instant};
 use tokio::sync::{Mutex, Notify, mpsc, watch};
 use tokio::task::block_in_place;
 use weave_api_types::v1::policy::ConnectionVerdict;
-use weave_common::policy::{AddressIdentity, PortRules, Settings, Verdict};
+use weave_common::policy::{PortRules, Settings, Verdict};
 use weave_dns_server::server::Handle as Dns;
 use weave_linux::link::Link;
 use weave_linux::marks::Mark;
@@ -124,20 +126,24 @@ struct State {
 /// Enforces the snapshots of the node, and keeps their rules in the kernel. Runs until aborted.
 pub(crate) async fn run(host: Arc<Shared>, dns: Option<Dns>) {
     let kernel = &host.policy;
-    // WeaveDNS sends one opening of each container at a time.
+
+    // The queue can be unbounded, because WeaveDNS sends only one request per container at a time.
     let (opener, mut openings) = mpsc::unbounded_channel();
     if let Some(dns) = &dns {
         dns.set_opener(opener);
     }
     kernel.state.lock().await.dns = dns;
+
     let mut expiry = tokio::time::interval_at(weave_linux::ticks::origin().into(), EXPIRY_INTERVAL);
     expiry.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Skip);
+
     let mut firewall = host.firewall.changes();
     let mut commands = kernel.commands.1.lock().await;
     let mut is_enabled = false;
     let mut samples =
         tokio::time::interval_at(weave_linux::ticks::origin().into(), SAMPLE_INTERVAL);
     samples.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Skip);
+
     loop {
         let fault = tokio::select! {
             Some(command) = commands.recv() => {
@@ -177,6 +183,7 @@ pub(crate) async fn run(host: Arc<Shared>, dns: Option<Dns>) {
                 was_changed.then_some("the maps or filters of network policy had been changed")
             }
         };
+
         if let Some(fault) = fault {
             host.repairs.add("policy", fault, Ok::<_, NetError>(()));
             host.node
@@ -197,6 +204,7 @@ impl Kernel {
             routed: RoutedRules::new(config.policy.kubernetes),
             ..State::default()
         };
+
         let (sender, receiver) = mpsc::unbounded_channel();
         Self {
             state: Mutex::new(state),
@@ -216,7 +224,7 @@ impl Kernel {
             .is_none_or(|world| world.has_rules())
     }
 
-    /// Has the programs loaded now, so that the first container with rules need not wait for the kernel's verifier.
+    /// Asks the task to load the programs now, so that the first container with rules need not wait for the kernel's verifier.
     pub fn preload(&self) {
         self.preload.notify_one();
     }
@@ -245,17 +253,20 @@ impl Kernel {
     async fn enforce(&self, host: &Shared, snapshot: Snapshot) -> Enforcement {
         let world = snapshot.world;
 
-        let filtered = |port| crate::ports::filtered(&host.config, port, &snapshot.sources);
-        let ports = BTreeMap::from_iter(
-            snapshot
-                .ports
-                .iter()
-                .map(|port| (port.ifindex, filtered(port))),
-        );
+        let ports: BTreeMap<_, _> = snapshot
+            .ports
+            .iter()
+            .map(|port| {
+                let filtered = crate::ports::filtered(&host.config, port, &snapshot.sources);
+                (port.ifindex, filtered)
+            })
+            .collect();
+
         let mut state = self.state.lock().await;
         state.publish(&self.enforced, Arc::clone(&world));
         let mut enforced = state.enforce(&host.nl, &world, &ports).await;
-        // Pods get no interfaces later, and have no DNS server inside.
+
+        // Pods need no guards, because they get no interfaces later and have no DNS server inside.
         if let Ok(failed) = &mut enforced
             && !state.after_nat
         {
@@ -266,6 +277,7 @@ impl Kernel {
                     .await,
             );
         }
+
         match enforced {
             Ok(failed_ports) => Enforcement {
                 is_enabled: world.has_rules(),
@@ -307,6 +319,7 @@ impl Kernel {
 /// Returns the interfaces besides containers' ports by which a translated packet can leave.
 async fn exits(nl: &Netlink, bridge: &str) -> Result<Vec<Exit>, NetError> {
     let bridge = nl.link(bridge).await?;
+
     // IPVS translates in the host's stack, from where a packet may take any interface.
     let has_ipvs = Path::new("/proc/self/net/ip_vs").exists();
     let others = nl
@@ -318,6 +331,7 @@ async fn exits(nl: &Netlink, bridge: &str) -> Result<Vec<Exit>, NetError> {
             Some(master) => master == bridge.index,
             None => has_ipvs && link.index != bridge.index && link.name != "lo",
         });
+
     let others = others.map(|link| (Hook::Exit, link.index, link.name));
     Ok(others
         .chain([(Hook::ToHost, bridge.index, bridge.name.clone())])
@@ -331,6 +345,7 @@ impl State {
         } else {
             HostNat::Off
         };
+
         block_in_place(|| Enforcer::load(&self.bpf_dir, host_nat, self.max_flows))
     }
 
@@ -342,7 +357,7 @@ impl State {
         }
     }
 
-    /// Takes a snapshot for the one that an earlier daemon has enforced.
+    /// Assumes that this snapshot is the one that an earlier daemon has enforced.
     fn adopt(&mut self, world: Arc<World>) {
         self.restrict_queries(&world);
         self.guards = Guards::adopt(&world);
@@ -368,9 +383,11 @@ impl State {
         if self.next_check >= Some(start) {
             return false;
         }
+
         let Some(enforcer) = self.enforcer.as_mut() else {
             return false;
         };
+
         let mut was_changed = block_in_place(|| enforcer.was_changed()).unwrap_or(true);
         for (ifindex, hook) in enforcer.filters() {
             let has_filter = nl
@@ -383,11 +400,13 @@ impl State {
                 was_changed = true;
             }
         }
+
         if self.after_nat
             && let Ok(exits) = exits(nl, &self.bridge).await
         {
             was_changed |= block_in_place(|| enforcer.set_exits(&exits)).is_err();
         }
+
         let pause =
             (start.elapsed() * CHECK_PAUSE_FACTOR).clamp(MIN_CHECK_INTERVAL, MAX_CHECK_INTERVAL);
         self.next_check = Some(Instant::now() + pause);
@@ -407,6 +426,7 @@ impl State {
         // Pending samples of denied packets are read first, because they refer to rules and containers that this update
         // may remove.
         self.read_samples();
+
         if self.after_nat
             && self.ports == *ports
             && block_in_place(|| self.follow_addresses(world))?
@@ -416,8 +436,10 @@ impl State {
                 .await?;
             return Ok(BTreeMap::new());
         }
-        // Only a complete success lets the next change take the short way above.
+
+        // Only a complete success lets the next change take the shortcut above.
         self.ports.clear();
+
         let bridge = nl.link(&self.bridge).await?;
         let flags = self.flags.take();
         let has_gateways = !nl.links_where(|link| link.is_gateway).await?.is_empty();
@@ -428,6 +450,7 @@ impl State {
         } else {
             Vec::new()
         };
+
         // These rules come first, as they vouch for packets by the address of a container. Their failure does not keep
         // the others from being updated.
         let is_router = routes || self.after_nat;
@@ -441,24 +464,30 @@ impl State {
             Some(enforcer) => enforcer,
             None => self.load()?,
         };
+
         let written = async {
             enforcer
                 .flows
                 .set_host_mac(bridge.mac.unwrap_or_default())?;
+
             let tables = block_in_place(|| self.compiler.compile(world));
             let untracked = connections::containers(nl, world, enforcer.untracked(&tables)).await;
             let host = self.after_nat.then_some(nl.ns());
             connections::track_existing(&untracked, host, &mut enforcer).await;
+
             // A change of names alone does not show in the tables.
             let is_new = self.tables != tables || world.has_other_names_than(&self.world);
             let flags = if is_new { None } else { flags };
+
             self.restore_lookups(&enforcer, world);
             self.recall_names(nl, &mut enforcer, world, &tables).await?;
             let failed = block_in_place(|| {
                 self.write(&mut enforcer, world, (tables, flags), (ports, &exits))
             })?;
+
             // Further connections may have been accepted meanwhile.
             connections::track_existing(&untracked, host, &mut enforcer).await;
+
             let earlier = std::mem::replace(&mut self.world, Arc::clone(world));
             if (is_new || routes) && world.may_forbid_more_than(&earlier) {
                 let containers =
@@ -467,12 +496,14 @@ impl State {
                 connections::end_forbidden(&containers, host, &mut enforcer, [&earlier, world])
                     .await;
             }
+
             if failed.is_empty() {
                 self.ports.clone_from(ports);
             }
             anyhow::Ok(failed)
         };
         let written = written.await;
+
         self.enforcer = Some(enforcer);
         routed?;
         marked?;
@@ -491,14 +522,16 @@ impl State {
         let Some(changes) = self.compiler.changes(&self.tables, &self.world, world) else {
             return Ok(false);
         };
+
         // A pod with other labels may have connections to end.
-        let is_relabelled = |(block, new): &(_, Option<AddressIdentity>)| {
+        let is_any_relabelled = changes.iter().any(|(block, new)| {
             let both = self.tables.addresses.get(block).zip(*new);
             both.is_some_and(|(old, new)| old.owner == new.owner && old.identity != new.identity)
-        };
-        if changes.iter().any(is_relabelled) {
+        });
+        if is_any_relabelled {
             return Ok(false);
         }
+
         let flags = self.flags.take();
         enforcer.set_addresses(&changes)?;
         for (block, identity) in changes {
@@ -507,6 +540,7 @@ impl State {
                 None => self.tables.addresses.remove(&block),
             };
         }
+
         self.world = Arc::clone(world);
         self.flags = flags;
         Ok(true)
@@ -522,6 +556,7 @@ impl State {
     ) -> anyhow::Result<BTreeMap<u32, String>> {
         let mut flags = 0;
         let mut failed = BTreeMap::new();
+
         if !world.has_rules() {
             let ports = ports.values().map(|port| &port.name);
             enforcer.disable(ports.chain(exits.iter().map(|exit| &exit.2)))?;
@@ -536,6 +571,7 @@ impl State {
                 | flag(world.closes_unknown(), Settings::CLOSE_UNKNOWN)
                 | flag(self.allow_multicast, Settings::ALLOW_MULTICAST)
                 | flag(self.after_nat, Settings::AFTER_NAT);
+
             if self.after_nat {
                 enforcer.set_exits(exits)?;
             }
@@ -544,6 +580,7 @@ impl State {
                 enforcer.set_rules(world, &tables, flags)?;
             }
         }
+
         self.tables = tables;
         self.flags = Some(flags);
         Ok(failed)
@@ -551,8 +588,9 @@ impl State {
 
     /// Returns the interface indices of the ports to which rules apply.
     fn restricted(&self) -> impl Iterator<Item = u32> {
-        let ports = self.tables.ports.iter();
-        ports
+        self.tables
+            .ports
+            .iter()
             .filter(|(_, port)| port.rule_sets != [PortRules::OPEN; 2])
             .map(|(ifindex, _)| *ifindex)
     }

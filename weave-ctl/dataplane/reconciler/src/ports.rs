@@ -1,4 +1,6 @@
 //! Ports: the host's ends of the interfaces of containers.
+//!
+//! `Ports` follows the kernel's notifications and periodic scans. For each port it attaches the BPF programs, applies source validation and network isolation, and tells the node. It also repairs misconfigured ports, and keeps those down that lack a lease or the isolation they need.
 
 mod verdict;
 
@@ -64,7 +66,7 @@ enum Condition {
 pub(crate) struct Ports {
     by_index: BTreeMap<u32, Port>,
     on_deleted: OnDeleted,
-    /// Parts of the containers' further networks that are not in use; `None` until the node has told them.
+    /// Parts of the containers' further networks that are not in use; `None` until the node has reported them.
     free: Option<FreeSources>,
     /// Networks of the ports.
     pub(crate) isolation: Isolation,
@@ -92,6 +94,7 @@ pub(crate) fn info(link: &Link) -> PortInfo {
             sources,
         },
     );
+
     PortInfo {
         ifindex: link.index,
         name: link.name.clone(),
@@ -122,10 +125,12 @@ fn source(config: &Config, port: &PortInfo, free: &FreeSources) -> Option<Source
         None
     };
     let further = further.map_or(&[][..], Vec::as_slice);
+
     let mut own = sender.addresses.clone();
     if let Some(chosen) = sender.chosen_mac {
         own.push(datapath::link_local(chosen).into());
     }
+
     Some(datapath::source(sender.mac, &own, further))
 }
 
@@ -169,6 +174,7 @@ impl Port {
         if !link.up {
             return Ok(());
         }
+
         tracing::warn!(port = %link.name, %reason, "closing a port");
         match host.nl.set_down(link).await {
             // The container has ended.
@@ -188,11 +194,13 @@ impl Port {
     ) -> Option<Now> {
         let before = std::mem::replace(&mut self.condition, Condition::Normal);
         let fault = bridge_check::port_fault(Some(link), bridge, None)?;
+
         let since = match before {
             Condition::Normal => Some(now),
             Condition::Misconfigured(since) => Some(since),
             Condition::Closed => None,
         };
+
         if let Some(since) = since
             && fault != NOT_IN_BRIDGE
             && now < since + GRACE
@@ -200,6 +208,7 @@ impl Port {
             self.condition = Condition::Misconfigured(since);
             return Some(since + GRACE);
         }
+
         match bridge::reset_container_port(&host.nl, link, bridge, self.hairpin).await {
             Ok(()) if matches!(before, Condition::Closed) => {}
             // The container has ended.
@@ -215,6 +224,7 @@ impl Port {
             self.condition = Condition::Normal;
             return None;
         }
+
         let afterwards = Facts {
             is_admitting: false,
             ..facts
@@ -234,7 +244,9 @@ pub(crate) async fn find_attached(host: Arc<Shared>) {
     let found = async {
         let (_, exposed) = bridge::exposed(&host.nl, &host.config.options.weave_bridge).await?;
         let containers = ps::list_attached(&host.nl, &host.config.options.weave_bridge).await?;
-        let containers = containers.into_iter().map(|c| (c.id, c.cidrs));
+        let containers = containers
+            .into_iter()
+            .map(|container| (container.id, container.cidrs));
         Ok::<_, NetError>(
             containers
                 .chain([(expose::OWNER.to_owned(), exposed)])
@@ -242,6 +254,7 @@ pub(crate) async fn find_attached(host: Arc<Shared>) {
         )
     };
     let found = found.await;
+
     if let Err(error) = &found {
         tracing::warn!(%error, "cannot look for attached containers");
     }
@@ -285,10 +298,12 @@ impl Ports {
         let has_networks =
             checked(config, port).is_some_and(|sender| sender.sources != Sources::None);
         self.entry(*ifindex, name).with_sources = has_networks.then(|| port.clone());
+
         let Some(datapath) = datapath else {
             return Ok(());
         };
-        // A floating address goes on working while the daemon restarts.
+
+        // Keep an earlier daemon's sources until the node has reported the free ones, so that a floating address works throughout a restart.
         let is_adopted =
             has_networks && self.free.is_none() && datapath.sources().contains_key(ifindex);
         let wanted = source(
@@ -301,6 +316,7 @@ impl Ports {
         } else {
             datapath.set_source(*ifindex, wanted)
         };
+
         let added = match port.sender {
             Some(Sender {
                 mac,
@@ -309,6 +325,7 @@ impl Ports {
             }) => datapath.substitute_mac(name, *ifindex, chosen, mac),
             _ => datapath.add_port(name, *ifindex),
         };
+
         let attached = validated.and(added);
         SOURCE_CHECK.record_at(*ifindex, attached.as_ref().map(|_| ()));
         match attached {
@@ -330,6 +347,7 @@ impl Ports {
         if wanted == earlier && port.floods_unicast() == wanted.is_none() {
             return;
         }
+
         match bridge::pin_mac(&host.nl, link, earlier, wanted).await {
             Ok(()) => known.pinned = wanted,
             // The container has ended, or the next reconciliation tries again.
@@ -347,11 +365,11 @@ impl Ports {
         free: FreeSources,
     ) {
         self.free = Some(free);
-        let affected = Vec::from_iter(
-            self.by_index
-                .values()
-                .filter_map(|port| port.with_sources.clone()),
-        );
+        let affected: Vec<_> = self
+            .by_index
+            .values()
+            .filter_map(|port| port.with_sources.clone())
+            .collect();
         for port in &affected {
             let _logged = self.attach_program(config, overlays.programs_mut(), port);
         }
@@ -379,6 +397,7 @@ impl Ports {
         link: &Link,
     ) -> Result<PortHold, DatapathError> {
         self.update(host, overlays, link).await?;
+
         let known = &mut self.entry(link.index, &link.name).admission;
         let token = known.upgrade().unwrap_or_default();
         *known = Arc::downgrade(&token);
@@ -412,6 +431,7 @@ impl Ports {
             forget(datapath, ifindex);
         }
         self.isolation.remove(ifindex);
+
         // The name is checked too, because a scan that noticed the deletion first has already forgotten the port.
         let was_port = self.by_index.remove(&ifindex).is_some() || is_port(name);
         if was_port {
@@ -433,12 +453,15 @@ impl Ports {
             // The BPF program stays attached: traffic to known addresses does not need the bridge.
             return true;
         }
+
         self.entry(link.index, &link.name);
         set_limited(overlays.programs_mut(), link.index, link.bandwidth.is_set());
+
         // This notification may be older than the admission of the port, and must not undo it.
         if link.up || link.alias.is_some() {
             let _logged = self.update(host, overlays, link).await;
         }
+
         // The reconciliation also updates the source validation of sleeve and Open vSwitch.
         !link.up || !overlays.is_bpf()
     }
@@ -452,14 +475,17 @@ impl Ports {
         links: &[Link],
     ) {
         let alive: BTreeSet<u32> = links.iter().map(|link| link.index).collect();
-        let present = links
+        let present: BTreeMap<u32, &Link> = links
             .iter()
-            .filter(|link| link.master == Some(bridge) && is_port(&link.name));
-        let present: BTreeMap<u32, &Link> = present.map(|link| (link.index, link)).collect();
+            .filter(|link| link.master == Some(bridge) && is_port(&link.name))
+            .map(|link| (link.index, link))
+            .collect();
+
         self.by_index.retain(|index, _| alive.contains(index));
         for link in present.values() {
             self.entry(link.index, &link.name).hairpin = link.port.is_some_and(|port| port.hairpin);
         }
+
         let ports: Vec<PortInfo> = present.values().map(|link| info(link)).collect();
         let senders = ports.iter().filter_map(|port| checked(&host.config, port));
         let all = ports.iter().filter_map(|port| port.sender.as_ref());
@@ -469,6 +495,7 @@ impl Ports {
                 .iter()
                 .map(|address| (*address, sender.mac))
         });
+
         let mut protected: BTreeSet<Mac> = senders.map(|sender| sender.mac).collect();
         protected.extend(
             links
@@ -477,25 +504,32 @@ impl Ports {
                 .filter_map(|link| link.mac),
         );
         overlays.set_container_macs(protected, by_address.collect());
+
         self.isolation.set_ports(bridge, &ports);
         if let Ok(datapath) = overlays.port_programs() {
             datapath.remove_stale_pins(|index| alive.contains(&index));
-            // Includes interfaces that an earlier daemon knew.
-            let known = datapath.ports().keys().chain(datapath.sources().keys());
-            let known = known
+
+            // This includes interfaces that an earlier daemon knew.
+            let gone: BTreeSet<_> = datapath
+                .ports()
+                .keys()
+                .chain(datapath.sources().keys())
                 .chain(datapath.limited())
-                .chain(datapath.maps().member_ports());
-            for index in
-                BTreeSet::from_iter(known.filter(|index| !present.contains_key(index)).copied())
-            {
+                .chain(datapath.maps().member_ports())
+                .filter(|index| !present.contains_key(index))
+                .copied()
+                .collect();
+            for index in gone {
                 forget(datapath, index);
             }
         }
+
         for (port, link) in ports.iter().zip(present.values()) {
             set_limited(overlays.programs_mut(), link.index, link.bandwidth.is_set());
             let _logged = self.attach_program(&host.config, overlays.programs_mut(), port);
             self.pin_mac(host, link).await;
         }
+
         tell(
             host,
             PortChange::Scanned(ports, alive.into_iter().collect()),
@@ -513,6 +547,7 @@ impl Ports {
                 port.close(host, &link, Reason::NoLease).await?;
             }
         }
+
         if let Some(allowed) = self.lease.allowed() {
             host.exposure.follow_lease(allowed.clone()).await?;
         }
@@ -521,8 +556,10 @@ impl Ports {
 
     /// Takes over the ports that `weave reset` has left without a bridge. Connecting them then counts as no repair.
     pub(crate) fn inherit(&mut self, links: &[Link]) {
-        let is_left = |link: &&Link| is_port(&link.name) && link.master.is_none();
-        for link in links.iter().filter(is_left) {
+        for link in links
+            .iter()
+            .filter(|link| is_port(&link.name) && link.master.is_none())
+        {
             self.entry(link.index, &link.name).condition = Condition::Closed;
         }
     }
@@ -540,18 +577,21 @@ impl Ports {
     ) {
         let can_isolate = overlays.port_programs().is_ok();
         let mut deadlines = Vec::new();
+
         for link in links.iter().filter(|link| !link.is_unfinished) {
             let looks_ours =
                 is_port(&link.name) && link.master.is_none_or(|master| master == bridge.index);
             if !looks_ours && !self.by_index.contains_key(&link.index) {
                 continue;
             }
+
             let lacks_lease = self.lease.forbids(link);
             let lacks_isolation = if can_isolate {
                 Some(false)
             } else {
                 self.isolation.is_needed_for(&info(link))
             };
+
             let port = self.entry(link.index, &link.name);
             let facts = Facts {
                 is_up: link.up,
@@ -559,6 +599,7 @@ impl Ports {
                 lacks_lease,
                 lacks_isolation,
             };
+
             match facts.verdict() {
                 Verdict::Open => {
                     deadlines.extend(port.open(host, now, link, bridge, repairs).await)
@@ -575,6 +616,7 @@ impl Ports {
                 }
             }
         }
+
         self.deadline = deadlines.into_iter().min();
     }
 }

@@ -64,6 +64,7 @@ impl Repairs {
             .cloned()
             .collect::<Vec<_>>()
             .join("; ");
+
         match all.len().saturating_sub(MAX_ITEMS) {
             _ if all.is_empty() => None,
             0 => Some(named),
@@ -140,10 +141,12 @@ impl History {
         if repairs.is_empty() {
             return;
         }
+
         self.repair_limit.take(now, REPAIR_LIMIT);
         for repair in repairs.0.iter().filter(|repair| repair.error.is_none()) {
             *self.counts.entry(repair.kind).or_default() += 1;
         }
+
         let done = repairs.text(|r| r.error.is_none().then(|| r.fault.clone()));
         let failed = repairs.text(|r| {
             r.error
@@ -157,8 +160,10 @@ impl History {
                 .as_ref()
                 .map(|text| format!("Cannot repair what another program has changed: {text}")),
         ];
+
         self.latest = done.map(|text| (now, text)).or(self.latest.take());
         self.failures.extend(failed.map(|text| (text, now)));
+
         if !self.log.take(now, LOG_LIMIT) {
             self.unlogged += 1;
             for text in texts.iter().flatten() {
@@ -166,6 +171,7 @@ impl History {
             }
             return;
         }
+
         let unlogged = std::mem::take(&mut self.unlogged);
         for text in texts.iter().flatten() {
             tracing::warn!(repair = %text, unlogged, "the host's network setup needed a repair");
@@ -175,16 +181,20 @@ impl History {
     /// Returns the repairs section of the report; `None` without repairs.
     #[must_use]
     pub(crate) fn report(&self, now: Now) -> Option<weave_api_types::Repairs> {
-        let is_recent = |since: Now| now.saturating_sub(since) < FORGET_AFTER;
-        let problems = self.failures.iter().filter(|(_, since)| is_recent(**since));
+        let problems = self
+            .failures
+            .iter()
+            .filter(|(_, since)| now.saturating_sub(**since) < FORGET_AFTER);
         let counts = self.counts.iter().map(|(kind, n)| ((*kind).to_owned(), *n));
         let (at, latest) = self.latest.clone().unwrap_or((now, String::new()));
+
         let report = weave_api_types::Repairs {
             counts: counts.collect(),
             latest,
             seconds_ago: now.saturating_sub(at).as_secs(),
             problems: problems.map(|(text, _)| text.clone()).collect(),
         };
+
         (!report.counts.is_empty() || !report.problems.is_empty()).then_some(report)
     }
 }

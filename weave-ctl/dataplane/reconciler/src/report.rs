@@ -27,7 +27,7 @@ use crate::overlays::Overlays;
 use crate::ports::Ports;
 use crate::routes::Routes;
 
-/// Returns the node's report with the state of the overlays. `veth`: the reason why new containers get veth pairs.
+/// Returns the node's report with the state of the overlays. `veth` is the reason why new containers get veth pairs.
 pub(crate) fn complete(
     node: &NodeReport,
     (config, now): (&Config, Now),
@@ -41,11 +41,13 @@ pub(crate) fn complete(
         short_ids: &node.short_ids,
         nicknames: known.map(|peer| (&*peer.name, &*peer.nick_name)).collect(),
     };
+
     for (connection, path) in report.router.connections.iter_mut().zip(&node.paths) {
         if let Some((remote, path)) = connection.remote.as_mut().zip(*path) {
             remote.traffic = traffic(overlays, remote.name.parse().ok(), path);
         }
     }
+
     report.router.interface = match overlays.fastdp {
         Ok(ActiveBackend::Ovs(_)) => format!("{DATAPATH} (via ODP)"),
         Ok(ActiveBackend::Bpf(_)) => format!("{} (via BPF)", config.options.weave_bridge),
@@ -54,6 +56,7 @@ pub(crate) fn complete(
     if node.detail == Detail::All {
         report.router.macs = macs(overlays, config.name, &peers);
     }
+
     let mut counters = counters(overlays);
     report.sleeve = Some(
         match overlays.sleeve.as_ref().map(|sleeve| sleeve.engine()) {
@@ -67,6 +70,7 @@ pub(crate) fn complete(
             },
         },
     );
+
     let fast = report.fast_datapath.get_or_insert_default();
     let backend = overlays.fastdp.as_ref().map_err(|why| why.as_str());
     match backend.and_then(ActiveBackend::programs) {
@@ -78,31 +82,39 @@ pub(crate) fn complete(
             }
         }
     }
+
     if let Ok(backend) = backend {
-        let mut underlays = BTreeMap::new();
-        let mut add = |index, name: &str, mtu| {
-            let name = name.to_owned();
-            underlays.insert(index, Underlay { name, mtu });
-        };
-        match overlays.programs().map(Datapath::underlays) {
-            Some(all) => {
-                for (index, u) in all.iter() {
-                    add(*index, &u.name, u.mtu);
-                }
-            }
-            None => {
-                for r in routes.iter() {
-                    add(r.ifindex, &r.device, r.mtu);
-                }
-            }
-        }
+        let underlays = underlays(overlays, routes);
         fast.interfaces = veth.map_or("netkit".to_owned(), |why| format!("veth ({why})"));
         fast.next_hops = next_hops(backend, &underlays, &peers);
         fast.underlay = underlays.into_values().collect();
         fast.counters = counters.remove(FASTDP).unwrap_or_default();
         fast.open_vswitch = overlays.open_vswitch().map(open_vswitch);
     }
+
     report
+}
+
+/// Returns the underlay interfaces by index: those with BPF programs, or else those that the routes lead through.
+fn underlays(overlays: &Overlays, routes: &Routes) -> BTreeMap<u32, Underlay> {
+    let mut underlays = BTreeMap::new();
+
+    match overlays.programs().map(Datapath::underlays) {
+        Some(all) => {
+            for (index, underlay) in all.iter() {
+                let (name, mtu) = (underlay.name.to_owned(), underlay.mtu);
+                underlays.insert(*index, Underlay { name, mtu });
+            }
+        }
+        None => {
+            for route in routes.iter() {
+                let (name, mtu) = (route.device.to_owned(), route.mtu);
+                underlays.insert(route.ifindex, Underlay { name, mtu });
+            }
+        }
+    }
+
+    underlays
 }
 
 /// Returns the latest source address that was refused to each container.
@@ -110,35 +122,39 @@ pub(crate) fn refusals(node: &NodeReport, overlays: &Overlays, ports: &Ports) ->
     let Some((datapath, now)) = overlays.programs().zip(ClockId::CLOCK_MONOTONIC.now().ok()) else {
         return Vec::new();
     };
-    let describe = |(ifindex, refused): (u32, weave_common::Refusal)| {
-        let container = node.ports.get(&ifindex)?;
-        let address = (refused.ip != [0; 2]).then(|| ip_addr(refused.ip));
-        let holder = address.and_then(|address| node.holders.get(&address));
-        let is_own_mac = datapath.sources().get(&ifindex)?.mac == refused.mac;
-        // Such a frame is malformed or a router's; the counters show it, but no address is to blame.
-        if is_own_mac && (address.is_none() || holder == Some(container)) {
-            return None;
-        }
-        Some(Refusal {
-            container: container.clone(),
-            address,
-            mac: (!is_own_mac).then(|| mac_text(refused.mac)),
-            holder: holder.cloned(),
-            allowed: ports
-                .allowed(ifindex)
-                .iter()
-                .map(ToString::to_string)
-                .collect(),
-            seconds_ago: Duration::from(now)
-                .saturating_sub(Duration::from_nanos(refused.time_ns))
-                .as_secs(),
-        })
-    };
+
     let all = datapath.maps().refusals().unwrap_or_default();
-    all.into_iter().filter_map(describe).collect()
+    all.into_iter()
+        .filter_map(|(ifindex, refused): (u32, weave_common::Refusal)| {
+            let container = node.ports.get(&ifindex)?;
+            let address = (refused.ip != [0; 2]).then(|| ip_addr(refused.ip));
+            let holder = address.and_then(|address| node.holders.get(&address));
+            let is_own_mac = datapath.sources().get(&ifindex)?.mac == refused.mac;
+
+            // Such a frame is malformed or a router's; the counters show it, but no address is to blame.
+            if is_own_mac && (address.is_none() || holder == Some(container)) {
+                return None;
+            }
+
+            Some(Refusal {
+                container: container.clone(),
+                address,
+                mac: (!is_own_mac).then(|| mac_text(refused.mac)),
+                holder: holder.cloned(),
+                allowed: ports
+                    .allowed(ifindex)
+                    .iter()
+                    .map(ToString::to_string)
+                    .collect(),
+                seconds_ago: Duration::from(now)
+                    .saturating_sub(Duration::from_nanos(refused.time_ns))
+                    .as_secs(),
+            })
+        })
+        .collect()
 }
 
-/// Returns the latest address that each host has lacked, unless the host may use it by now.
+/// Returns the latest address that each host has used without being allowed to, unless it has been allowed since.
 pub(crate) fn unallowed(
     node: &NodeReport,
     overlays: &Overlays,
@@ -159,30 +175,40 @@ pub(crate) fn unallowed(
             );
         }
     }
+
     all.retain(|(host, address, _)| !allowed.allows(*host, *address));
     all.sort();
     all.dedup_by_key(|(host, address, _)| (*host, *address));
-    let describe = |(host, address, age): (PeerName, _, Duration)| Unallowed {
-        host: host.to_string(),
-        address,
-        owner: allowed.owner(address).map(|owner| owner.to_string()),
-        is_gateway: networks.is_gateway(address),
-        seconds_ago: age.as_secs(),
-    };
-    all.into_iter().map(describe).collect()
+
+    all.into_iter()
+        .map(|(host, address, age): (PeerName, _, Duration)| Unallowed {
+            host: host.to_string(),
+            address,
+            owner: allowed.owner(address).map(|owner| owner.to_string()),
+            is_gateway: networks.is_gateway(address),
+            seconds_ago: age.as_secs(),
+        })
+        .collect()
 }
 
 /// Returns the packet counters of the overlays that work, by overlay.
 pub(crate) fn counters(overlays: &Overlays) -> BTreeMap<&'static str, BTreeMap<String, u64>> {
-    let named = |(name, count): (&str, u64)| (name.to_owned(), count);
     let fast = overlays
         .backend()
-        .and_then(|backend| backend.verdicts().ok());
-    let fast = fast.map(|counts| (FASTDP, counts.into_iter().map(named).collect()));
+        .and_then(|backend| backend.verdicts().ok())
+        .map(|counts| (FASTDP, counts.into_iter().map(named_count).collect()));
+
     let names = sleeve::counters::Counters::NAMES.into_iter();
-    let slow = overlays.engine().map(|engine| engine.counters().values());
-    let slow = slow.map(|counts| (SLEEVE, names.zip(counts).map(named).collect()));
+    let slow = overlays
+        .engine()
+        .map(|engine| engine.counters().values())
+        .map(|counts| (SLEEVE, names.zip(counts).map(named_count).collect()));
+
     fast.into_iter().chain(slow).collect()
+}
+
+fn named_count((name, count): (&str, u64)) -> (String, u64) {
+    (name.to_owned(), count)
 }
 
 /// Names of the peers.
@@ -205,63 +231,69 @@ fn traffic(
     peer: Option<PeerName>,
     path: ReportedPath,
 ) -> BTreeMap<String, Traffic> {
-    let fastdp = overlays.backend().zip(path.fast_path);
-    let fastdp = fastdp.and_then(|(backend, id)| backend.traffic(id.get()).ok());
-    let sleeve = overlays.engine().and_then(|engine| engine.traffic(peer?));
-    let fastdp = fastdp.map(|t| {
-        (
-            FASTDP,
-            [t.packets_in, t.bytes_in, t.packets_out, t.bytes_out],
-        )
-    });
-    let sleeve = sleeve.map(|t| {
-        (
-            SLEEVE,
-            [t.packets_in, t.bytes_in, t.packets_out, t.bytes_out],
-        )
-    });
-    let entry = |(overlay, [packets_in, bytes_in, packets_out, bytes_out]): (&str, [u64; 4])| {
-        let traffic = Traffic {
-            packets_in,
-            bytes_in,
-            packets_out,
-            bytes_out,
-        };
-        (overlay.to_owned(), traffic)
-    };
-    fastdp.into_iter().chain(sleeve).map(entry).collect()
+    let fastdp = overlays
+        .backend()
+        .zip(path.fast_path)
+        .and_then(|(backend, id)| backend.traffic(id.get()).ok())
+        .map(|counts| Traffic {
+            packets_in: counts.packets_in,
+            bytes_in: counts.bytes_in,
+            packets_out: counts.packets_out,
+            bytes_out: counts.bytes_out,
+        });
+    let sleeve = overlays
+        .engine()
+        .and_then(|engine| engine.traffic(peer?))
+        .map(|counts| Traffic {
+            packets_in: counts.packets_in,
+            bytes_in: counts.bytes_in,
+            packets_out: counts.packets_out,
+            bytes_out: counts.bytes_out,
+        });
+
+    [(FASTDP, fastdp), (SLEEVE, sleeve)]
+        .into_iter()
+        .filter_map(|(overlay, traffic)| Some((overlay.to_owned(), traffic?)))
+        .collect()
 }
 
 /// Returns the learnt MAC addresses, sorted: those of the fast path, or those of sleeve if there is no fast path.
 fn macs(overlays: &Overlays, own: PeerName, peers: &Peers<'_>) -> Vec<weave_api_types::Mac> {
     let mut macs: Vec<_> = match (&overlays.fastdp, &overlays.sleeve) {
-        (Ok(backend), _) => {
-            let owner =
-                |id: Option<u32>| id.map_or(Some(own), |id| peers.short_ids.get(&id).copied());
-            let learnt = backend.learnt_macs().unwrap_or_default().into_iter();
-            learnt
-                .filter_map(|learnt| Some((learnt.mac, owner(learnt.peer)?, learnt.age)))
-                .collect()
-        }
-        (_, Ok(sleeve)) => {
-            let known = sleeve.engine().macs().into_iter();
-            known
-                .map(|known| (known.mac, known.peer, known.age))
-                .collect()
-        }
+        (Ok(backend), _) => backend
+            .learnt_macs()
+            .unwrap_or_default()
+            .into_iter()
+            .filter_map(|learnt| {
+                let owner = match learnt.peer {
+                    Some(id) => *peers.short_ids.get(&id)?,
+                    None => own,
+                };
+                Some((learnt.mac, owner, learnt.age))
+            })
+            .collect(),
+        (_, Ok(sleeve)) => sleeve
+            .engine()
+            .macs()
+            .into_iter()
+            .map(|known| (known.mac, known.peer, known.age))
+            .collect(),
         _ => Vec::new(),
     };
+
     macs.sort();
+
     let now = SystemTime::now();
-    let entry = |(mac, owner, age): (_, PeerName, _)| weave_api_types::Mac {
-        mac: mac_text(mac),
-        name: owner.to_string(),
-        nick_name: peers.nickname(owner),
-        last_seen: weave_types::calendar::rfc3339(
-            now.checked_sub(age).unwrap_or(SystemTime::UNIX_EPOCH),
-        ),
-    };
-    macs.into_iter().map(entry).collect()
+    macs.into_iter()
+        .map(|(mac, owner, age): (_, PeerName, _)| weave_api_types::Mac {
+            mac: mac_text(mac),
+            name: owner.to_string(),
+            nick_name: peers.nickname(owner),
+            last_seen: weave_types::calendar::rfc3339(
+                now.checked_sub(age).unwrap_or(SystemTime::UNIX_EPOCH),
+            ),
+        })
+        .collect()
 }
 
 fn open_vswitch(backend: &ovs::OpenVswitch) -> OpenVswitch {
@@ -288,11 +320,13 @@ fn add_programs(fast: &mut FastDatapath, datapath: &Datapath, now: Now) {
         mode: mode.to_owned(),
         reason: reason.to_owned(),
     };
+
     fast.attach = datapath.mode().to_string();
     fast.program = Program {
         loaded: true,
         version: weave_types::VERSION.to_owned(),
     };
+
     for fill in datapath.maps().usage().iter().flatten() {
         fast.maps.push(weave_api_types::MapFill {
             name: fill.name.to_owned(),
@@ -300,6 +334,7 @@ fn add_programs(fast: &mut FastDatapath, datapath: &Datapath, now: Now) {
             most: fill.capacity.into(),
         });
     }
+
     for (name, repaired) in datapath.repairs().iter() {
         fast.repairs.push(weave_api_types::MapRepairs {
             name: name.to_owned(),
@@ -315,21 +350,23 @@ fn next_hops(
     underlays: &BTreeMap<u32, Underlay>,
     peers: &Peers<'_>,
 ) -> Vec<weave_api_types::NextHop> {
-    let hops = backend.next_hops().unwrap_or_default().into_iter();
-    let usable =
-        hops.filter(|(_, hop)| hop.flags & (NextHop::USABLE | NextHop::SLEEVE) == NextHop::USABLE);
-    let describe = |(id, hop): (u32, NextHop)| {
-        let peer = peers.short_ids.get(&id)?;
-        Some(weave_api_types::NextHop {
-            peer: peer.to_string(),
-            nick_name: peers.nickname(*peer),
-            via: peers.short_ids.get(&hop.via).unwrap_or(peer).to_string(),
-            address: SocketAddr::new(ip_addr(hop.remote_ip), hop.port).to_string(),
-            interface: underlays
-                .get(&hop.ifindex)
-                .map_or("", |u| &u.name)
-                .to_owned(),
+    backend
+        .next_hops()
+        .unwrap_or_default()
+        .into_iter()
+        .filter(|(_, hop)| hop.flags & (NextHop::USABLE | NextHop::SLEEVE) == NextHop::USABLE)
+        .filter_map(|(id, hop): (u32, NextHop)| {
+            let peer = peers.short_ids.get(&id)?;
+            Some(weave_api_types::NextHop {
+                peer: peer.to_string(),
+                nick_name: peers.nickname(*peer),
+                via: peers.short_ids.get(&hop.via).unwrap_or(peer).to_string(),
+                address: SocketAddr::new(ip_addr(hop.remote_ip), hop.port).to_string(),
+                interface: underlays
+                    .get(&hop.ifindex)
+                    .map_or("", |u| &u.name)
+                    .to_owned(),
+            })
         })
-    };
-    usable.filter_map(describe).collect()
+        .collect()
 }

@@ -72,7 +72,7 @@ impl Routes {
     }
 
     /// Looks up the route of one session (`Some`) or of all, and attaches the fast path to new underlay interfaces.
-    /// `has_tunnels`: unencrypted VXLAN may have to be refused on them.
+    /// With `has_tunnels`, those interfaces may also have to refuse unencrypted VXLAN.
     pub(crate) async fn resolve(
         &mut self,
         host: &Shared,
@@ -88,6 +88,7 @@ impl Routes {
             Some(known) => known,
             None => Steering::read(&host.nl).await,
         });
+
         let host_wide = if !overlays.is_bpf() {
             StackBypass::Unsupported
         } else if host.config.options.no_stack_bypass {
@@ -95,6 +96,7 @@ impl Routes {
         } else {
             StackBypass::Allowed
         };
+
         let bound = only.map_or(Bound::Unbounded, Bound::Included);
         for (session, followed) in self.0.range_mut((bound, bound)) {
             let vxlan = overlays
@@ -126,8 +128,10 @@ impl Routes {
                     PathInput::NoRoute(*session, error.to_string())
                 }
             };
+
             host.node.tell(Input::Path(input)).await;
         }
+
         self.write_local_addresses(overlays)
     }
 
@@ -144,11 +148,12 @@ impl Routes {
         Ok(())
     }
 
-    /// Makes the kernel forget an MTU for a neighbour that is less than the length of a packet that has arrived, in bytes.
+    /// Makes the kernel forget its cached path MTU for a neighbour if a longer packet, of `arrived` bytes, has got through.
     pub(crate) async fn correct_mtu(&self, nl: &Netlink, session: SessionId, arrived: u32) {
         let Some(flow) = self.0.get(&session).map(Followed::flow) else {
             return;
         };
+
         match underlay::forget_mtu_below(nl, flow, arrived).await {
             Ok(None) => {}
             Ok(Some(mtu)) => tracing::info!(
@@ -162,8 +167,8 @@ impl Routes {
     /// Tells the BPF programs the underlay addresses of this host that are in use.
     fn write_local_addresses(&self, overlays: &mut Overlays) -> anyhow::Result<()> {
         if let Some(datapath) = overlays.programs_mut() {
-            let addresses = BTreeSet::from_iter(self.0.values().filter_map(Followed::source));
-            datapath.set_local_ips(&Vec::from_iter(addresses))?;
+            let addresses: BTreeSet<_> = self.0.values().filter_map(Followed::source).collect();
+            datapath.set_local_ips(&addresses.into_iter().collect::<Vec<_>>())?;
         }
         Ok(())
     }
@@ -205,7 +210,7 @@ impl Followed {
         }
     }
 
-    /// `host_wide` applies to all packets of this host.
+    /// Returns the route to the neighbour and the address of its next hop. `host_wide` says whether any packet of this host may bypass the network stack.
     async fn look_up(
         &self,
         nl: &Netlink,
@@ -215,16 +220,18 @@ impl Followed {
     ) -> Result<(UnderlayRoute, IpAddr), NetError> {
         let mut flow = self.flow();
         if flow.local.is_none() {
-            // Packets will name this address, by which a rule may choose another route.
+            // Packets will carry this source address, and a routing rule that matches it may choose another route.
             flow.local = Some(underlay::path_of(nl, flow).await?.source);
         }
         let path = underlay::path_of(nl, flow).await?;
+
         let mut bypass = host_wide.clone();
         if bypass == StackBypass::Allowed
             && let Some(why) = steering.objection(nl, flow, &path).await
         {
             bypass = StackBypass::Forbidden(why);
         }
+
         let next_hop = path.next_hop(self.remote.ip());
         let neighbour = underlay::neighbour(nl, path.oif, next_hop)
             .await?
@@ -235,6 +242,7 @@ impl Followed {
         {
             tracing::debug!(%error, "the kernel resolves the neighbour when it sends a packet");
         }
+
         let dst_mac = neighbour.and_then(|neighbour| neighbour.mac);
         let route = UnderlayRoute {
             local: path.source,

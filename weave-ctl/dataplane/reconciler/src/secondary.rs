@@ -27,7 +27,7 @@ use self::owners::Owners;
 use crate::handle::Shared;
 use crate::overlays::Overlays;
 
-/// Bounds of the interval at which all containers' interfaces are listed. The host gets no notification of one without a port.
+/// Bounds of the interval at which all containers' interfaces are listed. Polling is needed because the host is not notified of an interface that has no port on the host.
 const MIN_LIST_INTERVAL: Duration = Duration::from_secs(15);
 const MAX_LIST_INTERVAL: Duration = Duration::from_secs(60);
 
@@ -64,13 +64,22 @@ pub(crate) struct SecondaryPorts {
     allowed: BTreeMap<u32, Option<Vec<IpNetwork>>>,
 }
 
-/// Treats the end of a container, or of one of its interfaces, as success.
+/// Treats the error of a container or interface that no longer exists as success.
 fn unless_gone(result: Result<(), NetError>) -> Result<(), NetError> {
     match result {
         Err(NetError::NoDevice(_)) => Ok(()),
         Err(error) if error.errno() == Some(libc::ENODEV) => Ok(()),
         result => result,
     }
+}
+
+/// Returns the interface index of each port, with the name of its bridge.
+fn bridges(interfaces: &OtherInterfaces) -> Vec<(u32, Option<&str>)> {
+    interfaces
+        .ports
+        .iter()
+        .map(|(ifindex, (_, port))| (*ifindex, port.bridge.as_deref()))
+        .collect()
 }
 
 impl SecondaryPorts {
@@ -107,9 +116,11 @@ impl SecondaryPorts {
                 self.add(host, overlays, &port).await?.primary = Some(primary.index);
             }
         }
+
         if let Some(nsid) = primary.peer_nsid {
             self.list(host, overlays, nsid).await?;
         }
+
         self.tell(host).await;
         Ok(())
     }
@@ -126,6 +137,7 @@ impl SecondaryPorts {
             info.was_restricted = link.marks.contains(&Mark::Restricted);
             self.tell(host).await;
         }
+
         let Some(nsid) = link.peer_nsid else {
             return Ok(());
         };
@@ -134,11 +146,13 @@ impl SecondaryPorts {
         if is_port(&link.name) == container.is_some() {
             return Ok(());
         }
+
         if self.knows(link) {
             self.complete(host, overlays, link.index).await?;
         } else {
             self.list(host, overlays, nsid).await?;
         }
+
         self.tell(host).await;
         Ok(())
     }
@@ -148,6 +162,7 @@ impl SecondaryPorts {
         let Some((nsid, peer)) = link.peer_nsid.zip(link.peer) else {
             return false;
         };
+
         let container = self.found.containers.get(&nsid);
         let port = self.found.ports.get(&link.index);
         container.is_some_and(|all| all.filtered.contains(&peer))
@@ -184,18 +199,23 @@ impl SecondaryPorts {
         now: Now,
         links: &[Link],
     ) -> Result<(), NetError> {
-        let marked = Vec::from_iter(links.iter().filter(|link| secondary::is_secondary(link)));
+        let marked: Vec<_> = links
+            .iter()
+            .filter(|link| secondary::is_secondary(link))
+            .collect();
         self.found
             .ports
             .retain(|ifindex, _| marked.iter().any(|link| link.index == *ifindex));
         for port in marked {
             self.add(host, overlays, port).await?;
         }
+
         let (ports, others): (Vec<_>, Vec<_>) = links.iter().partition(|link| is_port(&link.name));
-        let mut attached = BTreeSet::from_iter(ports.iter().filter_map(|port| port.peer_nsid));
+        let mut attached: BTreeSet<_> = ports.iter().filter_map(|port| port.peer_nsid).collect();
         self.found
             .containers
             .retain(|nsid, _| attached.contains(nsid));
+
         let mut result = Ok(());
         if now < self.next_listing {
             let mut changed = BTreeSet::new();
@@ -212,9 +232,11 @@ impl SecondaryPorts {
             let interval = crate::ports::polling_interval(attached.len());
             self.next_listing = now + interval.clamp(MIN_LIST_INTERVAL, MAX_LIST_INTERVAL);
         }
+
         for nsid in attached {
             result = result.and(self.list(host, overlays, nsid).await);
         }
+
         self.tell(host).await;
         result
     }
@@ -226,12 +248,14 @@ impl SecondaryPorts {
         {
             return Ok(());
         }
+
         let remove = || {
             attach::remove_filter(&port.name);
             weave_overlay::policy::remove_filters(&port.name);
         };
         unless_gone(host.nl.remove_filters(port, remove).await)?;
         unless_gone(secondary::release(&host.nl, port).await)?;
+
         self.on_deleted(host, port.index).await;
         Ok(())
     }
@@ -247,6 +271,7 @@ impl SecondaryPorts {
             self.found.containers.remove(&nsid);
             return Ok(());
         };
+
         let mut interfaces = Interfaces::default();
         for Interface { link, end } in all {
             match end {
@@ -262,6 +287,7 @@ impl SecondaryPorts {
             }
             interfaces.filtered.insert(link.index);
         }
+
         self.found.containers.insert(nsid, interfaces);
         Ok(())
     }
@@ -281,6 +307,7 @@ impl SecondaryPorts {
                 .unwrap_or_default();
             port = secondary::adopt(&host.nl, &port, identity).await?;
         }
+
         self.add(host, overlays, &port).await.map(drop)
     }
 
@@ -296,6 +323,7 @@ impl SecondaryPorts {
         {
             FLOW_COUNTS.record_at(port.index, programs.count_flows(&port.name));
         }
+
         let (info, secondary) = self.found.ports.entry(port.index).or_default();
         *info = crate::ports::info(port);
         if let (Some(master), None) = (port.master, &secondary.bridge) {
@@ -305,6 +333,7 @@ impl SecondaryPorts {
                 .await?
                 .map(|bridge| bridge.name);
         }
+
         Ok(secondary)
     }
 
@@ -328,7 +357,7 @@ impl SecondaryPorts {
             let wanted = match &self.free {
                 _ if host.config.options.no_spoof_check => None,
                 Some(free) => port.allowed_sources(free),
-                // A router keeps the filter of the previous daemon until then.
+                // Until the node has reported the free sources, a router keeps the filter of the previous daemon.
                 None if port.has_further_sources() => continue,
                 None => port.allowed_sources(&FreeSources::new()),
             };
@@ -354,19 +383,16 @@ impl SecondaryPorts {
             tracing::warn!(%error, "cannot find the owners of the other interfaces of containers");
         }
 
-        let bridges = |all: &OtherInterfaces| {
-            let ports = all.ports.iter();
-            Vec::from_iter(ports.map(|(ifindex, (_, port))| (*ifindex, port.bridge.clone())))
-        };
         if bridges(&self.told) != bridges(&self.found) {
             match host.nl.links().await {
                 Ok(links) => host.firewall.adapt(&links),
-                // The node would open the new ports. The next reconciliation tries again.
+                // Don't tell the node, which would open the new ports without firewall rules. The next reconciliation tries again.
                 Err(error) => {
                     return tracing::warn!(%error, "cannot adapt the firewall to the interfaces of containers");
                 }
             }
         }
+
         if self.told != self.found {
             self.told.clone_from(&self.found);
             host.node

@@ -77,18 +77,21 @@ impl Guarded {
         if self.bridge.is_some() {
             return;
         }
+
         if let Err(error) = mesh_ports::clear(self.nl.ns()).await {
             tracing::warn!(%error, "the rules for weave's ports remain after the failed start");
         }
         if !has_prepared {
             return;
         }
+
         if let Err(error) = bridge::delete_all(&self.nl, &self.config.options.weave_bridge).await {
             tracing::warn!(%error, "devices remain after the failed start");
         }
         if let Err(error) = gateway::clear(self.nl.ns()).await {
             tracing::warn!(%error, "gateway rules remain after the failed start");
         }
+
         let pins = &self.config.paths.bpf_dir;
         if let Err(error) = std::fs::remove_dir_all(pins)
             && error.kind() != std::io::ErrorKind::NotFound
@@ -111,6 +114,7 @@ impl Guarded {
     ) -> anyhow::Result<Prepared> {
         let nl = &self.nl;
         let mut config = self.config.clone();
+
         let mut mtu = match config.mtu {
             Some(bytes) => Mtu::fixed(bytes),
             None => first_mtu(nl, &config).await?,
@@ -124,16 +128,19 @@ impl Guarded {
         {
             mtu.keep(link.mtu);
         }
+
         if config.ipv6.is_some()
             && let Some(problem) = obstacle_to_ipv6(nl, &mtu).await
         {
             tracing::warn!(error = %problem, "containers get no IPv6 addresses");
             config.ipv6 = None;
         }
+
         crate::policy::close_if_rules_are_lost(nl, &config.paths.bpf_dir, config.options.max_flows)
             .await
             .context("cannot keep the containers with network policy closed")?;
         let overlays = Overlays::start(&config, nl, node, short_id, mtu.bytes()).await?;
+
         // The mark tells a launch that finds none of weave's files whether this host has a password.
         let marked = async {
             let bridge = nl.link(&config.options.weave_bridge).await?;
@@ -142,19 +149,22 @@ impl Guarded {
         if let Err(error) = marked.await {
             tracing::warn!(%error, "the bridge's encryption mark was not updated");
         }
+
         if self
             .bridge
             .as_ref()
             .is_some_and(|link| link.mtu != mtu.bytes())
         {
-            // The operator has asked for another MTU, or the containers' own is of no use.
+            // The operator has asked for another MTU, or the MTU that the containers have is unusable.
             set_guest_mtu(nl, &config.options.weave_bridge, mtu.bytes());
         }
+
         let esp = Esp::adopt(nl, &config, &overlays).await;
-        let inherited = overlays
+        let mut inherited = overlays
             .backend()
-            .map(|backend| backend.inherited_next_hops());
-        let mut inherited = inherited.transpose()?.unwrap_or_default();
+            .map(|backend| backend.inherited_next_hops())
+            .transpose()?
+            .unwrap_or_default();
         if !inherited.is_empty() {
             tracing::info!(
                 count = inherited.len(),
@@ -163,6 +173,7 @@ impl Guarded {
         }
         inherited.retain(|_, hop| esp.may_keep(&config, hop));
         self.port_rules.demand_encryption(esp.remotes()).await;
+
         let paths = weave_paths::Config {
             name: config.name,
             port: config.options.port,
@@ -183,12 +194,14 @@ impl Guarded {
             mtu,
             inherited,
         };
+
         let subnets = gateway::subnets(&expose::complete(saved, config.ipv6));
         let traffic_rules = TrafficRules::install(nl, &config, subnets).await;
         let exposed = self.find_exposed(&config, saved).await?;
         if exposed != saved {
             store.save_exposed(&exposed)?;
         }
+
         let (sender, commands) = mpsc::unbounded_channel();
         let exposure = Exposure::restore(nl, node, &config, &traffic_rules, store, exposed).await?;
         let shared = Shared {
@@ -207,6 +220,7 @@ impl Guarded {
             commands: sender,
             backlog: 0.into(),
         };
+
         Ok(Prepared {
             handle: HostHandle(Arc::new(shared)),
             commands,
@@ -229,6 +243,7 @@ impl Guarded {
         let old = self.bridge.as_ref().and_then(ipv6::stored_range);
         let rules = gateway::rules(self.nl.ns()).await.unwrap_or_default();
         let exposed = expose::merge_exposed(saved, &on_bridge, old, &rules);
+
         // Names are registered for the addresses that containers have, so those of the old range must be gone by then.
         let new = config.ipv6;
         let change = RangeChange { old, new };
@@ -244,9 +259,13 @@ async fn first_mtu(nl: &Netlink, config: &Config) -> Result<Mtu, NetError> {
     let addresses = underlay::addresses(nl).await?;
     let links = nl.links().await?;
     let addresses_of = |link: &Link| {
-        let own = addresses.iter().filter(|(index, _)| *index == link.index);
-        Vec::from_iter(own.map(|(_, ip)| *ip))
+        addresses
+            .iter()
+            .filter(|(index, _)| *index == link.index)
+            .map(|(_, ip)| *ip)
+            .collect::<Vec<_>>()
     };
+
     let external = mesh_ports::external_devices(nl, &links, &config.options.weave_bridge).await;
     let underlays = links.iter().filter(|link| {
         let is_ours = link.name == config.options.weave_bridge
@@ -261,8 +280,11 @@ async fn first_mtu(nl: &Netlink, config: &Config) -> Result<Mtu, NetError> {
             && !leads_to_containers
             && !addresses_of(link).is_empty()
     });
-    let lowest = underlays.clone().map(|link| (link.mtu, link.name.as_str()));
-    let lowest = lowest.min_by_key(|link| (!external.contains(link.1), *link));
+
+    let lowest = underlays
+        .clone()
+        .map(|link| (link.mtu, link.name.as_str()))
+        .min_by_key(|link| (!external.contains(link.1), *link));
     // With both families, IPv4 is assumed.
     let ipv6 = lowest.is_some() && underlays.flat_map(addresses_of).all(|ip| ip.is_ipv6());
     let sealed = config.is_encrypted;
@@ -274,6 +296,7 @@ async fn obstacle_to_ipv6(nl: &Netlink, mtu: &Mtu) -> Option<String> {
     if !ipv6::is_supported(nl.ns()).await {
         return Some("the kernel of this host does not support IPv6".to_owned());
     }
+
     let needed = ipv6::MIN_MTU;
     let bytes = mtu.bytes();
     let reason = mtu.reason();
@@ -308,10 +331,12 @@ impl Prepared {
         let host = &self.handle.0;
         let driver = PathDriver::new(Arc::clone(host), &self.overlays)?;
         let watcher = Watcher::open(host.nl.ns()).await?;
+
         let parts = (self.overlays, self.esp, self.paths.mtu.bytes());
         let ports = Ports::new(Box::new(on_deleted));
         let mut worker = Worker::new(Arc::clone(host), parts, ports, dns.clone(), started);
         worker.start().await;
+
         let mut others = JoinSet::new();
         others.spawn(crate::firewall::follow(Arc::clone(host)));
         others.spawn(crate::firewall::repair(Arc::clone(host)));
@@ -328,6 +353,7 @@ impl Prepared {
         if host.config.ipv6.is_some() && host.config.traffic.dns.is_some() {
             others.spawn(crate::dns::watch_ipv6_addresses(Arc::clone(host)));
         }
+
         let worker = own_thread::spawn("reconciler", worker.run(watcher, self.commands))?;
         let running = Running {
             handle: self.handle,

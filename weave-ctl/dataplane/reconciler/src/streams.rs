@@ -39,7 +39,7 @@ impl Streams {
         Some(peer)
     }
 
-    /// Replaces the stream of a peer. The node hears when it opens and when it ends.
+    /// Replaces the stream of a peer. The node is notified when it opens and when it ends.
     pub(crate) fn start(
         &mut self,
         peer: PeerName,
@@ -53,9 +53,11 @@ impl Streams {
             let state = sleeve.engine().peer(peer);
             let carry = async {
                 let mut stream = stream.await?;
-                // Each end begins with an empty packet, so the one that has dialled knows that its ticket was good.
+
+                // Each end begins with an empty packet, so the dialling end learns that its ticket was accepted.
                 stream.writer.write_u16(0).await?;
                 stream.reader.read_u16().await?;
+
                 // These packets were meant for an earlier stream.
                 state.stream.clear();
                 tell(PathInput::Stream {
@@ -65,6 +67,7 @@ impl Streams {
                 .await;
                 carry(peer, &sleeve, &state.stream, stream).await
             };
+
             if let Err(error) = carry.await {
                 tracing::info!(%error, "a TCP stream for frames has ended");
             }
@@ -74,6 +77,7 @@ impl Streams {
             })
             .await;
         });
+
         self.tasks.insert(peer, task);
     }
 
@@ -97,16 +101,18 @@ async fn carry(
             stream.writer.write_all(&batch).await?;
         }
     };
+
     let receive = async {
         let mut buffer = Vec::with_capacity(BUFFER_LEN);
         while stream.reader.read_buf(&mut buffer).await? > 0 {
             let used = sleeve.engine().receive(peer, &mut buffer);
             buffer.drain(..used);
-            // The other direction, and the tasks of gossip, get their turn.
+            // Yield, so that a busy stream starves neither the other direction nor the gossip tasks.
             tokio::task::yield_now().await;
         }
         Err(io::ErrorKind::UnexpectedEof.into())
     };
+
     tokio::select! {
         ended = send => ended,
         ended = receive => ended,

@@ -136,8 +136,10 @@ impl Tunnels {
 
     /// Returns whether all lanes of a slot have their policy.
     pub(crate) fn protects(&self, selector: Selector) -> bool {
-        let mut tunnels = self.table.tunnels.iter();
-        tunnels.any(|tunnel| tunnel.selector == selector && tunnel.spis.len() == usize::from(LANES))
+        self.table
+            .tunnels
+            .iter()
+            .any(|tunnel| tunnel.selector == selector && tunnel.spis.len() == usize::from(LANES))
     }
 
     /// Prepares to decrypt. `announced` is the key for Weave Net; those of other tunnels follow from the secret.
@@ -155,6 +157,7 @@ impl Tunnels {
         };
         let slot =
             slot.ok_or_else(|| Failure::because("another peer with ESP has the same address"))?;
+
         let outbound = State {
             direction: Direction::Out,
             local: new.local,
@@ -172,6 +175,7 @@ impl Tunnels {
             Mode::Device { short_id } => inbound.short_id = Some(short_id),
             Mode::Address { inbound_port } => inbound.remote.set_port(inbound_port),
         }
+
         let session = Session {
             owner: new.owner,
             peer: new.peer,
@@ -183,6 +187,7 @@ impl Tunnels {
         let mut tunnel = Tunnel::new(now, (new.remote, slot));
         tunnel.states = add_states(&self.xfrm, &session, inbound, self.own_name, announced)?;
         tunnel.session = Some(session);
+
         let written = set_policies(&self.xfrm, &tunnel);
         self.table.tunnels.push(tunnel);
         Ok(written?)
@@ -206,12 +211,14 @@ impl Tunnels {
         let Some(session) = &mut tunnel.session else {
             return Ok(None);
         };
+
         let selector = tunnel.selector;
-        // A key that is installed twice repeats its nonces.
+        // Never install a key twice, as its nonces would repeat.
         if session.is_activated {
             return Ok((!tunnel.spis.is_empty()).then_some(selector.1));
         }
         session.is_activated = true;
+
         let states = add_states(
             &self.xfrm,
             session,
@@ -223,6 +230,7 @@ impl Tunnels {
             .zip(states.iter().map(|state| state.spi).cycle())
             .collect();
         tunnel.states.extend(states);
+
         let written = set_policies(&self.xfrm, tunnel);
         self.table.take_over(now, selector, owner);
         written?;
@@ -257,14 +265,19 @@ impl Tunnels {
         grace: Duration,
     ) -> Result<TunnelCheck, NetError> {
         // Entries that belong to a tunnel are taken out of these two; the rest is deleted.
-        let mut states = BTreeMap::from_iter(self.xfrm.states()?);
-        let mut policies = BTreeMap::from_iter(self.xfrm.policies()?);
+        let mut states: BTreeMap<_, _> = self.xfrm.states()?.into_iter().collect();
+        let mut policies: BTreeMap<_, _> = self.xfrm.policies()?.into_iter().collect();
         self.table.expire(now, hops, grace);
+
         let mut checked = TunnelCheck::default();
         let mut restored = BTreeMap::new();
-        for (policy, spi) in
-            BTreeMap::from_iter(self.table.tunnels.iter().flat_map(Tunnel::policies))
-        {
+        let wanted: BTreeMap<_, _> = self
+            .table
+            .tunnels
+            .iter()
+            .flat_map(Tunnel::policies)
+            .collect();
+        for (policy, spi) in wanted {
             if policies.remove(&policy) != Some(spi) {
                 let result = self.xfrm.set_policy(policy, spi);
                 let earlier = restored.remove(&policy.remote.ip()).unwrap_or(Ok(()));
@@ -275,14 +288,17 @@ impl Tunnels {
             let fault = format!("the IPsec policies for {address} had been changed");
             checked.repairs.add("ipsec", fault, result);
         }
+
         for tunnel in &mut self.table.tunnels {
             let before = tunnel.states.len();
             tunnel.states.retain(|state| states.contains_key(state));
             checked.deleted_states += before - tunnel.states.len();
+
             let mut packets = 0_u64;
             for state in &tunnel.states {
                 packets = packets.max(states.remove(state).unwrap_or(0));
             }
+
             let Some(session) = &mut tunnel.session else {
                 continue;
             };
@@ -293,12 +309,14 @@ impl Tunnels {
                 checked.worn.push(session.owner);
             }
         }
+
         for state in states.into_keys() {
             log_leftover(self.xfrm.delete_state(state));
         }
         for policy in policies.into_keys() {
             log_leftover(self.xfrm.delete_policy(policy));
         }
+
         Ok(checked)
     }
 }
@@ -325,7 +343,10 @@ fn add_states(
     receiver: PeerName,
     announced: Option<KeyParameters>,
 ) -> Result<Vec<State>, NetError> {
-    let refused = || NetError::kernel("derive a key for ESP", std::io::ErrorKind::InvalidInput);
+    fn refused() -> NetError {
+        NetError::kernel("derive a key for ESP", std::io::ErrorKind::InvalidInput)
+    }
+
     let mut added = Vec::new();
     let result = secrets::with_wiped_stack(|| -> Result<(), NetError> {
         let lanes = match session.owner {
@@ -343,6 +364,7 @@ fn add_states(
         }
         Ok(())
     });
+
     if result.is_err() {
         for state in &added {
             log_leftover(xfrm.delete_state(*state));

@@ -110,6 +110,16 @@ struct Deadlines {
     resolve: Now,
 }
 
+/// Returns whether a periodic task is due, and if so moves its deadline to the next multiple of `interval`.
+fn take_due(deadline: &mut Now, now: Now, interval: Duration) -> bool {
+    if *deadline > now {
+        return false;
+    }
+
+    *deadline = next_multiple(now, interval);
+    true
+}
+
 /// State of the worker: the parts, and when each is due.
 pub(crate) struct Worker {
     host: Arc<Shared>,
@@ -188,6 +198,7 @@ impl Worker {
     ) -> anyhow::Result<()> {
         let mut listeners = self.host.listeners.subscribe();
         listeners.mark_changed();
+
         let keeps_traffic = loop {
             let deadline = tokio::time::Instant::from_std(self.started + self.next_deadline());
             tokio::select! {
@@ -220,9 +231,11 @@ impl Worker {
                 }
                 () = tokio::time::sleep_until(deadline) => {}
             }
+
             let done = self.run_timers().await;
             self.record_failure(done);
         };
+
         if !keeps_traffic {
             // Sleeve's threads also send VXLAN packets, so they must stop before the ESP tunnels are removed.
             self.overlays.stop()?;
@@ -234,6 +247,7 @@ impl Worker {
     async fn execute(&mut self, command: Command) -> anyhow::Result<()> {
         let host = &self.host;
         let now = self.now();
+
         match command {
             Command::Kernel(command) => return self.change_kernel(*command).await,
             Command::Tables(new) => {
@@ -327,35 +341,44 @@ impl Worker {
             }
             Command::Settle(answer) => drop(answer.send(())),
             Command::Report(report, answer) => {
-                let veth = self.devices.reason_for_veth(&host.config, &self.overlays);
-                let refusals = crate::report::refusals(&report, &self.overlays, &self.ports);
-                let allowed = host.allowed.borrow().clone();
-                let networks = host.node.networks();
-                let unallowed = allowed.map(|allowed| {
-                    crate::report::unallowed(&report, &self.overlays, &allowed, &networks)
-                });
-                let mut report = crate::report::complete(
-                    &report,
-                    (&host.config, now),
-                    &self.overlays,
-                    &self.routes,
-                    veth,
-                );
-                report.fast_datapath.get_or_insert_default().refusals = refusals;
-                if let Some(process) = &mut report.process {
-                    process.problems.extend(self.failures.current());
-                }
-                report.unallowed = unallowed.unwrap_or_default();
-                report.unallowed.retain(|one| {
-                    let refused_at = now.saturating_sub(Duration::from_secs(one.seconds_ago));
-                    !self.external.explains(one.address, refused_at)
-                });
-                report.rising_drops = self.drops.rising(now);
-                let _ = answer.send(report);
+                let _ = answer.send(self.complete_report(&report, now));
             }
             Command::Stop(_) => {}
         }
+
         Ok(())
+    }
+
+    /// Adds the state of the data path to the node's report.
+    fn complete_report(&mut self, node: &NodeReport, now: Now) -> Report {
+        let host = &self.host;
+        let veth = self.devices.reason_for_veth(&host.config, &self.overlays);
+        let refusals = crate::report::refusals(node, &self.overlays, &self.ports);
+        let allowed = host.allowed.borrow().clone();
+        let networks = host.node.networks();
+        let unallowed = allowed
+            .map(|allowed| crate::report::unallowed(node, &self.overlays, &allowed, &networks));
+
+        let mut report = crate::report::complete(
+            node,
+            (&host.config, now),
+            &self.overlays,
+            &self.routes,
+            veth,
+        );
+        report.fast_datapath.get_or_insert_default().refusals = refusals;
+        if let Some(process) = &mut report.process {
+            process.problems.extend(self.failures.current());
+        }
+
+        report.unallowed = unallowed.unwrap_or_default();
+        report.unallowed.retain(|refused| {
+            let refused_at = now.saturating_sub(Duration::from_secs(refused.seconds_ago));
+            !self.external.explains(refused.address, refused_at)
+        });
+        report.rising_drops = self.drops.rising(now);
+
+        report
     }
 
     async fn change_kernel(&mut self, command: KernelCommand) -> anyhow::Result<()> {
@@ -397,6 +420,7 @@ impl Worker {
             KernelCommand::DropUnusedTunnels => {}
             KernelCommand::ShortId(id) => self.overlays.set_short_id(id)?,
         }
+
         Ok(())
     }
 
@@ -419,6 +443,7 @@ impl Worker {
                 tracing::warn!(%error, "no VXLAN device for a neighbour's port");
             }
         }
+
         self.routes.add(session, path);
         self.resolve_routes(Some(session)).await
     }
@@ -448,6 +473,7 @@ impl Worker {
                 crate::dns::update_addresses(dns, &self.host.config, &self.host.nl).await;
             }
         }
+
         let host = &self.host;
         let overlays = &mut self.overlays;
         let mut is_broken = true;
@@ -458,6 +484,7 @@ impl Worker {
         ) {
             host.links_changed.notify_one();
         }
+
         match change {
             Change::LinkDeleted(link) => {
                 let is_part_of_gateway = link.is_gateway || named_bridge::is_link(&link);
@@ -483,7 +510,8 @@ impl Worker {
                     .programs()
                     .is_some_and(|datapath| datapath.underlays().contains_key(&index));
                 // The interface may have regained its carrier.
-                may_reach_more = is_underlay || overlays.fastdp.is_ok() && self.routes.uses(index);
+                may_reach_more =
+                    is_underlay || (overlays.fastdp.is_ok() && self.routes.uses(index));
                 if may_reach_more || self.routes.uses(index) {
                     self.due.resolve = Now::ZERO;
                 }
@@ -501,6 +529,7 @@ impl Worker {
                 return self.routes.on_neighbour(host, ip, oif, mac).await;
             }
         }
+
         if is_broken {
             self.reconcile_soon();
         }
@@ -517,6 +546,7 @@ impl Worker {
         let Shared {
             config, nl, node, ..
         } = &*self.host;
+
         if let Some(dns) = &self.dns {
             crate::dns::update_addresses(dns, config, nl).await;
         }
@@ -525,6 +555,7 @@ impl Worker {
             // The next change triggers another check, and TCP detects the loss of an address by itself.
             Err(error) => return tracing::warn!(%error, "cannot list the addresses of this host"),
         };
+
         let links = nl.links().await.unwrap_or_default();
         let bridges =
             container_bridges(&links, &config.options.docker_bridge).map(|bridge| bridge.index);
@@ -532,6 +563,7 @@ impl Worker {
         let external = all
             .iter()
             .filter(|(index, ip)| !internal.contains(index) && !ip.is_loopback());
+
         // `--host ::` stands for all addresses, including IPv4.
         let sources: Vec<IpAddr> = match config
             .options
@@ -547,6 +579,7 @@ impl Worker {
         };
         node.tell(Input::Mesh(MeshInput::Families(families))).await;
         node.tell(Input::Path(PathInput::Addresses(sources))).await;
+
         let ipvs = links
             .iter()
             .find(|link| config.policy.kubernetes && link.name == IPVS_DEVICE);
@@ -554,6 +587,7 @@ impl Worker {
             .iter()
             .filter(|(index, _)| ipvs.is_some_and(|link| link.index == *index));
         self.virtual_servers = of_services.map(|(_, ip)| *ip).collect();
+
         let earlier = std::mem::replace(
             &mut self.addresses,
             all.into_iter().map(|(_, ip)| ip).collect(),
@@ -568,11 +602,12 @@ impl Worker {
 
     /// Tells the node which destinations on this host need no egress rule.
     async fn tell_exemptions(&self) {
-        let mut exemptions = BTreeMap::from_iter(
-            self.virtual_servers
-                .iter()
-                .map(|ip| (*ip, Exemption::VirtualServer)),
-        );
+        let mut exemptions: BTreeMap<_, _> = self
+            .virtual_servers
+            .iter()
+            .map(|ip| (*ip, Exemption::VirtualServer))
+            .collect();
+
         for address in &self.addresses {
             if !self.virtual_servers.is_empty() {
                 exemptions.entry(*address).or_insert(Exemption::NodePorts);
@@ -588,6 +623,7 @@ impl Worker {
                 exemptions.insert(*address, exemption);
             }
         }
+
         self.host
             .node
             .tell(Input::Policy(PolicyInput::Exemptions(exemptions)))
@@ -604,21 +640,17 @@ impl Worker {
 
     async fn run_timers(&mut self) -> anyhow::Result<()> {
         let now = self.now();
-        let is_due = |deadline: &mut Now, interval| {
-            if *deadline > now {
-                return false;
-            }
-            *deadline = next_multiple(now, interval);
-            true
-        };
+
         if self.failures.take_retry(now) {
             self.on_change(Change::Lost).await;
             self.overlays.write_again()?;
         }
-        if is_due(&mut self.due.maps, CHECK_MAPS) {
+
+        if take_due(&mut self.due.maps, now, CHECK_MAPS) {
             self.overlays.check_maps(now);
         }
-        if is_due(&mut self.due.clock, CLOCK_STEP) {
+
+        if take_due(&mut self.due.clock, now, CLOCK_STEP) {
             for (overlay, counters) in crate::report::counters(&self.overlays) {
                 self.drops.sample(now, overlay, counters);
             }
@@ -630,19 +662,23 @@ impl Worker {
                 self.check_tunnels(GRACE).await?;
             }
         }
-        if is_due(&mut self.due.sweep, SWEEP) {
+
+        if take_due(&mut self.due.sweep, now, SWEEP) {
             let expired = self
                 .overlays
                 .programs_mut()
                 .map_or(Ok(0), Datapath::expire_macs)?;
             tracing::debug!(count = expired, "deleted expired MAC addresses");
         }
+
         if self.due.reconcile <= now {
             self.reconcile().await;
         }
-        if is_due(&mut self.due.resolve, RESOLVE) {
+
+        if take_due(&mut self.due.resolve, now, RESOLVE) {
             self.resolve_routes(None).await?;
         }
+
         Ok(())
     }
 
@@ -654,7 +690,7 @@ impl Worker {
             .await
     }
 
-    /// `grace`: time for which a tunnel outlasts its last use.
+    /// Repairs the ESP tunnels, and deletes the closed ones that no next hop has used within `grace`.
     async fn check_tunnels(&mut self, grace: Duration) -> anyhow::Result<()> {
         // The next hops are read from the kernel, because the last update of them may have failed.
         let hops = self.overlays.backend().map(|backend| backend.next_hops());
@@ -683,11 +719,13 @@ impl Worker {
             self.due.reconcile = now + REPAIR_LIMIT.every;
             return;
         }
+
         self.due.reconcile = next_multiple(now, RECONCILE);
         let mut repairs = Repairs::default();
         if let Err(error) = self.repair_devices(now, &mut repairs).await {
             repairs.add("devices", "the state of the network", Err(error));
         }
+
         let isolated = self
             .ports
             .isolation
@@ -699,8 +737,10 @@ impl Worker {
         self.record_failure(limited);
         let reserved = self.reserve_subnets().await;
         self.record_failure(reserved);
+
         self.host.exposure.repair_addresses(&mut repairs).await;
         self.host.repairs.record(&repairs);
+
         // Another DNS server can take port 53 without a notification.
         if self.dns.is_some() && self.host.policy.may_have_rules() {
             self.tell_exemptions().await;
@@ -761,12 +801,14 @@ impl Worker {
         let is_first_check = self.devices.bridge().is_none();
         let bridge = self.devices.repair_bridge(host, now, repairs).await?;
         let chosen = self.devices.choose_pairs(host, overlays, &bridge).await;
+
         // Only the ports of containers are many, and they have no XDP programs.
         host.nl
             .invalidate_links(|link| !link.is_pair() || link.master.is_none())
             .await;
         let mut links = host.nl.links().await?;
         host.firewall.adapt(&links);
+
         if overlays.repair_vxlans(host, &bridge, &links, repairs).await {
             self.due.resolve = Now::ZERO;
         }
@@ -774,6 +816,7 @@ impl Worker {
         self.esp
             .repair_device(&host.nl, overlays, &links, repairs)
             .await;
+
         if is_first_check {
             self.ports.inherit(&links);
         }
@@ -783,12 +826,15 @@ impl Worker {
         if let Some(at) = self.ports.next_deadline() {
             self.due.reconcile = self.due.reconcile.min(at);
         }
+
         if is_first_check || !repairs.is_empty() {
             links = host.nl.links().await?;
         }
-        // The node takes the first scan of the ports for complete knowledge.
+
+        // Scan the secondary ports first, because the node treats the first scan of the weave ports as complete.
         let adopted = self.secondary.scan(host, overlays, now, &links).await;
         self.ports.scan(host, overlays, bridge.index, &links).await;
+
         let are_ports_due = self.due.port_programs <= now;
         if are_ports_due {
             let ports = links.iter().filter(|link| is_port(&link.name)).count();
@@ -797,10 +843,12 @@ impl Worker {
         overlays
             .repair_programs(&host.nl, &links, are_ports_due, repairs)
             .await;
+
         for port in bandwidth::reconcile(&host.nl, &links).await? {
             let fault = format!("{port} had lost its bandwidth limit");
             repairs.add("container", fault, Ok::<_, NetError>(()));
         }
+
         chosen
             .and(adopted)
             .and(overlays.limit_gso(&host.nl, &links).await)

@@ -53,6 +53,7 @@ impl PortRules {
             })),
             encrypted: watch::Sender::default(),
         };
+
         rules.update(&*rules.ports.lock().await).await;
         rules
     }
@@ -74,15 +75,19 @@ impl PortRules {
     ) -> impl Future<Output = bool> + use<> {
         self.encrypted.send_replace(neighbours);
         let rules = self.clone();
+
         async move {
             let mut ports = rules.ports.lock().await;
             let Some(encrypted) = &mut ports.encrypted else {
                 return false;
             };
+
             let wanted = rules.encrypted.borrow().clone();
-            if std::mem::replace(&mut encrypted.neighbours, wanted) != encrypted.neighbours {
+            let earlier = std::mem::replace(&mut encrypted.neighbours, wanted);
+            if earlier != encrypted.neighbours {
                 rules.update(&ports).await;
             }
+
             rules.installed.lock().await.table.is_installed()
         }
     }
@@ -96,6 +101,7 @@ impl PortRules {
 
     async fn install_for(&self, links: &[Link], ports: &Ports) {
         let script = mesh_ports::script(&self.nl, links, ports).await;
+
         let mut installed = self.installed.lock().await;
         match installed.table.set(self.nl.ns(), Some(script)).await {
             Ok(_) => installed.failure_logged = false,

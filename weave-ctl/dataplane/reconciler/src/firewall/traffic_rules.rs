@@ -51,14 +51,17 @@ impl TrafficRules {
             docker: config.options.docker_bridge.as_str().into(),
             state: Arc::new(Mutex::new(state)),
         };
+
         match nl.links().await {
             Ok(links) => rules.adapt(&links).await,
             Err(error) => tracing::warn!(%error, "the firewall rules for DNS were not updated"),
         }
+
         let traffic = rules.state.lock().await.traffic.clone();
         for obstacle in blocking_chains::find(nl, &traffic).await {
             tracing::warn!(%obstacle, "the host's firewall blocks traffic");
         }
+
         rules
     }
 
@@ -67,6 +70,7 @@ impl TrafficRules {
         let mut state = self.state.lock().await;
         let before = state.traffic.dns_bridges.clone();
         state.traffic.set_dns_bridges(links, &self.docker);
+
         if state.traffic.dns_bridges != before {
             let result = state.update(&self.nl, Backends::All).await;
             state.log_failure(result.err());
@@ -130,6 +134,7 @@ impl State {
         if backends == Backends::Legacy {
             return chains;
         }
+
         let dns = self.dns.reconcile(nl.ns(), &self.traffic).await;
         let zone = firewalld::add_bridge(nl.ns(), &self.traffic.bridge).await;
         self.has_failed = chains.is_err() || dns.is_err() || zone.is_err();
@@ -137,9 +142,10 @@ impl State {
     }
 
     fn log_failure(&mut self, error: Option<NetError>) {
-        if let Some(error) = error
-            && !std::mem::replace(&mut self.failure_logged, true)
-        {
+        let Some(error) = error else { return };
+
+        if !self.failure_logged {
+            self.failure_logged = true;
             tracing::warn!(%error, "The firewall of this host may drop traffic between containers");
         }
     }

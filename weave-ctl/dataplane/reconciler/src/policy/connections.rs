@@ -1,5 +1,7 @@
 //! Connections that exist when the policy changes: those that it forbids are ended, and those that the BPF programs have
 //! not tracked so far are entered into their tables.
+//!
+//! Both work from the sockets in each container's namespace. Connection tracking supplies the addresses on the other side of a NAT.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -48,6 +50,7 @@ pub(super) async fn containers<'a>(
             found.push(Container { ifindex, port, ns });
         }
     }
+
     found
 }
 
@@ -61,6 +64,7 @@ async fn flows(
     if let Err(error) = &listed {
         tracing::warn!(%error, "a change of network policy may interrupt translated connections, or miss them");
     }
+
     listed.unwrap_or_default()
 }
 
@@ -81,12 +85,13 @@ impl Translations {
             all.insert((protocol, (flow.client, frontend)), to_target);
             all.insert((protocol, (flow.destination, flow.seen_as)), to_client);
         }
+
         Self(all)
     }
 
-    fn apply(&self, one: &Connection) -> Ends {
-        let ends = (one.local, one.remote);
-        *self.0.get(&(one.protocol, ends)).unwrap_or(&ends)
+    fn apply(&self, connection: &Connection) -> Ends {
+        let ends = (connection.local, connection.remote);
+        *self.0.get(&(connection.protocol, ends)).unwrap_or(&ends)
     }
 }
 
@@ -98,35 +103,41 @@ pub(super) async fn track_existing(
     host: Option<&Netns>,
     enforcer: &mut Enforcer,
 ) {
-    let is_tcp = |flow: &Flow| flow.frontend.1 as u8 == TCP;
     if containers.is_empty() {
         return;
     }
-    let tracked = flows(host, is_tcp).await;
+    let tracked = flows(host, |flow| flow.frontend.1 as u8 == TCP).await;
     for container in containers {
         let entered = async {
             let sockets = container.connections(MAX_SOCKETS).await?.into_iter();
             let (accepted, opened): (Vec<_>, Vec<_>) = sockets
-                .filter(|one| one.protocol == TCP)
-                .partition(|one| one.is_accepted);
+                .filter(|connection| connection.protocol == TCP)
+                .partition(|connection| connection.is_accepted);
+
             if container.port.secondary.is_some() {
                 block_in_place(|| {
-                    opened.iter().try_for_each(|one| {
-                        enforcer.track_opened(container.ifindex, one.local, one.remote)
+                    opened.iter().try_for_each(|connection| {
+                        enforcer.track_opened(
+                            container.ifindex,
+                            connection.local,
+                            connection.remote,
+                        )
                     })
                 })?;
             }
+
             let flows = tracked
                 .iter()
                 .filter(|flow| container.port.addresses.contains(&flow.destination.ip()));
             let mut all = accepted
                 .iter()
-                .map(|one| (one.local, one.remote))
+                .map(|connection| (connection.local, connection.remote))
                 .chain(flows.map(|flow| (flow.destination, flow.seen_as)));
             block_in_place(|| {
                 all.try_for_each(|(local, remote)| enforcer.track(container.ifindex, local, remote))
             })
         };
+
         if let Err(error) = entered.await {
             let name = container.name();
             tracing::warn!(
@@ -148,12 +159,14 @@ pub(super) async fn end_forbidden(
     if containers.is_empty() {
         return;
     }
+
     let translations = Translations::of(host).await;
     let mut forbidden = BTreeSet::new();
     for container in containers {
         container
             .end_forbidden(enforcer, worlds, &translations)
             .await;
+
         // Answers from a Service pass as long as connection tracking has the flow, even if no socket is connected.
         let denies = denies(worlds[1], &enforcer.names, container.ifindex);
         for (&(protocol, ends), &(_, remote)) in &translations.0 {
@@ -165,13 +178,17 @@ pub(super) async fn end_forbidden(
             }
         }
     }
-    if let Some(host) = host
-        && !forbidden.is_empty()
-        && let Err(error) = conntrack::delete(host, move |flow| {
-            forbidden.contains(&(flow.client, flow.frontend.0))
-        })
-        .await
-    {
+
+    let Some(host) = host else { return };
+    if forbidden.is_empty() {
+        return;
+    }
+
+    let deleted = conntrack::delete(host, move |flow| {
+        forbidden.contains(&(flow.client, flow.frontend.0))
+    })
+    .await;
+    if let Err(error) = deleted {
         tracing::warn!(%error, "UDP flows that network policy forbids now may go on in one direction");
     }
 }
@@ -180,24 +197,25 @@ impl Container<'_> {
     /// Returns the connections between the addresses of the port and other ends, as its port sees them. A sidecar
     /// has its sockets behind a translation. Fails if the container has more than `limit` sockets and tracked flows.
     pub(super) async fn connections(&self, limit: usize) -> std::io::Result<Vec<Connection>> {
-        let list = move || {
+        let listed = self.ns.run(move || {
             if connections::count() > limit {
                 return Err(std::io::Error::other(format!(
                     "it has more than {limit} sockets"
                 )));
             }
             connections::list()
-        };
-        let listed = self.ns.run(list).await;
-        let mut all = listed.map_err(std::io::Error::other)??;
+        });
+        let mut all = listed.await.map_err(std::io::Error::other)??;
+
         let translations = Translations::of(Some(&self.ns)).await;
         let own = &self.port.addresses;
-        all.retain_mut(|one| {
-            let (local, remote) = translations.apply(one);
-            one.local = local;
-            one.remote = remote;
-            let remote = one.remote.ip();
-            own.contains(&one.local.ip())
+        all.retain_mut(|connection| {
+            let (local, remote) = translations.apply(connection);
+            connection.local = local;
+            connection.remote = remote;
+
+            let remote = connection.remote.ip();
+            own.contains(&connection.local.ip())
                 && !own.contains(&remote)
                 && !remote.is_multicast()
                 && !remote.is_loopback()
@@ -222,24 +240,28 @@ impl Container<'_> {
                 let [was_denied, is_denied] =
                     worlds.map(|world| denies(world, &enforcer.names, self.ifindex));
                 // A connection that exists although the old rules denied it was opened from the other end.
-                all.retain(move |one| {
-                    let accepted_at = one.is_accepted.then_some(one.local.port());
-                    let (_, remote) = host.apply(one);
-                    is_denied(one.protocol, accepted_at, remote)
-                        && !was_denied(one.protocol, accepted_at, remote)
+                all.retain(move |connection| {
+                    let accepted_at = connection.is_accepted.then_some(connection.local.port());
+                    let (_, remote) = host.apply(connection);
+                    is_denied(connection.protocol, accepted_at, remote)
+                        && !was_denied(connection.protocol, accepted_at, remote)
                 });
             });
+
             block_in_place(|| {
-                for one in all.iter().filter(|one| one.protocol == TCP) {
+                for connection in all.iter().filter(|connection| connection.protocol == TCP) {
                     // If this fails, the other end notices by a timeout.
-                    let _ = enforcer.permit_reset(self.ifindex, one.local, one.remote);
+                    let _ =
+                        enforcer.permit_reset(self.ifindex, connection.local, connection.remote);
                 }
             });
+
             let aborted = self
                 .ns
                 .run(move || connections::abort(&all).map(|()| all.len()));
             aborted.await.map_err(std::io::Error::other)?
         };
+
         let name = self.name();
         match ended.await {
             Ok(0) => {}
@@ -262,10 +284,12 @@ fn denies(
     let workload = port.and_then(|port| port.workload.as_deref());
     let sets = workload
         .map(|workload| Direction::BOTH.map(|direction| RuleSet::new(world, workload, direction)));
+
     move |protocol, accepted_at, remote| {
         let Some([ingress, egress]) = &sets else {
             return false;
         };
+
         let (rules, number) = accepted_at.map_or((egress, remote.port()), |port| (ingress, port));
         let names = names.leading_to(ifindex, remote.ip());
         let decision = rules.decide_by_name(remote.ip(), &names, Port { protocol, number });

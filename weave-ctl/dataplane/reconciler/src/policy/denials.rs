@@ -35,11 +35,13 @@ impl RecentDenials {
     /// Takes room in the log for a denial at the port with this interface index. Returns `false` if the port has had its share.
     fn reserve_log_line(&mut self, now: Instant, ifindex: u32) -> bool {
         self.logged.retain(|(at, _)| now < *at + LOG_PERIOD);
+
         let own = self
             .logged
             .iter()
             .filter(|(_, port)| *port == ifindex)
             .count();
+
         let has_room = own < MAX_LOGGED - self.logged.len();
         if has_room {
             self.logged.push_back((now, ifindex));
@@ -54,6 +56,7 @@ impl Kernel {
     pub async fn denials_since(&self, cursor: Option<u64>) -> DenialList {
         let mut state = self.state.lock().await;
         state.read_samples();
+
         let RecentDenials { lines, count, .. } = &state.recent;
         let new = count.saturating_sub(cursor.unwrap_or(*count)) as usize;
         let added = lines.range(lines.len().saturating_sub(new)..);
@@ -80,20 +83,23 @@ impl Kernel {
         else {
             return PolicyUsage::default();
         };
+
         let mut denied = Vec::new();
         for (rule, packets) in counters.denied() {
             if packets > 0 || state.tables.rules.contains_key(&rule) {
                 denied.push(state.rule(rule, packets));
             }
         }
+
         let blocked = counters
             .blocked()
             .into_iter()
-            .filter(|(_, count)| *count > 0);
-        let blocked = blocked.map(|(index, count)| {
-            let port = Port::from_index(index);
-            (protocol_name(port.protocol), port.number, count)
-        });
+            .filter(|(_, count)| *count > 0)
+            .map(|(index, count)| {
+                let port = Port::from_index(index);
+                (protocol_name(port.protocol), port.number, count)
+            });
+
         PolicyUsage {
             restricted: state.restricted().count(),
             rule_entries: state.tables.verdicts.len(),
@@ -116,6 +122,7 @@ impl State {
             None if number == Verdict::TOO_LARGE.rule => "container with too many rules",
             None => "other rules",
         };
+
         DeniedPackets {
             document: name
                 .map(|name| name.document.to_string())
@@ -144,6 +151,7 @@ impl State {
         if denial.direction == Direction::Ingress as u64 {
             ends.reverse();
         }
+
         let protocol = flow.protocol as u8;
         let [from, to] = ends.map(|end| DeniedEnd {
             address: if has_ports(protocol) {
@@ -153,6 +161,7 @@ impl State {
             },
             container: self.world.workload(end.ip()).map(ToString::to_string),
         });
+
         let protocol = protocol_name(protocol).to_uppercase();
         let DeniedPackets { document, rule, .. } = self.rule(verdict.rule, 0);
         let is_denied = verdict.action == Verdict::DENY;
@@ -179,6 +188,7 @@ impl State {
             }
             tracing::info!("network policy: {line}");
         }
+
         if recent.lines.len() == MAX_LINES {
             recent.lines.pop_front();
         }

@@ -31,6 +31,7 @@ pub(crate) async fn watch(dir: PathBuf, node: NodeHandle) {
     if dir != Path::new(POLICY_DIR) && !dir.exists() {
         tracing::warn!(directory = %dir.display(), "the policy directory does not exist yet");
     }
+
     let mut published: Option<Listing> = None;
     loop {
         let dir = dir.clone();
@@ -42,6 +43,7 @@ pub(crate) async fn watch(dir: PathBuf, node: NodeHandle) {
             node.tell(Input::Policy(PolicyInput::Directory(contents)))
                 .await;
         }
+
         // Most hosts have no such directory.
         let is_missing = matches!(published, Some(Err((io::ErrorKind::NotFound, _))));
         weave_linux::ticks::wait(if is_missing {
@@ -59,12 +61,14 @@ fn changes(dir: &Path, before: Option<&Listing>) -> Option<(Listing, Directory)>
     if before == Some(&listing) {
         return None;
     }
+
     let contents = read(dir, &listing);
     // The first reading is used at once, because no container can be attached before it.
     let is_stable = before.is_none() || {
         std::thread::sleep(SETTLE_TIME);
         list(dir) == listing
     };
+
     is_stable.then_some((listing, contents))
 }
 
@@ -76,8 +80,10 @@ fn list(dir: &Path) -> Listing {
         );
         (error.kind(), why)
     };
+
     check_trusted(dir).map_err(failed)?;
     let entries = std::fs::read_dir(dir).map_err(failed)?;
+
     let mut files = BTreeMap::new();
     for entry in entries {
         let name = entry.map_err(failed)?.file_name();
@@ -89,6 +95,7 @@ fn list(dir: &Path) -> Listing {
             files.insert(name, state);
         }
     }
+
     Ok(files)
 }
 
@@ -101,6 +108,7 @@ fn read(dir: &Path, listing: &Listing) -> Directory {
         Some((io::ErrorKind::NotFound, why)) => missing = Some(why),
         error => problems.extend(error.map(|(_, why)| why)),
     }
+
     for (name, state) in listing.iter().flatten() {
         let path = dir.join(name).display().to_string();
         let text = state
@@ -109,20 +117,22 @@ fn read(dir: &Path, listing: &Listing) -> Directory {
             .and_then(|()| {
                 io::read_to_string(std::fs::File::open(&path)?.take(yaml::MAX_FILE as u64 + 1))
             });
+
         let documents = text
             .map_err(|error| format!("cannot read {path}: {error}"))
             .and_then(|text| {
                 let documents = yaml::parse(&path, &text)?;
-                if let Some((id, other)) = documents
+                let duplicate = documents
                     .iter()
-                    .find_map(|one| owners.get_key_value(&one.id))
-                {
+                    .find_map(|document| owners.get_key_value(&document.id));
+                if let Some((id, other)) = duplicate {
                     return Err(format!(
                         "{path}: {id} is also in {other}: rename or remove one"
                     ));
                 }
                 Ok(documents)
             });
+
         match &documents {
             Ok(documents) => {
                 owners.extend(documents.iter().map(|document| (document.id.clone(), name)))
@@ -131,6 +141,7 @@ fn read(dir: &Path, listing: &Listing) -> Directory {
         }
         files.insert(name.clone(), documents.ok());
     }
+
     Directory {
         files: listing.is_ok().then_some(files),
         problems,

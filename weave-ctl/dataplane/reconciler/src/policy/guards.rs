@@ -28,6 +28,7 @@ impl Entry {
             is_same_container |= ifindex == self.port && link.peer_nsid == Some(nsid);
             guard.interfaces.extend(link.peer);
         }
+
         is_same_container.then_some(guard)
     }
 }
@@ -56,9 +57,15 @@ impl Guards {
         interfaces: &BTreeMap<i32, Interfaces>,
     ) -> BTreeMap<u32, String> {
         let mut failed = BTreeMap::new();
+
         // A container that has lost all its ports keeps its guard, which closes the interfaces that it gets later.
-        let in_use = BTreeSet::from_iter(world.ports.values().filter_map(|port| port.netns_id));
+        let in_use: BTreeSet<_> = world
+            .ports
+            .values()
+            .filter_map(|port| port.netns_id)
+            .collect();
         self.0.retain(|nsid, _| in_use.contains(nsid));
+
         let changes = self.changes(world, interfaces);
         let mut containers = namespaces::Finder::default();
         for (nsid, wanted) in changes {
@@ -70,11 +77,13 @@ impl Guards {
                 }
                 continue;
             };
+
             // The container has ended, or has no process yet.
             let Some(container) = container else { continue };
             let Some(guard) = entry.current_guard(nl, world, nsid).await else {
                 continue;
             };
+
             match guard.replace(&container).await {
                 Err(error) if entry.guard.limits_lookups => {
                     failed.insert(entry.port, error.to_string());
@@ -84,6 +93,7 @@ impl Guards {
             }
             self.0.insert(nsid, Some(entry));
         }
+
         failed
     }
 
@@ -93,8 +103,9 @@ impl Guards {
         world: &World,
         interfaces: &BTreeMap<i32, Interfaces>,
     ) -> BTreeMap<i32, Option<Entry>> {
-        let mut removed = BTreeMap::from_iter(self.0.keys().map(|nsid| (*nsid, None)));
+        let mut removed: BTreeMap<_, _> = self.0.keys().map(|nsid| (*nsid, None)).collect();
         let mut wanted = BTreeMap::new();
+
         for (&ifindex, port) in &world.ports {
             let Some(nsid) = port.netns_id else { continue };
             let workload = port.workload.as_deref();
@@ -103,10 +114,12 @@ impl Guards {
                 wanted.remove(&nsid);
                 continue;
             }
+
             removed.remove(&nsid);
             let Some((workload, interfaces)) = workload.zip(interfaces.get(&nsid)) else {
                 continue;
             };
+
             let is_sandbox = workload.egress.is_some();
             let mut open = interfaces.filtered.clone();
             if !is_sandbox {
@@ -125,6 +138,7 @@ impl Guards {
                 }),
             );
         }
+
         wanted.retain(|nsid, entry| self.0.get(nsid) != Some(entry));
         wanted.extend(removed);
         wanted

@@ -21,11 +21,13 @@ impl Marks {
     pub(super) async fn update(&mut self, nl: &Netlink, world: &World) -> Result<(), NetError> {
         self.0
             .retain(|ifindex, _| world.ports.contains_key(ifindex));
+
         for (&ifindex, port) in &world.ports {
             let is_restricted = world.restricts_port(ifindex);
             if port.workload.is_none() || self.0.get(&ifindex) == Some(&is_restricted) {
                 continue;
             }
+
             let Some(link) = nl.link_by_index(ifindex).await? else {
                 continue;
             };
@@ -36,6 +38,7 @@ impl Marks {
             }
             self.0.insert(ifindex, is_restricted);
         }
+
         Ok(())
     }
 }
@@ -50,6 +53,7 @@ pub(crate) async fn close_if_rules_are_lost(
     if pins::is_enabled(bpf_dir) {
         return Ok(());
     }
+
     let links = nl.links().await?;
     if !links
         .iter()
@@ -57,6 +61,7 @@ pub(crate) async fn close_if_rules_are_lost(
     {
         return Ok(());
     }
+
     tracing::warn!(
         "the maps of network policy are lost, so containers are cut off until their rules are written again"
     );

@@ -15,7 +15,7 @@ use weave_policy::world::World;
 
 use super::{Kernel, State, connections};
 
-/// Number of sockets above which a sweep lists none of a container. Other containers wait for it, as often as that one likes.
+/// Maximum number of a container's sockets that a sweep lists. A container can trigger sweeps as often as it likes, and all others wait for them.
 const MAX_SWEPT_SOCKETS: usize = 8192;
 
 /// Removes the outside names that lead to this host or to a neighbour on Docker's bridges. Only the routes tell: one of the type
@@ -25,8 +25,13 @@ pub async fn without_this_host(
     world: &World,
     resolved: &[Resolution],
 ) -> Vec<Resolution> {
-    let secondary = world.ports.values().flat_map(|port| &port.secondary);
-    let bridges = BTreeSet::from_iter(secondary.filter_map(|port| port.bridge.as_deref()));
+    let bridges: BTreeSet<_> = world
+        .ports
+        .values()
+        .flat_map(|port| &port.secondary)
+        .filter_map(|port| port.bridge.as_deref())
+        .collect();
+
     let mut kept = Vec::new();
     for resolution in resolved {
         // An address whose route is unknown stays closed.
@@ -39,6 +44,7 @@ pub async fn without_this_host(
             kept.push(resolution.clone());
         }
     }
+
     kept
 }
 
@@ -49,6 +55,7 @@ impl Kernel {
         let Some(enforcer) = &state.enforcer else {
             return;
         };
+
         for (ifindex, port) in &state.world.ports {
             for resolution in enforcer.names.of_port(*ifindex) {
                 for own in &port.addresses {
@@ -66,12 +73,17 @@ impl State {
             .world
             .port_of(opening.client)
             .context("the container has no rules")?;
-        let ports = Vec::from_iter(self.world.ports_beside(own).map(|(ifindex, _)| ifindex));
+        let ports: Vec<_> = self
+            .world
+            .ports_beside(own)
+            .map(|(ifindex, _)| ifindex)
+            .collect();
         let enforcer = self
             .enforcer
             .as_mut()
             .context("the BPF programs are not loaded")?;
         let rules = (&*self.world, &self.tables);
+
         let full = ports
             .iter()
             .copied()
@@ -86,7 +98,8 @@ impl State {
         let Some(enforcer) = &mut self.enforcer else {
             return;
         };
-        let ports = Vec::from_iter(enforcer.names.ports_to_sweep());
+
+        let ports: Vec<_> = enforcer.names.ports_to_sweep().into_iter().collect();
         if let Err(error) = sweep(nl, enforcer, (&self.world, &self.tables), ports).await {
             tracing::warn!(%error, "addresses that a container has resolved stay open for now");
         }
@@ -100,8 +113,12 @@ impl State {
             if self.tables.ports.contains_key(ifindex) {
                 continue;
             }
-            let outside =
-                Vec::from_iter(enforcer.names.of_port(*ifindex).filter(|one| !one.is_local));
+
+            let outside: Vec<_> = enforcer
+                .names
+                .of_port(*ifindex)
+                .filter(|resolution| !resolution.is_local)
+                .collect();
             if let Some(own) = port.addresses.first()
                 && !outside.is_empty()
             {
@@ -120,10 +137,12 @@ impl State {
         tables: &Tables,
     ) -> anyhow::Result<()> {
         let Some(dns) = &self.dns else { return Ok(()) };
+
         let rules_in = |world: &World, ifindex| {
             world.name_rules(world.ports.get(ifindex)?.workload.as_deref()?)
         };
         let has_changed = world.may_forbid_more_than(&self.world);
+
         for ifindex in world.ports.keys() {
             let is_new = !self.tables.ports.contains_key(ifindex);
             if !is_new && !has_changed {
@@ -135,6 +154,7 @@ impl State {
             if rules_in(&self.world, ifindex).as_ref() == Some(&rules) {
                 continue;
             }
+
             let mut resolved = BTreeSet::<Resolution>::new();
             for (other, port) in world.ports_beside(*ifindex) {
                 resolved.extend(enforcer.names.of_port(other));
@@ -147,8 +167,11 @@ impl State {
                     );
                 }
             }
-            resolved.retain(|one| rules.has(&one.name));
-            let resolved = Vec::from_iter(resolved);
+
+            let resolved: Vec<_> = resolved
+                .into_iter()
+                .filter(|resolution| rules.has(&resolution.name))
+                .collect();
             open_at(
                 nl,
                 enforcer,
@@ -159,6 +182,7 @@ impl State {
             )
             .await?;
         }
+
         Ok(())
     }
 }
@@ -188,7 +212,11 @@ async fn sweep(
     let containers = connections::containers(nl, rules.0, ports.clone()).await;
     for ifindex in ports {
         let flows = block_in_place(|| enforcer.flows.destinations(ifindex));
-        let mut used = BTreeMap::from_iter(flows.into_iter().map(|address| (address, Use::Flow)));
+        let mut used: BTreeMap<_, _> = flows
+            .into_iter()
+            .map(|address| (address, Use::Flow))
+            .collect();
+
         if let Some(container) = containers
             .iter()
             .find(|container| container.ifindex == ifindex)
@@ -204,6 +232,7 @@ async fn sweep(
                     .map(|socket| (socket.remote.ip(), Use::Socket)),
             );
         }
+
         block_in_place(|| enforcer.names.sweep(rules, ifindex, &used))?;
     }
     Ok(())

@@ -63,6 +63,7 @@ impl RoutedRules {
             .into_iter()
             .flatten()
             .reduce(|first, second| first + &second);
+
         let script = chains.as_deref().map(policy_table::script);
         self.table.set(ns, script).await.map(drop)
     }

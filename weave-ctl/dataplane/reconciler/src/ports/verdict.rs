@@ -24,11 +24,11 @@ pub(super) enum Verdict {
     /// Up, and in the bridge.
     Open,
     Closed(Reason),
-    /// The present one.
+    /// The port stays as it is.
     Leave,
 }
 
-/// Inputs of the verdict. `None` means that the node has yet to tell.
+/// Inputs of the verdict. `None` means that the node has not reported the value yet.
 #[derive(Clone, Copy)]
 pub(super) struct Facts {
     pub is_up: bool,
@@ -43,6 +43,7 @@ impl Facts {
         if self.is_admitting {
             return Verdict::Leave;
         }
+
         for (applies, reason) in [
             (self.lacks_lease, Reason::NoLease),
             (self.lacks_isolation, Reason::NoIsolation),
@@ -54,6 +55,7 @@ impl Facts {
                 Some(false) | None => {}
             }
         }
+
         Verdict::Open
     }
 }

@@ -16,7 +16,7 @@ use weave_types::sources::Sources;
 /// Secondary ports whose addresses are known.
 pub(super) struct Owners<'a>(Vec<OwnedPort<'a>>);
 
-/// Secondary port, with what its container is on weave.
+/// Secondary port, with the weave ports of its container.
 pub(super) struct OwnedPort<'a> {
     pub(super) link: &'a Link,
     addresses: Vec<IpAddr>,
@@ -40,7 +40,7 @@ impl<'a> Owners<'a> {
                 continue;
             };
 
-            // Older engines make all interfaces on the host, where only the start knows which belong together.
+            // Older engines create all interfaces on the host, so only `primary`, recorded at the container's start, relates them.
             let siblings = weave_ports.iter().filter(|port| {
                 Some(port.index) == secondary.primary
                     || (link.peer_nsid.is_some() && port.peer_nsid == link.peer_nsid)

@@ -101,11 +101,9 @@ impl Tunnel {
 
     /// Returns the peer's address with each VXLAN port that the host's stack sees.
     pub(super) fn remotes(&self) -> BTreeSet<SocketAddr> {
-        let inbound = self
-            .states
+        self.states
             .iter()
-            .filter(|state| state.direction == Direction::In);
-        inbound
+            .filter(|state| state.direction == Direction::In)
             .map(|state| state.remote)
             .chain([self.selector.0])
             .collect()
@@ -115,6 +113,7 @@ impl Tunnel {
     pub(super) fn policies(&self) -> Vec<(Policy, u32)> {
         let (remote, slot) = self.selector;
         let policy = |remote, packets| Policy { remote, packets };
+
         let mut policies = vec![(policy(remote, Packets::Stray), 0)];
         for remote in self.remotes() {
             policies.push((policy(remote, Packets::In), 0));
@@ -122,6 +121,7 @@ impl Tunnel {
         for (&lane, &spi) in &self.spis {
             policies.push((policy(remote, Packets::Out { slot, lane }), spi));
         }
+
         policies
     }
 
@@ -150,6 +150,7 @@ impl Table {
                 .entry(selector)
                 .or_insert_with(|| Tunnel::new(Now::ZERO, selector))
         }
+
         let mut tunnels = BTreeMap::new();
         for state in states {
             entry(&mut tunnels, (state.remote, state.slot))
@@ -162,23 +163,26 @@ impl Table {
                     .spis
                     .insert(lane, spi);
             } else {
-                // An empty tunnel sees to it that such a policy is deleted if no other needs it.
+                // An empty tunnel ensures that such a policy is deleted if no other needs it.
                 entry(&mut tunnels, (policy.remote, 0));
             }
         }
+
         Self {
             last_slot: tunnels.keys().map(|(_, slot)| *slot).max().unwrap_or(0),
             tunnels: tunnels.into_values().collect(),
         }
     }
 
-    /// Returns a slot that no tunnel to `remote` has. Slots take turns, so that a stale next hop finds its own empty.
+    /// Returns a slot that no tunnel to `remote` has. Slots are assigned round-robin, so that a stale next hop finds its slot empty rather than reused.
     pub(super) fn assign_slot(&mut self, remote: SocketAddr) -> Option<u16> {
-        let to_remote = self
+        let taken: BTreeSet<u16> = self
             .tunnels
             .iter()
-            .filter(|tunnel| tunnel.selector.0 == remote);
-        let taken: BTreeSet<u16> = to_remote.map(|tunnel| tunnel.selector.1).collect();
+            .filter(|tunnel| tunnel.selector.0 == remote)
+            .map(|tunnel| tunnel.selector.1)
+            .collect();
+
         let mut slots = (self.last_slot + 1..SLOTS).chain(1..=self.last_slot);
         self.last_slot = slots.find(|slot| !taken.contains(slot))?;
         Some(self.last_slot)
@@ -186,12 +190,11 @@ impl Table {
 
     /// Returns whether a peer other than `peer` has an open tunnel in slot 0 of an address.
     pub(super) fn is_address_taken(&self, remote: SocketAddr, peer: PeerName) -> bool {
-        let in_slot = self
-            .tunnels
+        self.tunnels
             .iter()
-            .filter(|tunnel| tunnel.selector == (remote, 0));
-        let mut sessions = in_slot.filter_map(|tunnel| tunnel.session.as_ref());
-        sessions.any(|session| session.peer != peer)
+            .filter(|tunnel| tunnel.selector == (remote, 0))
+            .filter_map(|tunnel| tunnel.session.as_ref())
+            .any(|session| session.peer != peer)
     }
 
     /// Records that only the tunnel of `owner` sends in a slot.
@@ -219,15 +222,14 @@ impl Table {
 
     /// Removes the closed tunnels that none of `hops` has needed within `grace`.
     pub(super) fn expire(&mut self, now: Now, hops: &BTreeSet<Selector>, grace: Duration) {
-        let closed = self
+        let retained: BTreeMap<Peer, Now> = self
             .tunnels
             .iter()
-            .filter(|tunnel| tunnel.session.is_none());
-        let retained: BTreeMap<Peer, Now> = closed
-            .filter(|tunnel| tunnel.is_used(hops))
+            .filter(|tunnel| tunnel.session.is_none() && tunnel.is_used(hops))
             .map(|tunnel| (tunnel.peer(), tunnel.closed_at))
             .rev()
             .collect();
+
         let mut unused = BTreeMap::<Peer, usize>::new();
         for mut tunnel in std::mem::take(&mut self.tunnels).into_iter().rev() {
             // Each renewal uses a closed tunnel for a while, which must not prolong the life of much older keys.
@@ -237,15 +239,17 @@ impl Table {
             if is_retained {
                 tunnel.needed_at = now;
             }
+
             if tunnel.session.is_none() && !tunnel.is_used(hops) {
                 let count = unused.entry(tunnel.peer()).or_default();
                 *count += 1;
-                if *count > MAX_UNUSED || !is_retained && now >= tunnel.needed_at + grace {
+                if *count > MAX_UNUSED || (!is_retained && now >= tunnel.needed_at + grace) {
                     continue;
                 }
             }
             self.tunnels.push(tunnel);
         }
+
         self.tunnels.reverse();
     }
 }
