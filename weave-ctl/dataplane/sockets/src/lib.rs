@@ -132,6 +132,7 @@ impl Drop for Claim {
         if let Some(file) = &self.file {
             file.remove();
         }
+
         let Some(held) = &self.held else { return };
         if let Some(entry) = table().get_mut(&self.key)
             && Arc::ptr_eq(&entry.socket, held)
@@ -190,6 +191,7 @@ where
             },
         ));
     }
+
     let held = match claim(&key) {
         Some(held) => held,
         None => {
@@ -203,6 +205,7 @@ where
         }
     };
     changed();
+
     let copy = held.try_clone();
     let claim = Claim {
         key,
@@ -229,6 +232,7 @@ fn claim(key: &Key) -> Option<Arc<OwnedFd>> {
     if key.path().is_some_and(|path| !path.exists()) {
         return None;
     }
+
     let mut table = table();
     let entry = table.get_mut(key)?;
     entry.unclaimed_since.take()?;
@@ -243,6 +247,7 @@ fn bind_in_place_of_unclaimed<S>(key: &Key, bind: impl Fn() -> io::Result<S>) ->
             Err(error) if error.kind() == io::ErrorKind::AddrInUse => error,
             result => return result,
         };
+
         if !release(|other, _| key.shares_port_with(other)).is_empty() {
             deadline = Instant::now() + CLOSE_TIMEOUT;
         }
@@ -256,12 +261,14 @@ fn bind_in_place_of_unclaimed<S>(key: &Key, bind: impl Fn() -> io::Result<S>) ->
 /// Stops holding the unclaimed sockets that `is_obsolete` selects, and returns them. Its second argument is how long
 /// the socket has been unclaimed.
 pub fn release(is_obsolete: impl Fn(&Key, Duration) -> bool) -> Vec<(Key, Entry)> {
-    let is_selected = |key: &Key, entry: &mut Entry| {
-        entry
-            .unclaimed_since
-            .is_some_and(|since| is_obsolete(key, since.elapsed()))
-    };
-    let released = Vec::from_iter(table().extract_if(.., is_selected));
+    let released: Vec<_> = table()
+        .extract_if(.., |key, entry| {
+            entry
+                .unclaimed_since
+                .is_some_and(|since| is_obsolete(key, since.elapsed()))
+        })
+        .collect();
+
     if !released.is_empty() {
         changed();
     }

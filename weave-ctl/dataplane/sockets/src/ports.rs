@@ -14,9 +14,12 @@ pub fn is_tcp_conflict_with_user(address: &str, error: &io::Error) -> bool {
     let Some(Ok(port)) = address.rsplit(':').next().map(str::parse) else {
         return false;
     };
+
     // The user's socket may be missing from the list: the kernel omits TCP sockets that are only bound.
-    let is_of_root = |socket: &Socket| socket.is_listening && socket.uid == 0;
-    error.kind() == io::ErrorKind::AddrInUse && !sockets("tcp", port).iter().any(is_of_root)
+    error.kind() == io::ErrorKind::AddrInUse
+        && !sockets("tcp", port)
+            .iter()
+            .any(|socket| socket.is_listening && socket.uid == 0)
 }
 
 /// Returns the ID of a user other than root who has a socket on a UDP port in the calling thread's network namespace.
@@ -51,9 +54,11 @@ fn sockets(protocol: &str, port: u16) -> Vec<Socket> {
 
 /// Parses a line of a table in `/proc/net` (proc_net(5)).
 fn parse(line: &str) -> Option<Socket> {
-    let [_, local, _, state, _, _, _, uid, ..] = Vec::from_iter(line.split_whitespace())[..] else {
+    let columns: Vec<_> = line.split_whitespace().collect();
+    let [_, local, _, state, _, _, _, uid, ..] = columns[..] else {
         return None;
     };
+
     Some(Socket {
         port: u16::from_str_radix(local.rsplit_once(':')?.1, 16).ok()?,
         is_listening: state == LISTEN,
