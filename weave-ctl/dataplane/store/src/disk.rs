@@ -53,19 +53,21 @@ impl Disk {
 
     /// Reads the content of a file that cannot be written, or that another process has open.
     pub(crate) fn read(path: &Path) -> Result<(Self, Content), StoreError> {
-        let failed = |error: io::Error| from_io(path, &error);
-        let bytes = read_at_rest(path).map_err(failed)?;
+        let bytes = read_at_rest(path).map_err(|error| from_io(path, &error))?;
         if bytes.is_empty() {
-            return Err(failed(ErrorKind::UnexpectedEof.into()));
+            return Err(from_io(path, &ErrorKind::UnexpectedEof.into()));
         }
+
         let copy = InMemoryBackend::new();
-        let copied = copy
-            .set_len(bytes.len() as u64)
-            .and_then(|()| copy.write(0, &bytes));
-        copied.map_err(|error| StoreError::Io(path.to_owned(), error.to_string()))?;
-        let db = builder().create_with_backend(copy);
-        let content = db.map_err(redb::Error::from).and_then(|db| content(&db));
-        let content = content.map_err(|error| from_redb(path, error))?;
+        copy.set_len(bytes.len() as u64)
+            .and_then(|()| copy.write(0, &bytes))
+            .map_err(|error| StoreError::Io(path.to_owned(), error.to_string()))?;
+
+        let content = builder()
+            .create_with_backend(copy)
+            .map_err(redb::Error::from)
+            .and_then(|db| content(&db))
+            .map_err(|error| from_redb(path, error))?;
         Ok((Self::closed(path), content))
     }
 
@@ -96,6 +98,7 @@ impl Disk {
         let Some(open) = &self.open else {
             return Ok(());
         };
+
         let written = transact(&open.db, writes);
         if written.is_err() {
             self.open = None;
@@ -109,23 +112,26 @@ impl Disk {
         self.open = None;
         let reopened = open(&self.path).and_then(|(open, found)| {
             let all = all();
-            let gone = found.keys().filter(|key| !all.contains_key(*key));
-            let gone = gone.map(|key| (key.clone(), None)).collect::<Vec<Write>>();
-            let new = all
+            let gone: Vec<Write> = found
+                .keys()
+                .filter(|key| !all.contains_key(*key))
+                .map(|key| (key.clone(), None))
+                .collect();
+            let writes: Vec<Write> = all
                 .into_iter()
-                .filter(|(key, value)| found.get(key) != Some(value));
-            let writes: Vec<Write> = new
+                .filter(|(key, value)| found.get(key) != Some(value))
                 .map(|(key, value)| (key, Some(value)))
                 .chain(gone)
                 .collect();
+
             let room = (KEY_ROOM.to_owned(), Some(vec![0xa5; ROOM]));
-            let filled = transact(&open.db, &[room])
+            transact(&open.db, &[room])
                 .and_then(|()| transact(&open.db, &[(KEY_ROOM.to_owned(), None)]))
-                .and_then(|()| transact(&open.db, &writes));
-            filled
+                .and_then(|()| transact(&open.db, &writes))
                 .map(|()| open)
                 .map_err(|error| from_redb(&self.path, error))
         });
+
         self.tried = Some(Instant::now());
         self.open = Some(reopened?);
         Ok(())
@@ -156,9 +162,11 @@ fn builder() -> Builder {
 
 fn open(path: &Path) -> Result<(Open, Content), StoreError> {
     create(path).map_err(|error| from_io(path, &error))?;
-    let opened = builder().create(path).map_err(redb::Error::from);
-    let read = opened.and_then(|db| Ok((content(&db)?, db)));
-    let (content, db) = read.map_err(|error| from_redb(path, error))?;
+    let (content, db) = builder()
+        .create(path)
+        .map_err(redb::Error::from)
+        .and_then(|db| Ok((content(&db)?, db)))
+        .map_err(|error| from_redb(path, error))?;
     let file = file_id(path);
     Ok((Open { db, file }, content))
 }
@@ -171,6 +179,7 @@ fn create(path: &Path) -> io::Result<()> {
             .mode(0o700)
             .create(parent)?;
     }
+
     let mut options = OpenOptions::new();
     options.write(true).create(true).truncate(false).mode(0o600);
     options.open(path).map(drop)
@@ -187,6 +196,7 @@ fn content(db: &Database) -> Result<Content, redb::Error> {
         Err(TableError::TableDoesNotExist(_)) => return Ok(Content::new()),
         other => other?,
     };
+
     let mut content = Content::new();
     for item in table.iter()? {
         let (key, value) = item?;

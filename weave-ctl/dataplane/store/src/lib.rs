@@ -141,6 +141,7 @@ impl Store {
             },
             Err(error) => return Err(error),
         };
+
         let store = Self::with(&path, disk, all);
         if let Some(error) = write_failure {
             store.memory().set_write_failure(&error);
@@ -182,12 +183,14 @@ impl Store {
     pub fn recover(&self) -> Option<String> {
         let requested_at = Instant::now();
         let mut disk = self.lock();
+
         // Another thread has tried while this one waited for the lock.
         let tried = disk.tried.is_some_and(|tried| tried > requested_at);
         if self.write_failure().is_some() && !tried {
             let result = disk.reopen(|| self.memory().take_all());
             self.memory().record(&result);
         }
+
         self.write_failure()
     }
 
@@ -229,9 +232,12 @@ impl Store {
     /// # Errors
     /// [`StoreError::Corrupt`] if a stored entry cannot be parsed.
     pub fn saved(&self, identity: PeerIdentity) -> Result<Saved, StoreError> {
-        let all = self.all("").into_iter();
-        let all = all.filter(|(key, _)| !key.starts_with(IPAM_PREFIX));
-        let values = all.map(|(key, raw)| self.parse(&key, &raw).map(|value| (key, value)));
+        let values = self
+            .all("")
+            .into_iter()
+            .filter(|(key, _)| !key.starts_with(IPAM_PREFIX))
+            .map(|(key, raw)| self.parse(&key, &raw).map(|value| (key, value)));
+
         Ok(Saved {
             identity,
             addresses: self.ipam()?,
@@ -265,6 +271,7 @@ impl Store {
         let Some(head) = self.get::<Head>(KEY_IPAM_HEAD)? else {
             return Ok(None);
         };
+
         let mut state = Persisted::new(head);
         state.voter = self.get(KEY_IPAM_VOTER)?;
         for (key, raw) in self.all(IPAM_ENTRY_PREFIX) {
@@ -273,6 +280,7 @@ impl Store {
         }
         state.owned = self.numbered(IPAM_OWNER_PREFIX)?;
         state.delegations = self.numbered(IPAM_DELEGATION_PREFIX)?;
+
         Ok(Some(state))
     }
 
@@ -280,8 +288,8 @@ impl Store {
     fn numbered<T: DeserializeOwned>(&self, prefix: &str) -> Result<BTreeMap<u64, T>, StoreError> {
         let mut values = BTreeMap::new();
         for (key, raw) in self.all(prefix) {
-            let number = u64::from_str_radix(key.trim_start_matches(prefix), 16);
-            let number = number.map_err(|error| self.corrupt(&key, &error))?;
+            let number = u64::from_str_radix(key.trim_start_matches(prefix), 16)
+                .map_err(|error| self.corrupt(&key, &error))?;
             values.insert(number, self.parse(&key, &raw)?);
         }
         Ok(values)
@@ -310,6 +318,7 @@ impl Store {
             let old = self.all(IPAM_PREFIX);
             writes.extend(old.into_iter().map(|(key, _)| (key, None)));
         }
+
         if let Some(head) = &changes.head {
             writes.push((KEY_IPAM_HEAD.to_owned(), Some(self.json(head)?)));
         }
@@ -317,6 +326,7 @@ impl Store {
             let value = voter.as_ref().map(|v| self.json(v)).transpose()?;
             writes.push((KEY_IPAM_VOTER.to_owned(), value));
         }
+
         for (token, entry) in &changes.entries {
             let value = entry.map(|e| self.json(&e)).transpose()?;
             writes.push((format!("{IPAM_ENTRY_PREFIX}{token:08x}"), value));
@@ -329,6 +339,7 @@ impl Store {
             let value = line.as_ref().map(|line| self.json(line)).transpose()?;
             writes.push((format!("{IPAM_DELEGATION_PREFIX}{number:016x}"), value));
         }
+
         Ok(writes)
     }
 
@@ -342,10 +353,10 @@ impl Store {
 
     /// Saves updates of any keys atomically, delayed if the disk fails.
     pub fn save_updates(&self, updates: &Updates) {
-        let encode = |value: &Value| value.to_string().into_bytes();
-        let writes = updates
-            .iter()
-            .map(|(key, value)| (key.clone(), value.as_ref().map(encode)));
+        let writes = updates.iter().map(|(key, value)| {
+            let bytes = value.as_ref().map(|value| value.to_string().into_bytes());
+            (key.clone(), bytes)
+        });
         self.commit_or_delay(writes.collect());
     }
 
@@ -381,19 +392,22 @@ impl Store {
         &self,
         prefix: &str,
     ) -> Result<BTreeMap<String, T>, StoreError> {
-        let parse = |(key, value): (String, Vec<u8>)| {
-            let name = key.trim_start_matches(prefix).to_owned();
-            Ok((name, self.parse(&key, &value)?))
-        };
-        self.all(prefix).into_iter().map(parse).collect()
+        self.all(prefix)
+            .into_iter()
+            .map(|(key, value)| {
+                let name = key.trim_start_matches(prefix).to_owned();
+                Ok((name, self.parse(&key, &value)?))
+            })
+            .collect()
     }
 
     /// Returns all keys with the prefix, ascending, and their values.
     fn all(&self, prefix: &str) -> Vec<(String, Vec<u8>)> {
         let memory = self.memory();
-        let from = memory.all.range(prefix.to_owned()..);
-        let found = from.take_while(|(key, _)| key.starts_with(prefix));
-        found
+        memory
+            .all
+            .range(prefix.to_owned()..)
+            .take_while(|(key, _)| key.starts_with(prefix))
             .map(|(key, value)| (key.clone(), value.clone()))
             .collect()
     }
@@ -412,9 +426,8 @@ impl Store {
     }
 
     fn json<T: Serialize + ?Sized>(&self, value: &T) -> Result<Vec<u8>, StoreError> {
-        let to_store_error =
-            |error: serde_json::Error| StoreError::Io(self.path.clone(), error.to_string());
-        serde_json::to_vec(value).map_err(to_store_error)
+        serde_json::to_vec(value)
+            .map_err(|error| StoreError::Io(self.path.clone(), error.to_string()))
     }
 
     fn put<T: Serialize + ?Sized>(&self, key: &str, value: &T) -> Result<(), StoreError> {
@@ -442,8 +455,10 @@ impl Store {
         if effective.is_empty() {
             return Ok(());
         }
+
         let writes = [delayed, effective.clone()].concat();
         let result = disk.write(|| self.memory().take_all(), &writes);
+
         let mut memory = self.memory();
         memory.record(&result);
         if result.is_ok() {
@@ -460,15 +475,19 @@ impl Memory {
     fn effective(&mut self, writes: Vec<Write>) -> (Vec<Write>, Vec<Write>) {
         // The last write of each key takes precedence.
         let writes: BTreeMap<String, Option<Vec<u8>>> = writes.into_iter().collect();
-        let differs = |(key, value): &Write| {
-            self.delayed.contains(key) || self.all.get(key) != value.as_ref()
-        };
-        let effective: Vec<Write> = writes.into_iter().filter(differs).collect();
+        let effective: Vec<Write> = writes
+            .into_iter()
+            .filter(|(key, value)| {
+                self.delayed.contains(key) || self.all.get(key) != value.as_ref()
+            })
+            .collect();
         if effective.is_empty() {
             return (Vec::new(), effective);
         }
-        let delayed = std::mem::take(&mut self.delayed).into_iter();
-        let delayed = delayed.map(|key| (key.clone(), self.all.get(&key).cloned()));
+
+        let delayed = std::mem::take(&mut self.delayed)
+            .into_iter()
+            .map(|key| (key.clone(), self.all.get(&key).cloned()));
         (delayed.collect(), effective)
     }
 

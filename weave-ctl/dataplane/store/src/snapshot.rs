@@ -86,9 +86,10 @@ impl Snapshot {
     }
 
     fn content(&self) -> Content {
-        let encode =
-            |(key, value): (&String, &Value)| (key.clone(), value.to_string().into_bytes());
-        self.values.iter().map(encode).collect()
+        self.values
+            .iter()
+            .map(|(key, value)| (key.clone(), value.to_string().into_bytes()))
+            .collect()
     }
 
     /// Returns a store without a file, which must not commit anything.

@@ -24,6 +24,7 @@ fn state(addresses: u32) -> Persisted {
         name(1),
     );
     ring.divide(vec![name(1), name(0x8a3e_3e3e_3e3e)]);
+
     let cidr = |n| Cidr {
         addr: 0x0a20_0001 + n,
         prefix_len: 12,
@@ -33,6 +34,7 @@ fn state(addresses: u32) -> Persisted {
         is_container: false,
         cidrs: (0..addresses).map(cidr).collect(),
     };
+
     Persisted {
         peer: name(1),
         ring,
@@ -55,18 +57,21 @@ fn fill(store: &Store) -> Stored {
     store.save_ipam(&Changes::all(state(3))).unwrap();
     store.save_direct_peers(&peers).unwrap();
     store.set_flag("peer-reclaim", "ok").unwrap();
+
     let exposed = vec![Exposed::new(
         "10.32.0.5/12".parse().unwrap(),
         weave_linux::gateway::Use::Gateway,
         false,
     )];
     store.save_exposed(&exposed).unwrap();
+
     let attachment = json!({"dns": true});
     let updates = [
         (attached_key("c2"), None),
         (attached_key("c1"), Some(attachment.clone())),
     ];
     store.save_updates(&Updates::from(updates));
+
     Stored {
         services: Vec::new(),
         attached: BTreeMap::from([("c1".to_owned(), attachment)]),
@@ -84,9 +89,11 @@ fn content_survives_reopening() {
     let path = dir.path().join("new/weave.redb");
     let store = Store::open(&path).unwrap();
     assert_eq!(store.load().unwrap(), Stored::default());
+
     let filled = fill(&store);
     assert_eq!(store.load().unwrap(), filled);
     assert_eq!(path.metadata().unwrap().permissions().mode() & 0o777, 0o600);
+
     drop(store);
     let store = Store::open(&path).unwrap();
     assert_eq!(store.load().unwrap(), filled);
@@ -98,6 +105,7 @@ fn a_killed_process_loses_no_saved_content() {
     let path = dir.path().join("a.redb");
     let copy = dir.path().join("b.redb");
     let store = Store::open(&path).unwrap();
+
     for n in 0..5 {
         store.save_ipam(&Changes::all(state(n))).unwrap();
         // Copies the file without closing the store.
@@ -124,6 +132,7 @@ fn damaged_content_is_an_error() {
     let copy = dir.path().join("b.redb");
     let filled = fill(&Store::open(&path).unwrap());
     let good = std::fs::read(&path).unwrap();
+
     // Damages single bytes in used parts of the file.
     let used: Vec<usize> = (0..good.len()).filter(|i| good[*i] != 0).collect();
     let used = used.iter().copied().step_by(used.len() / 40);
@@ -142,6 +151,7 @@ fn damaged_content_is_an_error() {
             Err(other) => panic!("byte {at}: {other}"),
         }
     }
+
     assert!(refused > 0);
 
     std::fs::write(&copy, b"this is no database, but somebody's notes").unwrap();
@@ -166,6 +176,7 @@ fn errors_about_invalid_values_name_the_file() {
     store
         .save_ipam(&Changes::all(Persisted { voter, ..state(1) }))
         .unwrap();
+
     for key in [
         KEY_IPAM_VOTER,
         "ipam:entry:0a200000",
@@ -174,14 +185,17 @@ fn errors_about_invalid_values_name_the_file() {
     ] {
         let before: Option<Value> = store.get(key).unwrap();
         store.put(key, "nonsense").unwrap();
+
         let error = store.load().unwrap_err().to_string();
         assert!(
             error.contains(FILE_NAME) && error.contains(&format!("'{key}'")),
             "{error}"
         );
+
         store.put(key, &before).unwrap();
         store.load().unwrap();
     }
+
     store.put(KEY_VERSION, &(VERSION + 1)).unwrap();
     drop(store);
     assert!(
@@ -203,6 +217,7 @@ fn delayed_changes_are_saved_after_a_disk_failure() {
     let store = Store::open(directory.join(FILE_NAME)).unwrap();
     let mut filled = fill(&store);
     store.set_strict(true);
+
     // The deleted directory is created again, with all content.
     std::fs::remove_dir_all(&directory).unwrap();
     store.save_direct_peers(&["host2".to_owned()]).unwrap();
@@ -217,6 +232,7 @@ fn delayed_changes_are_saved_after_a_disk_failure() {
     assert_eq!(store.write_failure().unwrap(), refused.to_string());
     assert!(store.save_ipam(&Changes::all(state(1))).is_err());
     assert_eq!(store.load().unwrap(), filled);
+
     // Changes that no client waits for.
     let other = PeerIdentity::new(name(5));
     store.save_updates(&[other.update()].into());
@@ -226,6 +242,7 @@ fn delayed_changes_are_saved_after_a_disk_failure() {
     std::fs::remove_file(&directory).unwrap();
     assert_eq!(store.recover(), None);
     assert_eq!(store.write_failure(), None);
+
     drop(store);
     filled.identity = Some(other);
     filled.ipam = Some(state(2));
@@ -239,6 +256,7 @@ fn changes_are_applied_incrementally() {
     let store = Store::open(dir.path().join(FILE_NAME)).unwrap();
     fill(&store);
     let before = store.load().unwrap();
+
     let entry = state(3).ring.entries[1];
     let changed = Entry {
         version: 9,
@@ -248,6 +266,7 @@ fn changes_are_applied_incrementally() {
         id: "c2".to_owned(),
         ..state(1).owned[&7].clone()
     };
+
     store
         .save_ipam(&Changes {
             entries: BTreeMap::from([(entry.token, Some(changed))]),
@@ -259,18 +278,21 @@ fn changes_are_applied_incrementally() {
             ..Changes::default()
         })
         .unwrap();
+
     let after = store.load().unwrap();
     let ipam = after.ipam.unwrap();
     assert_eq!(ipam.owned, BTreeMap::from([(300, added)]));
     assert_eq!(ipam.ring.entries, [state(3).ring.entries[0], changed]);
     assert_eq!(ipam.ring.seeds, state(3).ring.seeds);
     assert_eq!(ipam.voter.unwrap().uid, 5);
+
     // The state of another peer replaces the allocator's state, and nothing else.
     let mut other = state(1);
     other.peer = name(2);
     other.ring = Ring::new(other.ring.range, name(2));
     other.owned.clear();
     store.save_ipam(&Changes::all(other.clone())).unwrap();
+
     let after = store.load().unwrap();
     assert_eq!(after.ipam, Some(other));
     assert_eq!(
