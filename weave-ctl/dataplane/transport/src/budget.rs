@@ -48,6 +48,12 @@ struct PartialMessage {
     reclaimed: Arc<Notify>,
 }
 
+impl PartialMessage {
+    fn age(&self, now: Instant) -> Duration {
+        now.saturating_duration_since(self.since)
+    }
+}
+
 #[derive(Debug, PartialEq, Eq)]
 enum Growth {
     Granted,
@@ -77,6 +83,7 @@ impl Budget {
         let mut state = self.state();
         state.latest += 1;
         let number = state.latest;
+
         let message = PartialMessage {
             bytes: 0,
             since,
@@ -93,10 +100,12 @@ impl Budget {
         let State {
             held, unfinished, ..
         } = &mut *state;
+
         loop {
             let Some(message) = unfinished.get_mut(&number) else {
                 return Growth::Reclaimed;
             };
+
             let more = bytes.saturating_sub(message.bytes);
             if *held + more <= self.capacity {
                 *held += more;
@@ -106,11 +115,11 @@ impl Budget {
                 message.bytes = bytes;
                 return Growth::Granted;
             }
-            let age = |m: &PartialMessage| now.saturating_duration_since(m.since);
-            let late = unfinished
+
+            let heaviest = unfinished
                 .iter()
-                .filter(|(_, m)| m.bytes > 0 && age(m) >= MAX_AGE);
-            let heaviest = late.max_by_key(|(_, m)| age(m).as_millis() * m.bytes as u128);
+                .filter(|(_, message)| message.bytes > 0 && message.age(now) >= MAX_AGE)
+                .max_by_key(|(_, message)| message.age(now).as_millis() * message.bytes as u128);
             let Some(number) = heaviest.map(|(number, _)| *number) else {
                 return Growth::Wait;
             };
@@ -167,6 +176,7 @@ impl MessageMemory {
         if bytes <= self.bytes {
             return Ok(());
         }
+
         let (budget, number) = match self.counted {
             Some(counted) => counted,
             None => {
@@ -180,6 +190,7 @@ impl MessageMemory {
                 *self.counted.insert((budget, number))
             }
         };
+
         loop {
             let mut freed = std::pin::pin!(budget.freed.notified());
             freed.as_mut().enable();
@@ -193,6 +204,7 @@ impl MessageMemory {
                 },
             }
         }
+
         self.bytes = bytes;
         Ok(())
     }

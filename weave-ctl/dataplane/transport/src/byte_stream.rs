@@ -39,6 +39,7 @@ impl ByteStream {
                 let local = canonical(stream.local_addr()?);
                 let remote = canonical(stream.peer_addr()?);
                 let socket = Some(stream.as_raw_fd());
+
                 let (read, write) = stream.into_split();
                 Ok(Parts {
                     read: Box::new(read),
@@ -54,6 +55,7 @@ impl ByteStream {
                     SocketAddr::V4(_) => SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0)),
                     SocketAddr::V6(_) => SocketAddr::from((Ipv6Addr::UNSPECIFIED, 0)),
                 };
+
                 let (read, write) = tokio::io::split(stream);
                 Ok(Parts {
                     read: Box::new(read),

@@ -166,16 +166,19 @@ impl Connected {
         stream: impl Into<ByteStream>,
         timeout: Duration,
     ) -> Result<Self, TransportError> {
-        let io_error = |error: io::Error| TransportError::Io(socket::reason(&error));
         let Parts {
             read,
             write,
             socket,
             local,
             remote,
-        } = stream.into().into_parts().map_err(io_error)?;
+        } = stream
+            .into()
+            .into_parts()
+            .map_err(|error: io::Error| TransportError::Io(socket::reason(&error)))?;
         let protocol = if socket.is_some() { "tcp" } else { "udp" };
         let endpoints = format!("{protocol} {local}->{remote}");
+
         Ok(Self {
             writer: Writer {
                 half: write,
@@ -246,7 +249,7 @@ pub async fn perform_handshake(
 }
 
 /// Like [`perform_handshake`], for a host that may have a key, and with it version 3 of the protocol (wire.md 13.3).
-/// `passwords`: the one to use, and a previous one that a dialling peer may use instead. `node_key`: that of a Kubernetes node.
+/// `password` is the one to use, and `previous` an older one that a dialling peer may use instead. `node_key` is the key of a Kubernetes node.
 ///
 /// # Errors
 /// As [`perform_handshake`], and if either end refuses the other's key.
@@ -269,6 +272,7 @@ pub async fn negotiate(
     };
     let max = credentials.and_then(Credentials::own).map_or(min, |_| KEYS);
     let (mut link, version) = parameters.open(stream, min..=max).await?;
+
     if version == STREAM {
         link.reader.fill_in_time(size_of::<u64>()).await?;
         let ticket = link
@@ -279,16 +283,19 @@ pub async fn negotiate(
             .unwrap_or_default();
         return Ok((link, Accepted::Stream(u64::from_be_bytes(ticket))));
     }
+
     let (Some(credentials), KEYS) = (credentials, version) else {
         let theirs = parameters.finish_classic(&mut link).await?;
         return Ok((link, Accepted::Peer(theirs)));
     };
+
     match tls::authenticate(&mut link, credentials, direction).await? {
         Remote::Applicant(key, token, host) => {
             return Ok((link, Accepted::Applicant(key, token, host)));
         }
         Remote::Member(key, chain) => link.key = Some((key, chain)),
     }
+
     link.writer.send(&ours.encode()).await?;
     let theirs = Features::decode(link.reader.frame(MAX_FEATURES).await?.body())?;
     Ok((link, Accepted::Peer(theirs)))
@@ -309,10 +316,10 @@ pub(crate) struct HandshakeParameters<'a> {
 
 impl<'a> HandshakeParameters<'a> {
     fn new(ours: &'a Features, password: Option<&'a Password>, direction: Direction) -> Self {
-        let private = || KeyPair::generate(&mut SecretSource::System);
         Self {
             ours,
-            secret: password.map(|password| (private(), password)),
+            secret: password
+                .map(|password| (KeyPair::generate(&mut SecretSource::System), password)),
             previous: None,
             node_key: None,
             direction,
@@ -344,6 +351,7 @@ impl<'a> HandshakeParameters<'a> {
         link.reader.timeout = self.read_timeout;
         link.trusted_by_us = self.ours.trusted;
         let version = exchange_headers(&mut link, versions, self.direction).await?;
+
         let rest = if self.is_outbound() {
             self.read_timeout
         } else {
@@ -376,6 +384,7 @@ impl<'a> HandshakeParameters<'a> {
     ) -> Result<Option<(SessionKey, Proofs)>, HandshakeFailure> {
         let remote = link.remote;
         let Connected { reader, writer, .. } = link;
+
         let kind = match self.secret {
             Some(_) => ErrorKind::PeerHasNoPassword,
             None => ErrorKind::PeerNeedsPassword,
@@ -395,24 +404,29 @@ impl<'a> HandshakeParameters<'a> {
             TransportError::Ended(cause) => differs(&cause, likely),
             other => other.into(),
         };
+
         let flag_and_key = match &self.secret {
             None => vec![FLAG_PLAIN],
             Some((pair, _)) => [[FLAG_ENCRYPTED].as_slice(), &pair.public()].concat(),
         };
         writer.write(&flag_and_key).await.map_err(ended)?;
         reader.fill_in_time(1).await.map_err(ended)?;
+
         let flag = reader.buffer.pop().unwrap_or(FLAG_PLAIN);
         check_flag(flag, self.secret.is_some()).map_err(|error| match error {
             FlagError::Plain => differs(&error, "has no password, but this host has one"),
             FlagError::Encrypted => differs(&error, "has a password, but this host has none"),
             FlagError::Bad(_) => HandshakeFailure::Flag(error),
         })?;
+
         let Some((pair, password)) = &self.secret else {
             return Ok(None);
         };
+
         reader.fill_in_time(PUBLIC_KEY).await?;
         let theirs = reader.buffer.first_chunk().copied().unwrap_or_default();
         reader.buffer.clear();
+
         let derive = |password| {
             SessionKey::derive(pair, theirs, password)
                 .map_err(|error| HandshakeFailure::Key { error, remote })
@@ -430,6 +444,7 @@ impl<'a> HandshakeParameters<'a> {
                 password = previous;
             }
         }
+
         writer.sealer = Some(TcpCipher::new(&session, self.is_outbound()));
         reader.opener = Some(TcpCipher::new(&session, !self.is_outbound()));
         let proofs = Proofs::new(&session, self.is_outbound(), password);
@@ -444,6 +459,7 @@ impl<'a> HandshakeParameters<'a> {
             ours.extra
                 .insert(nodes::FEATURE.to_owned(), proofs.prove_key(key));
         }
+
         let Connected { reader, writer, .. } = link;
         let differs = |error: TransportError| {
             let theirs = match &error {
@@ -460,23 +476,26 @@ impl<'a> HandshakeParameters<'a> {
                 theirs,
             }
         };
+
         // Every encrypted message lets its receiver test passwords offline, so the listener sends none before the
-        // remote has proved that it knows the password. The dialling peer does not wait, in Weave Net neither.
+        // remote has proved that it knows the password. The dialling peer does not wait, and neither does Weave Net's.
         let waits = self.secret.is_some() && !self.is_outbound();
         let ours = ours.encode();
         if !waits {
             writer.send(&ours).await.map_err(differs)?;
         }
+
         let frame = reader.frame(MAX_FEATURES).await;
         if waits && matches!(frame, Err(TransportError::Undecryptable(_))) {
             writer.sealer = None;
-            // The first error is reported.
+            // Ignore a failure to send, as the decryption error is the one to report.
             let _ = writer.send(REFUSAL).await;
         }
         let frame = frame.map_err(differs)?;
         if waits {
             writer.send(&ours).await.map_err(differs)?;
         }
+
         // A remote that has encrypted this message knows the password.
         reader
             .authenticated()
@@ -495,6 +514,7 @@ pub(crate) async fn exchange_headers(
     writer.write(&header(&versions)).await?;
     let header = reader.fill_in_time(HEADER.len()).await;
     let got = std::mem::take(&mut reader.buffer);
+
     match (header, <[u8; 7]>::try_from(got.as_slice())) {
         (Ok(()), Ok(theirs))
             if direction == Direction::Inbound && theirs == self::header(&(STREAM..=STREAM)) =>

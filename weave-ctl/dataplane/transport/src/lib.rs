@@ -155,6 +155,7 @@ impl Reader {
         self.fill_frame(max).await?;
         self.deadline = None;
         self.reservation = self.memory.finish();
+
         let mut bytes = std::mem::take(&mut self.buffer);
         let mut start = LENGTH;
         if let Some(opener) = &mut self.opener {
@@ -177,6 +178,7 @@ impl Reader {
     /// Reads until `buffer` contains the whole message.
     async fn fill_frame(&mut self, max: usize) -> Result<(), TransportError> {
         self.fill_in_time(LENGTH).await?;
+
         let size = self
             .buffer
             .first_chunk()
@@ -212,19 +214,21 @@ impl Reader {
             .reserve(length)
             .await
             .map_err(io::Error::other)?;
+
         while let Some(missing) = length.checked_sub(self.buffer.len()).filter(|n| *n > 0) {
             // The buffer grows with the received data, so an announced length alone allocates hardly any memory.
             let room = missing.min(self.buffer.len().max(CHUNK));
             if self.buffer.capacity() == self.buffer.len() {
                 self.buffer.reserve_exact(room);
             }
+
             let mut half = (&mut self.half).take(missing as u64);
             let read = self
                 .memory
                 .unless_reclaimed(half.read_buf(&mut self.buffer));
             match read.await.map_err(io::Error::other)? {
                 Ok(0) => return Ok(false),
-                // TLS says this when TCP ends. Messages have a length, so none can be cut off unnoticed.
+                // TLS reports this error when the TCP stream ends. Messages have a length, so none can be cut off unnoticed.
                 Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return Ok(false),
                 other => drop(other?),
             }
@@ -285,6 +289,7 @@ impl Writer {
         frame.extend_from_slice(&length.to_be_bytes());
         frame.resize(LENGTH + tag, 0);
         frame.extend_from_slice(body);
+
         if let Some(sealer) = &mut self.sealer
             && let Some((tag, message)) = frame
                 .get_mut(LENGTH..)
@@ -292,6 +297,7 @@ impl Writer {
         {
             *tag = sealer.seal(message)?;
         }
+
         self.write(&frame).await
     }
 

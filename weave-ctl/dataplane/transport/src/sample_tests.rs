@@ -43,11 +43,13 @@ async fn the_recorded_sample_of_the_handshake_is_accepted() {
         dialled.write_all(&bytes).await.unwrap();
         dialled.read_exact(&mut bytes).await.unwrap();
         sample.check_bytes("header", &bytes);
+
         let connector = TlsConnector::from(Arc::new(client_config(&key, provider()).unwrap()));
         let mut tls = connector
             .connect(Ipv4Addr::LOCALHOST.into(), dialled)
             .await
             .unwrap();
+
         let mut answers = Vec::new();
         for message in messages {
             tls.write_u32(message.len().try_into().unwrap())
@@ -55,19 +57,23 @@ async fn the_recorded_sample_of_the_handshake_is_accepted() {
                 .unwrap();
             tls.write_all(&message).await.unwrap();
             tls.flush().await.unwrap();
+
             let mut answer = vec![0; tls.read_u32().await.unwrap() as usize];
             tls.read_exact(&mut answer).await.unwrap();
             answers.push(answer);
         }
+
         sample.check_json(
             "hello",
             &serde_json::from_slice::<Hello>(&answers[0]).unwrap(),
         );
+
         let (_, connection) = tls.get_ref();
         connection
             .export_keying_material([0; 32], b"EXPORTER-weave-overlays", None)
             .unwrap()
     };
+
     let ours = features(1);
     let credentials = Credentials::new(key.clone(), roster);
     let listener = negotiate(
@@ -78,6 +84,7 @@ async fn the_recorded_sample_of_the_handshake_is_accepted() {
         None,
         Direction::Inbound,
     );
+
     let (secret, result) = tokio::join!(dialler, listener);
     let (link, peer) = result.unwrap();
     assert!(matches!(peer, Accepted::Peer(theirs) if theirs == features(2)));
@@ -87,6 +94,7 @@ async fn the_recorded_sample_of_the_handshake_is_accepted() {
 #[test]
 fn the_recorded_sample_of_joining_is_only_extended() {
     use Refusal::*;
+
     let mut sample = Sample::open(&format!("protocol-{}/joining", DIALECT.1));
     let token = weave_membership::roster::token::Token {
         cluster: Hex([1; 16]),
@@ -96,6 +104,7 @@ fn the_recorded_sample_of_joining_is_only_extended() {
         settings: Vec::new(),
     };
     let records = vec!["record".to_owned()];
+
     sample.check_json("request", &Hello::Join(token.proof(), applicant()));
     sample.check_json("ID of the token", &token.proof().fingerprint());
     sample.check_json("admission", &Hello::Joined(records.clone()));

@@ -32,6 +32,7 @@ async fn handshake_pair(
         let password: Option<Password> = password.map(|text| text.parse().unwrap());
         perform_handshake(stream, &features(number), password.as_ref(), direction).await
     });
+
     let (a, b) = tokio::join!(a, b);
     let [accepted, dialled] = addresses;
     [(a, accepted), (b, dialled)]
@@ -44,6 +45,7 @@ async fn peers_with_the_same_password_connect() {
     let (mut b, of_a) = b.unwrap();
     assert_eq!((of_a, of_b), (features(1), features(2)));
     assert!(a.session.is_some() && a.session == b.session);
+
     let message = Message::OverlayControl {
         index: 1,
         tag: 3,
@@ -56,20 +58,24 @@ async fn peers_with_the_same_password_connect() {
         b.writer.send(&Message::Heartbeat.encode()).await.unwrap();
         assert_eq!(a.reader.next().await, Ok(Message::Heartbeat));
     }
+
     // An empty message, and one that exceeds the limit only because of the encryption.
     b.writer.send(&[]).await.unwrap();
     b.writer.send(&Message::Heartbeat.encode()).await.unwrap();
     assert_eq!(a.reader.next().await, Ok(Message::Heartbeat));
     assert_eq!(a.reader.skipped, 1);
+
     let error = a.writer.send(&vec![0; MAX_BODY - 15]).await.unwrap_err();
     assert_eq!(
         error.to_string(),
         "outgoing message exceeds maximum size: 10485761 > 10485760"
     );
+
     // A message that is not encrypted, or is too short, ends the connection.
     a.writer.write(&[0, 0, 0, 1, 0]).await.unwrap();
     let error = b.reader.next().await.unwrap_err();
     assert_eq!(error.to_string(), "Unable to decrypt TCP msg");
+
     b.writer
         .write(&[&[0, 0, 0, 17][..], &[0; 17]].concat())
         .await
@@ -90,9 +96,11 @@ async fn a_cancelled_read_loses_no_encrypted_data() {
     let [(a, _), (b, _)] = handshake_pair(Some("wombat"), Some("wombat")).await;
     let mut a = a.unwrap().0;
     let mut b = b.unwrap().0;
+
     let mut sealed = Message::Heartbeat.encode();
     let tag = a.writer.sealer.as_mut().unwrap().seal(&mut sealed).unwrap();
     let size = u32::try_from(TAG + sealed.len()).unwrap();
+
     for byte in [&size.to_be_bytes(), tag.as_slice(), &sealed].concat() {
         assert!(futures_util::FutureExt::now_or_never(b.reader.next()).is_none());
         a.writer.write(&[byte]).await.unwrap();
@@ -109,6 +117,7 @@ async fn both_ends_detect_different_passwords() {
     const HAS: &str = "has a password, but this host has none";
     const NONE: &str = "has no password, but this host has one";
     const OTHER: &str = "has another password";
+
     // Repeated, because the order in which the peers finish must not matter.
     for _ in 0..20 {
         for (ours, dialler, our_error, dialler_error) in [
@@ -139,6 +148,7 @@ async fn both_passwords_are_accepted_during_a_change() {
         current: new.clone(),
         previous: Some(old.clone()),
     };
+
     for (dialler, accepted) in [(&new, true), (&old, true), (&other, false)] {
         let (a, b) = pair().await;
         let ours = features(1);
@@ -154,15 +164,18 @@ async fn both_passwords_are_accepted_during_a_change() {
             ),
             perform_handshake(b, &theirs, Some(dialler), Direction::Outbound)
         );
+
         if !accepted {
             assert!(matches!(a, Err(HandshakeFailure::Password { .. })));
             assert!(matches!(b, Err(HandshakeFailure::Password { .. })));
             continue;
         }
+
         let (mut a, of_b) = a.unwrap();
         let (mut b, of_a) = b.unwrap();
         assert!(of_a == features(1) && matches!(of_b, Accepted::Peer(of_b) if of_b == features(2)));
         assert!(a.session == b.session && a.proofs.unwrap().remote_has(dialler));
+
         let body = Message::Heartbeat.encode();
         for (from, to) in [
             (&mut a.writer, &mut b.reader),
@@ -179,6 +192,7 @@ async fn handshake_error(bytes: &[u8], password: Option<&str>, reset: bool) -> S
     let (stream, mut remote) = pair().await;
     let address = remote.local_addr().unwrap().to_string();
     remote.write_all(bytes).await.unwrap();
+
     if reset {
         // Weave Net resets the connection while received data is still unread.
         socket2::SockRef::from(&remote)
@@ -187,6 +201,7 @@ async fn handshake_error(bytes: &[u8], password: Option<&str>, reset: bool) -> S
     } else {
         remote.shutdown().await.unwrap();
     }
+
     let password: Option<Password> = password.map(|text| text.parse().unwrap());
     let ours = features(1);
     let handshake = perform_handshake(stream, &ours, password.as_ref(), Direction::Inbound);
@@ -201,6 +216,7 @@ async fn handshake_error(bytes: &[u8], password: Option<&str>, reset: bool) -> S
     } else {
         handshake.await
     };
+
     error.unwrap_err().to_string().replace(&address, "THEM")
 }
 
@@ -209,6 +225,7 @@ async fn an_early_close_is_reported_as_a_probable_password_mismatch() {
     let probably = |theirs: &str| format!(": the peer at THEM probably {theirs} {SAME}");
     let has = "has a password, but this host has none";
     let none = "has no password, but this host has one";
+
     assert_eq!(
         handshake_error(&HEADER, None, false).await,
         format!("EOF{}", probably(has))
@@ -217,22 +234,26 @@ async fn an_early_close_is_reported_as_a_probable_password_mismatch() {
         handshake_error(&HEADER, Some("p"), false).await,
         format!("EOF{}", probably(none))
     );
+
     let key = KeyPair::new(Zeroizing::new([5; 32])).public();
     let hello = [&HEADER, [FLAG_ENCRYPTED].as_slice(), &key].concat();
     assert_eq!(
         handshake_error(&hello, Some("p"), false).await,
         format!("EOF{}", probably("has another password"))
     );
+
     let truncated = [&hello, [0, 0, 0, 99, 1, 2, 3].as_slice()].concat();
     assert_eq!(
         handshake_error(&truncated, Some("p"), false).await,
         format!("unexpected EOF{}", probably("has another password"))
     );
+
     let reported = handshake_error(&hello, Some("p"), true).await;
     assert!(
         reported.ends_with(&probably("has another password")),
         "{reported}"
     );
+
     let reported = handshake_error(&HEADER, None, true).await;
     assert!(reported.ends_with(&probably(has)), "{reported}");
 }
@@ -272,6 +293,7 @@ fn session_keys_equal_those_of_weave_net() {
     ];
     let secrets: Vec<_> = logs.into_iter().flat_map(capture::secrets).collect();
     assert_eq!(secrets.len(), 8);
+
     for secret in secrets {
         let password = secret.password.parse().unwrap();
         let key = SessionKey::derive(&key_pair(&secret), secret.remote_public, &password).unwrap();
@@ -308,15 +330,18 @@ async fn captured_connections_of_weave_net_decrypt() {
                 header_timeout: Duration::from_secs(60),
                 read_timeout: Duration::from_secs(60),
             };
+
             let reply = tokio::spawn(async move {
                 remote.write_all(&bytes).await.unwrap();
                 remote.shutdown().await.unwrap();
                 remote
             });
+
             let (mut connected, theirs) = parameters.perform(stream).await.unwrap();
             let host = secret.remote.ip().octets()[3];
             assert_eq!(theirs.name.to_bytes(), [0x7a, 0, 0, 0, 0, host]);
             assert_eq!(theirs.nickname, format!("host{host}"));
+
             let end = loop {
                 match connected.reader.next().await {
                     Ok(_) => messages += 1,
@@ -343,6 +368,7 @@ async fn captured_connections_of_weave_net_decrypt() {
             }
         }
     }
+
     // The expected number was counted with an independent decoder.
     assert_eq!(messages, 27 + 41);
 }
@@ -351,12 +377,14 @@ async fn captured_connections_of_weave_net_decrypt() {
 fn sealed_messages(stream: &[u8]) -> Vec<&[u8]> {
     let (hello, mut rest) = stream.split_at(HEADER.len() + 33);
     assert_eq!(hello[HEADER.len()], FLAG_ENCRYPTED);
+
     let mut messages = Vec::new();
     while let Some((size, tail)) = rest.split_first_chunk::<4>() {
         let (message, tail) = tail.split_at(u32::from_be_bytes(*size) as usize);
         messages.push(message);
         rest = tail;
     }
+
     assert!(rest.is_empty());
     messages
 }
@@ -383,6 +411,7 @@ async fn weave_net_with_another_password() {
         }
         reported.push(handshake_error(&bytes, Some(&secret.password), false).await);
     }
+
     reported.sort();
     assert_eq!(
         reported,
@@ -423,10 +452,12 @@ fn captured_version_1_connections_decrypt() {
             let mut decoder = Decoder::new(&stream[HEADER.len()..]);
             let features = decoder.next_value().unwrap().unwrap();
             let keys = features.as_map("features").unwrap();
+
             assert!(
                 keys.iter()
                     .any(|(key, _)| key.as_str("key") == Ok("PublicKey"))
             );
+
             while let Some(value) = decoder.next_value().unwrap() {
                 let Value::Bytes(sealed) = value else {
                     panic!("{value:?}");
@@ -439,6 +470,7 @@ fn captured_version_1_connections_decrypt() {
             }
         }
     }
+
     // Each message was captured at both ends.
     assert_eq!(messages, 2 * 20);
 }
@@ -453,10 +485,12 @@ async fn trust_is_exchanged() {
     };
     let ours = features(2);
     let theirs = Some(&password);
+
     let (a, b) = tokio::join!(
         perform_handshake(a, &trusting, theirs, Direction::Inbound),
         perform_handshake(b, &ours, theirs, Direction::Outbound)
     );
+
     let (a, of_b) = a.unwrap();
     let (b, of_a) = b.unwrap();
     assert_eq!((a.trusted_by_us, of_b.trusted), (true, false));
@@ -481,6 +515,7 @@ async fn both_ends_of_tls_get_the_same_new_key() {
     let ours = creator(1);
     let features = features(1);
     let mut keys = Vec::new();
+
     for _ in 0..2 {
         let (a, b) = pair().await;
         let end = |stream, direction| {
@@ -493,13 +528,16 @@ async fn both_ends_of_tls_get_the_same_new_key() {
                 direction,
             )
         };
+
         let ((mut a, _), (mut b, _)) =
             tokio::try_join!(end(a, Direction::Inbound), end(b, Direction::Outbound)).unwrap();
         assert!(a.session.is_some() && a.session == b.session && !keys.contains(&a.session));
+
         let large = Message::Reconcile(vec![7; 1 << 20]);
         let body = large.encode();
         let ((), received) = tokio::try_join!(a.writer.send(&body), b.reader.next()).unwrap();
         assert_eq!(received, large);
+
         keys.push(a.session.take());
         drop(a);
         assert!(matches!(
@@ -515,6 +553,7 @@ async fn a_stranger_inside_tls_is_told_only_that_it_is_refused() {
     let ours = creator(1);
     let theirs = creator(2);
     let features = features(1);
+
     let stranger = async {
         let mut link = Connected::new(b, Duration::from_secs(60)).unwrap();
         establish::exchange_headers(&mut link, 3..=3, Direction::Outbound)
@@ -526,6 +565,7 @@ async fn a_stranger_inside_tls_is_told_only_that_it_is_refused() {
                 .unwrap(),
             ours.key.public()
         );
+
         // The admissions of the listener itself do not help another key.
         let hello = tls::Hello::Member(ours.roster.chain(ours.key.public()));
         link.writer
@@ -538,6 +578,7 @@ async fn a_stranger_inside_tls_is_told_only_that_it_is_refused() {
         );
         assert!(link.reader.frame(1000).await.is_err());
     };
+
     let (refused, ()) = tokio::join!(
         negotiate(
             a,

@@ -70,6 +70,7 @@ pub async fn dial_with(
     let from = bind.map_or_else(|| ":0".to_owned(), |ip| SocketAddr::new(ip, 0).to_string());
     let failed =
         |kind, text: String| io::Error::new(kind, format!("dial tcp {from}->{address}: {text}"));
+
     let connect = async {
         let socket = match address {
             SocketAddr::V4(_) => TcpSocket::new_v4()?,
@@ -81,6 +82,7 @@ pub async fn dial_with(
         }
         socket.connect(address).await
     };
+
     match timeout(limit, connect).await {
         Ok(result) => result.map_err(|e| failed(e.kind(), format!("connect: {}", reason(&e)))),
         Err(_) => Err(failed(io::ErrorKind::TimedOut, TIMEOUT.to_owned())),
@@ -122,6 +124,7 @@ fn listen_on(address: SocketAddr) -> io::Result<TcpListener> {
         Type::STREAM,
         Some(Protocol::TCP),
     )?;
+
     if address.ip() == IpAddr::V6(Ipv6Addr::UNSPECIFIED) {
         socket.set_only_v6(false)?;
     }
@@ -129,6 +132,7 @@ fn listen_on(address: SocketAddr) -> io::Result<TcpListener> {
     socket.set_tcp_mss(MAX_SEGMENT)?;
     socket.set_nonblocking(true)?;
     sockopt::set_freebind(&socket)?;
+
     socket.bind(&address.into())?;
     socket.listen(BACKLOG)?;
     TcpListener::from_std(socket.into())

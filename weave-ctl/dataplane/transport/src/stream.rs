@@ -13,7 +13,7 @@ use weave_mesh::handshake::{HEADER, STREAM, header};
 /// Maximum number of bytes that wait in the kernel without having been sent.
 const MAX_UNSENT: i32 = 32 << 10;
 
-/// Connection behind its ticket.
+/// Connection for frames, after its ticket has been presented.
 pub struct Stream {
     /// Receiving half of the connection.
     pub reader: Box<dyn AsyncRead + Send + Sync + Unpin>,
@@ -29,6 +29,7 @@ impl Stream {
     pub async fn dial(from: IpAddr, to: SocketAddr, ticket: u64) -> io::Result<Self> {
         let from = Some(from).filter(|from| !weave_types::socket_address::is_link_local(*from));
         let socket = super::dial(to, from).await?;
+
         let negotiate = async {
             let mut link = Connected::new(socket, HEADER_TIMEOUT)?;
             link.writer
@@ -42,7 +43,7 @@ impl Stream {
 
 impl From<Connected> for Stream {
     fn from(link: Connected) -> Self {
-        // Without the option, frames only wait longer.
+        // A failure is ignored: without the option, frames just queue longer in the kernel.
         if let Some(socket) = &link.reader.socket {
             let _ = sockopt::set(socket, IPPROTO_TCP, TCP_NOTSENT_LOWAT, MAX_UNSENT);
         }

@@ -38,10 +38,12 @@ async fn connected() -> (Connected, Connected) {
     let (a, b) = pair().await;
     let ours = features(1);
     let theirs = features(2);
+
     let (a, b) = tokio::join!(
         perform_handshake(a, &ours, None, Direction::Inbound),
         perform_handshake(b, &theirs, None, Direction::Outbound)
     );
+
     let (a, from_a) = a.unwrap();
     let (b, from_b) = b.unwrap();
     assert_eq!((from_a, from_b), (theirs, ours));
@@ -69,6 +71,7 @@ async fn failure(bytes: &[u8]) -> String {
 #[tokio::test]
 async fn messages_are_exchanged() {
     let (mut a, mut b) = connected().await;
+
     let gossip = Message::Gossip(Envelope {
         channel: "topology".into(),
         source: PeerName::from_u64(1).unwrap(),
@@ -77,6 +80,7 @@ async fn messages_are_exchanged() {
     let body = gossip.encode();
     let (sent, received) = tokio::join!(a.writer.send(&body), b.reader.next());
     assert_eq!((sent, received), (Ok(()), Ok(gossip)));
+
     b.writer.send(&Message::Heartbeat.encode()).await.unwrap();
     assert_eq!(a.reader.next().await, Ok(Message::Heartbeat));
 
@@ -85,6 +89,7 @@ async fn messages_are_exchanged() {
         too_large.to_string(),
         "outgoing message exceeds maximum size: 10485761 > 10485760"
     );
+
     drop(a.writer);
     assert_eq!(b.reader.next().await.unwrap_err().to_string(), "EOF");
 }
@@ -96,6 +101,7 @@ async fn a_reset_is_reported_as_by_weave_net() {
         "read tcp {}->{}: read: connection reset by peer",
         b.local, b.remote
     );
+
     // Connecting to no address resets the connection, as closing does, without announcing the end of the stream first.
     let nowhere = libc::sockaddr {
         sa_family: libc::AF_UNSPEC as _,
@@ -109,6 +115,7 @@ async fn a_reset_is_reported_as_by_weave_net() {
             size_of_val(&nowhere) as _,
         )
     };
+
     assert_eq!(b.reader.next().await.unwrap_err().to_string(), text);
     let error = b.writer.send(&[0]).await.unwrap_err().to_string();
     assert_eq!(
@@ -131,12 +138,14 @@ async fn captured_session() {
          00000001 00  00000000  00000003 08 01 02  00000003 07 01 01",
     );
     beta.write_all(&session).await.unwrap();
+
     let ours = features(1);
     let (mut connected, theirs) = perform_handshake(stream, &ours, None, Direction::Inbound)
         .await
         .unwrap();
     assert_eq!(theirs.name.to_string(), "02:00:00:00:00:0b");
     assert_eq!(theirs.conn_id, 17_575_438_686_995_783_316);
+
     assert_eq!(connected.reader.next().await, Ok(Message::Heartbeat));
     assert_eq!(connected.reader.skipped, 0);
     let control = Message::OverlayControl {
@@ -153,6 +162,7 @@ async fn captured_session() {
         .await
         .unwrap();
     drop(connected.writer);
+
     let mut sent = Vec::new();
     beta.read_to_end(&mut sent).await.unwrap();
     let body = ours.encode();
@@ -173,10 +183,12 @@ async fn captured_connections_of_weave_net_decode() {
         for (flow, stream) in capture::streams(pcap) {
             let (result, _remote) = handshake_with(&stream).await;
             let (mut connected, theirs) = result.unwrap();
+
             let host = flow.0.ip().octets()[3];
             assert_eq!(theirs.name.to_bytes(), [0x7a, 0, 0, 0, 0, host]);
             assert_eq!(theirs.nickname, format!("host{host}"));
             assert_eq!(theirs.overlays, Some(vec!["sleeve".to_owned()]));
+
             let end = loop {
                 match connected.reader.next().await {
                     Ok(_) => messages += 1,
@@ -187,6 +199,7 @@ async fn captured_connections_of_weave_net_decode() {
             assert_eq!(connected.reader.skipped, 0);
         }
     }
+
     // Number determined with another decoder.
     assert_eq!(messages, 27 + 68);
 }
@@ -194,6 +207,7 @@ async fn captured_connections_of_weave_net_decode() {
 #[tokio::test]
 async fn failed_handshakes_report_the_reason() {
     let hello = b"weave\x01\x02".as_slice();
+
     assert_eq!(
         failure(b"").await,
         "failed to receive remote protocol header: EOF"
@@ -211,6 +225,7 @@ async fn failed_handshakes_report_the_reason() {
         failure(b"weave\x01\x01").await,
         "remote version range [1,1] is incompatible with ours [2,2]"
     );
+
     let with = |rest: &[u8]| [hello, rest].concat();
     assert_eq!(failure(&with(&[7])).await, "Bad encryption flag 7");
     assert_eq!(
@@ -238,6 +253,7 @@ async fn silent_remotes_time_out() {
         header_timeout,
         read_timeout,
     };
+
     let (stream, mut remote) = pair().await;
     let endpoints = format!(
         "read tcp {}->{}: i/o timeout",
@@ -266,6 +282,7 @@ async fn silent_remotes_time_out() {
     let (mut a, mut b) = connected().await;
     b.reader.timeout = soon;
     a.writer.write(&[0, 0, 0, 2, 0]).await.unwrap();
+
     let error = loop {
         let brief = tokio::time::timeout(Duration::from_millis(5), b.reader.next());
         if let Ok(result) = brief.await {
@@ -288,6 +305,7 @@ async fn a_cancelled_read_loses_no_data() {
     };
     let body = message.encode();
     let wire = [&(body.len() as u32).to_be_bytes(), body.as_slice()].concat();
+
     for byte in wire {
         assert!(futures_util::FutureExt::now_or_never(b.reader.next()).is_none());
         a.writer.write(&[byte]).await.unwrap();
@@ -303,6 +321,7 @@ async fn an_announced_length_allocates_no_memory() {
         .await
         .unwrap();
     a.writer.write(&[0; 1000]).await.unwrap();
+
     while b.reader.buffer.len() < 1004 {
         let _ = tokio::time::timeout(Duration::from_millis(1), b.reader.next()).await;
     }
@@ -325,6 +344,7 @@ async fn socket_options() {
     // SAFETY: `a` keeps the socket open.
     let stream = unsafe { std::os::fd::BorrowedFd::borrow_raw(a.reader.socket.unwrap()) };
     let socket = socket2::SockRef::from(&stream);
+
     assert_eq!(socket.linger().unwrap(), Some(Duration::ZERO));
     assert!(socket.tcp_nodelay().unwrap());
     assert_eq!(

@@ -62,6 +62,7 @@ async fn start_tls(
         std::mem::replace(&mut link.reader.half, Box::new(tokio::io::empty())),
         std::mem::replace(&mut link.writer.half, Box::new(tokio::io::sink())),
     );
+
     let (secret, tls): (_, TlsStream<_>) = if direction == Direction::Outbound {
         let config = client_config(key, provider())?;
         let tls = TlsConnector::from(Arc::new(config))
@@ -75,10 +76,12 @@ async fn start_tls(
         let secret = export_key(tls.get_ref().1)?;
         (secret, tls.into())
     };
+
     let theirs = peer_key(tls.get_ref().1);
     let (read, write) = tokio::io::split(tls);
     link.reader.half = Box::new(read);
     link.writer.half = Box::new(write);
+
     let theirs = theirs.ok_or("its key is not Ed25519")?;
     Ok((theirs, secret))
 }
@@ -97,6 +100,7 @@ pub(crate) async fn encrypt(
     let result = result.unwrap_or_else(|_| Err(super::socket::TIMEOUT.into()));
     let (theirs, session) =
         result.map_err(|error| TransportError::Io(format!("TLS with {}: {error}", link.remote)))?;
+
     link.session = Some(session);
     Ok(theirs)
 }
@@ -109,7 +113,7 @@ async fn send(writer: &mut Writer, hello: &Hello) -> Result<(), TransportError> 
 
 async fn receive(reader: &mut Reader, max: usize) -> Result<Hello, HandshakeFailure> {
     let frame = reader.frame(max).await?;
-    // The error could quote a secret.
+    // Discard the parser's error, which could quote a secret.
     serde_json::from_slice(frame.body()).map_err(|_| HandshakeFailure::Hello)
 }
 
@@ -121,7 +125,7 @@ pub(crate) enum Remote {
     Applicant(PublicKey, Fingerprint, Applicant),
 }
 
-/// Encrypts a connection, and checks that both ends are members. The listener tells nothing before it has done so.
+/// Encrypts a connection, and checks that both ends are members. The listener reveals nothing about itself until it has checked the remote.
 pub(crate) async fn authenticate(
     link: &mut Connected,
     ours: &Credentials,
@@ -130,14 +134,16 @@ pub(crate) async fn authenticate(
     let key = encrypt(link, &ours.key, direction).await?;
     let remote = link.remote;
     let Connected { reader, writer, .. } = link;
+
     let roster = &ours.roster;
     let hello =
         Hello::Member([roster.chain(ours.key.public()), roster.root_revocations()].concat());
     let mut root_revocations = Vec::new();
     let is_known = roster.member(key).is_some();
     let role = roster.hosts().get(&key).map(|host| host.role);
+
     let verdict = if role == Some(Role::Revoked) {
-        // The revocation may be void: only the recovery key's word is taken from this remote.
+        // The revocation may be void, so accept from this remote only the records that the recovery key has signed.
         if direction == Direction::Inbound
             && let Ok(Hello::Member(lines)) = receive(reader, MAX_FEATURES).await
         {
@@ -173,7 +179,7 @@ pub(crate) async fn authenticate(
             Hello::Join(secret, host) if direction == Direction::Inbound => {
                 return Ok(Remote::Applicant(key, secret.fingerprint(), host));
             }
-            // Anybody can say this, but only the word of a member counts.
+            // Anybody can send a refusal, so it only counts if it comes from a known member.
             Hello::Refused(why, records) if is_known => {
                 return Err(HandshakeFailure::Refused {
                     remote,
@@ -184,6 +190,7 @@ pub(crate) async fn authenticate(
             _ => Err(Refusal::NotMember),
         }
     };
+
     match verdict {
         Ok(chain) => {
             if direction == Direction::Inbound {
@@ -193,7 +200,7 @@ pub(crate) async fn authenticate(
             Ok(Remote::Member(key, chain))
         }
         Err(why) => {
-            // The refusal is reported, whether the remote gets it or not.
+            // Ignore a failure to send, as the refusal is the error to report.
             let proof = roster.proof_of_revocation(key).map(|proof| proof.lines);
             let _ = send(writer, &Hello::Refused(why, proof.unwrap_or_default())).await;
             link.close_gracefully().await;
@@ -218,21 +225,20 @@ impl Issuer {
     ) -> Result<Self, HandshakeFailure> {
         let mut link = Connected::new(stream, super::establish::HEADER_TIMEOUT)?;
         let remote = link.remote;
+
         match exchange_headers(&mut link, KEYS..=KEYS, Direction::Outbound).await {
             Err(HandshakeFailure::Header(weave_mesh::handshake::HeaderError::Incompatible {
                 ..
             })) => {}
             Err(error) => return Err(error),
-            Ok(_)
-                if encrypt(&mut link, key, Direction::Outbound)
-                    .await?
-                    .fingerprint()
-                    == token.issuer =>
-            {
-                return Ok(Self(link));
+            Ok(_) => {
+                let theirs = encrypt(&mut link, key, Direction::Outbound).await?;
+                if theirs.fingerprint() == token.issuer {
+                    return Ok(Self(link));
+                }
             }
-            Ok(_) => {}
         }
+
         Err(HandshakeFailure::Impostor(remote))
     }
 
@@ -253,9 +259,11 @@ impl Issuer {
             remote,
             ..
         } = self.0;
+
         reader.deadline = None;
         reader.authenticated().store(true, Ordering::Relaxed);
         send(&mut writer, &Hello::Join(token.proof(), host)).await?;
+
         match receive(&mut reader, MAX_BODY).await? {
             Hello::Refused(why, records) => Err(HandshakeFailure::Refused {
                 remote,

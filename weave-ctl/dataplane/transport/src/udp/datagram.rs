@@ -1,6 +1,6 @@
 //! Encoding of the datagrams of streams (wire.md 14.8).
 
-/// Start of each datagram. As a peer name it would be a multicast address, session IDs have the first bit clear, and the
+/// Start of each datagram. No other packet on the port begins this way: as a peer name it would be a multicast address, session IDs have the first bit clear, and the
 /// SPIs of NAT-T begin with twelve set bits.
 pub const PREFIX: [u8; 6] = *b"\xf7weave";
 /// Maximum length of a TCP segment with its header, in bytes. Its datagram fits any path that carries IPv6.
@@ -22,18 +22,17 @@ pub(super) enum Body {
 
 impl Body {
     pub(super) fn encode(&self, id: u64) -> Vec<u8> {
-        let join = |kind: u8, cookie: &[u8], segment: &[u8]| {
-            [&PREFIX[..], &id.to_be_bytes(), &[kind], cookie, segment].concat()
+        let (kind, cookie, segment): (u8, &[u8], &[u8]) = match self {
+            Self::Hello => (1, &[0; 8], &[]),
+            Self::Cookie(cookie) => (2, &cookie.to_be_bytes(), &[]),
+            Self::Open(cookie, segment) => (3, &cookie.to_be_bytes(), segment),
+            Self::Segment(segment) => (4, &[], segment),
+            Self::Reset => (5, &[], &[]),
+            Self::Ping => (6, &[], &[]),
+            Self::Pong => (7, &[], &[]),
         };
-        match self {
-            Self::Hello => join(1, &[0; 8], &[]),
-            Self::Cookie(cookie) => join(2, &cookie.to_be_bytes(), &[]),
-            Self::Open(cookie, segment) => join(3, &cookie.to_be_bytes(), segment),
-            Self::Segment(segment) => join(4, &[], segment),
-            Self::Reset => join(5, &[], &[]),
-            Self::Ping => join(6, &[], &[]),
-            Self::Pong => join(7, &[], &[]),
-        }
+
+        [&PREFIX[..], &id.to_be_bytes(), &[kind], cookie, segment].concat()
     }
 
     /// Returns the stream ID and the body; `None` if the datagram is malformed.
@@ -43,6 +42,7 @@ impl Body {
         if rest.len() > MAX_SEGMENT {
             return None;
         }
+
         let body = match (kind, split_number(rest)) {
             (1, Some(_)) => Self::Hello,
             (2, Some((cookie, _))) => Self::Cookie(cookie),

@@ -126,12 +126,14 @@ impl Endpoint {
         let (sender, mut queue) = mpsc::channel(MAX_QUEUED);
         self.streams().insert((remote, route.id), sender);
         let registration = Registration(route);
+
         for _ in 0..HELLOS {
             registration.0.send(&Body::Hello);
             if let Ok(Some(Body::Cookie(cookie))) = timeout(HELLO_INTERVAL, queue.recv()).await {
                 return Ok(UdpStream::start(registration, queue, Some(cookie)));
             }
         }
+
         Err(io::ErrorKind::TimedOut.into())
     }
 
@@ -154,29 +156,42 @@ impl Endpoint {
             return;
         };
         if let Some(queue) = self.streams().get(&(from, id)) {
-            // A full queue is packet loss.
+            // If the queue is full, the datagram is dropped like any lost packet.
             let _ = queue.try_send(body);
             return;
         }
+
         let route = self.route(from, id);
         let period = self.started.elapsed().as_secs() / COOKIE_PERIOD.as_secs();
-        let cookie_in = |period: u64| self.sign(&format!("cookie {period} {from} {id}"));
-        let is_valid =
-            |cookie| cookie == cookie_in(period) || cookie == cookie_in(period.saturating_sub(1));
+
         match body {
-            Body::Hello => route.send(&Body::Cookie(cookie_in(period))),
-            Body::Open(cookie, _) if is_valid(cookie) => self.add_incoming(route, body),
+            Body::Hello => route.send(&Body::Cookie(self.cookie(period, from, id))),
+            Body::Open(cookie, _) if self.is_valid_cookie(cookie, period, from, id) => {
+                self.add_incoming(route, body)
+            }
             Body::Open(..) | Body::Segment(_) | Body::Ping => route.send(&Body::Reset),
             // Replies get no reply, or two hosts could be made to answer each other for ever.
             Body::Cookie(_) | Body::Pong | Body::Reset => {}
         }
     }
 
+    /// Returns the cookie that a remote address has to echo in order to open a stream.
+    fn cookie(&self, period: u64, from: SocketAddr, id: u64) -> u64 {
+        self.sign(&format!("cookie {period} {from} {id}"))
+    }
+
+    /// Returns whether a cookie was issued in this period or in the previous one.
+    fn is_valid_cookie(&self, cookie: u64, period: u64, from: SocketAddr, id: u64) -> bool {
+        cookie == self.cookie(period, from, id)
+            || cookie == self.cookie(period.saturating_sub(1), from, id)
+    }
+
     fn add_incoming(&self, route: Route, first: Body) {
-        // The remote repeats its datagram.
+        // If the backlog is full, drop the datagram: the remote retransmits it.
         let Ok(slot) = self.backlog.try_reserve() else {
             return;
         };
+
         let (sender, queue) = mpsc::channel(MAX_QUEUED);
         let _ = sender.try_send(first);
         self.streams().insert((route.remote, route.id), sender);

@@ -62,6 +62,7 @@ impl UdpStream {
             pings: 0,
             ack_deadline: None,
         };
+
         let error = Arc::<OnceLock<ErrorKind>>::default();
         let reported = Arc::clone(&error);
         tokio::spawn(async move {
@@ -69,6 +70,7 @@ impl UdpStream {
                 let _ = reported.set(error.kind());
             }
         });
+
         Self {
             pipe,
             error,
@@ -139,15 +141,18 @@ impl Task {
     ) -> io::Result<()> {
         let (mut reader, mut writer) = tokio::io::split(pipe);
         let mut outgoing = vec![0; PIPE];
+
         loop {
             self.poll(None);
             let deadline = self.run_timers()?;
+
             let socket = self.tcp.socket();
             if socket.peek(1) == Err(RecvError::Finished) {
                 writer.shutdown().await?;
             } else if socket.state() == State::Closed && !socket.can_recv() {
                 return Err(ErrorKind::ConnectionReset.into());
             }
+
             let can_send = socket.can_send();
             let room = PIPE.min(socket.send_capacity() - socket.send_queue());
             let incoming = socket.peek(PIPE).unwrap_or_default();
@@ -171,6 +176,7 @@ impl Task {
     fn receive(&mut self, body: Body) -> io::Result<()> {
         self.heard_at = self.started.elapsed();
         self.pings = 0;
+
         match body {
             Body::Open(_, segment) | Body::Segment(segment) => {
                 self.cookie = None;
@@ -192,6 +198,7 @@ impl Task {
                 None => Body::Segment(segment),
             });
         }
+
         let unacknowledged = self.tcp.socket().send_queue();
         if unacknowledged < before || self.ack_deadline.is_none() {
             self.ack_deadline = (unacknowledged > 0).then_some(now + ACK_TIMEOUT);
@@ -208,12 +215,13 @@ impl Task {
         if self.pings > MAX_PINGS || self.ack_deadline.is_some_and(|at| at <= now) {
             return Err(ErrorKind::TimedOut.into());
         }
+
         let deadlines = [self.tcp.next_deadline(now), self.ack_deadline];
         let earliest = deadlines
             .into_iter()
             .flatten()
             .fold(self.ping_at(), Duration::min);
-        // No state that the remote can bring about makes the task spin.
+        // Wait at least a millisecond, so that the remote can never make the task spin.
         Ok(earliest.max(now + Duration::from_millis(1)))
     }
 

@@ -31,7 +31,7 @@ impl Tcp {
     /// Returns the accepting end.
     pub(super) fn listen() -> Self {
         let mut tcp = Self::new();
-        // Only an open socket or port 0 is refused.
+        // This cannot fail: smoltcp only refuses an open socket or port 0.
         let _ = tcp.socket().listen(PORT);
         tcp
     }
@@ -40,7 +40,7 @@ impl Tcp {
     pub(super) fn connect() -> Self {
         let mut tcp = Self::new();
         let socket = tcp.sockets.get_mut::<Socket<'_>>(tcp.handle);
-        // Only an open socket or an unspecified address is refused.
+        // This cannot fail: smoltcp only refuses an open socket or an unspecified address.
         let _ = socket.connect(tcp.interface.context(), (REMOTE, PORT), (LOCAL, PORT));
         tcp
     }
@@ -49,10 +49,12 @@ impl Tcp {
         let config = Config::new(HardwareAddress::Ip);
         let mut interface = Interface::new(config, &mut Wire::default(), Instant::ZERO);
         interface.update_ip_addrs(|addresses| addresses.extend([IpCidr::new(LOCAL.into(), 24)]));
+
         let buffer = || SocketBuffer::new(vec![0; WINDOW]);
         let mut socket = Socket::new(buffer(), buffer());
         socket.set_nagle_enabled(false);
         socket.set_congestion_control(CongestionControl::Reno);
+
         let mut sockets = SocketSet::new(Vec::new());
         let handle = sockets.add(socket);
         Self {

@@ -29,9 +29,11 @@ impl Network {
     fn host(self: &Arc<Self>, host: u8) -> (Arc<Endpoint>, mpsc::Receiver<Incoming>) {
         let network = Arc::clone(self);
         let (wire, mut in_flight) = mpsc::unbounded_channel();
+
         let send = move |datagram: &[u8], to, _| {
             let mut sent = network.sent.lock().unwrap();
             sent.push(datagram.to_vec());
+
             if noise(sent.len()) % 100 >= network.loss_percent.load(Ordering::Relaxed)
                 && let Some(receiver) = network.hosts.lock().unwrap().get(&to)
             {
@@ -42,6 +44,7 @@ impl Network {
                 ));
             }
         };
+
         let (endpoint, incoming) = Endpoint::new([host; 32], Box::new(send));
         tokio::spawn(async move {
             while let Some((at, receiver, datagram)) = in_flight.recv().await {
@@ -49,6 +52,7 @@ impl Network {
                 receiver.receive(address(host), &datagram);
             }
         });
+
         self.hosts
             .lock()
             .unwrap()
@@ -65,11 +69,12 @@ async fn pair() -> (Arc<Network>, UdpStream, UdpStream) {
     let network = Arc::<Network>::default();
     let (dialler, _) = network.host(1);
     let (_, mut incoming) = network.host(2);
-    let mut one = dialler.dial(address(2)).await.unwrap();
-    let mut two = incoming.recv().await.unwrap().accept();
-    one.write_u8(7).await.unwrap();
-    assert_eq!(two.read_u8().await.unwrap(), 7);
-    (network, one, two)
+
+    let mut dialled = dialler.dial(address(2)).await.unwrap();
+    let mut accepted = incoming.recv().await.unwrap().accept();
+    dialled.write_u8(7).await.unwrap();
+    assert_eq!(accepted.read_u8().await.unwrap(), 7);
+    (network, dialled, accepted)
 }
 
 async fn error_within(limit: Duration, stream: &mut UdpStream) -> io::ErrorKind {
@@ -82,7 +87,7 @@ async fn error_within(limit: Duration, stream: &mut UdpStream) -> io::ErrorKind 
 
 #[tokio::test(start_paused = true)]
 async fn bytes_pass_both_ways_in_small_datagrams_despite_loss() {
-    let bytes = Vec::from_iter((0..1 << 20).map(|at| noise(at) as u8));
+    let bytes: Vec<_> = (0..1 << 20).map(|at| noise(at) as u8).collect();
     let exchange = async |stream: &mut UdpStream| {
         let (mut reader, mut writer) = tokio::io::split(stream);
         let write = async {
@@ -93,11 +98,13 @@ async fn bytes_pass_both_ways_in_small_datagrams_despite_loss() {
         tokio::try_join!(write, reader.read_to_end(&mut received)).unwrap();
         assert!(received == bytes);
     };
+
     for percent in [0, 1, 2, 3, 5] {
-        let (network, mut one, mut two) = pair().await;
+        let (network, mut dialled, mut accepted) = pair().await;
         network.loss_percent.store(percent, Ordering::Relaxed);
+
         let started = Instant::now();
-        tokio::join!(exchange(&mut one), exchange(&mut two));
+        tokio::join!(exchange(&mut dialled), exchange(&mut accepted));
         println!("{percent} % loss: {:?}", started.elapsed());
         assert!(
             network
@@ -111,39 +118,42 @@ async fn bytes_pass_both_ways_in_small_datagrams_despite_loss() {
 #[tokio::test(start_paused = true)]
 async fn a_closed_stopped_or_restarted_end_is_noticed_at_once() {
     let reset = io::ErrorKind::ConnectionReset;
-    let (_, mut one, two) = pair().await;
-    drop(two);
-    assert_eq!(error_within(2 * LATENCY, &mut one).await, reset);
+    let (_, mut dialled, accepted) = pair().await;
+    drop(accepted);
+    assert_eq!(error_within(2 * LATENCY, &mut dialled).await, reset);
 
-    let (network, mut one, _two) = pair().await;
+    let (network, mut dialled, _accepted) = pair().await;
     let stopping = Arc::clone(&network.hosts.lock().unwrap()[&address(2)]);
     stopping.reset_all();
-    assert_eq!(error_within(2 * LATENCY, &mut one).await, reset);
+    assert_eq!(error_within(2 * LATENCY, &mut dialled).await, reset);
 
-    let (network, mut one, _two) = pair().await;
+    let (network, mut dialled, _accepted) = pair().await;
     let _restarted = network.host(2);
-    one.write_u8(1).await.unwrap();
-    assert_eq!(error_within(3 * LATENCY, &mut one).await, reset);
+    dialled.write_u8(1).await.unwrap();
+    assert_eq!(error_within(3 * LATENCY, &mut dialled).await, reset);
 }
 
 #[tokio::test(start_paused = true)]
 async fn an_idle_stream_is_cheap_and_a_dead_one_times_out() {
     const IP_AND_UDP: usize = 28;
-    let (network, mut one, mut two) = pair().await;
+
+    let (network, mut dialled, mut accepted) = pair().await;
     network.take_sent();
+
     // The heartbeats of the mesh, as TLS records.
     let mut heartbeat = [0; 27];
     for _ in 0..20 {
-        one.write_all(&heartbeat).await.unwrap();
-        two.write_all(&heartbeat).await.unwrap();
-        one.read_exact(&mut heartbeat).await.unwrap();
-        two.read_exact(&mut heartbeat).await.unwrap();
+        dialled.write_all(&heartbeat).await.unwrap();
+        accepted.write_all(&heartbeat).await.unwrap();
+        dialled.read_exact(&mut heartbeat).await.unwrap();
+        accepted.read_exact(&mut heartbeat).await.unwrap();
         assert!(
-            timeout(Duration::from_secs(30), one.read_u8())
+            timeout(Duration::from_secs(30), dialled.read_u8())
                 .await
                 .is_err()
         );
     }
+
     let bytes: usize = network
         .take_sent()
         .iter()
@@ -154,23 +164,24 @@ async fn an_idle_stream_is_cheap_and_a_dead_one_times_out() {
     assert!(rate < 12.0);
 
     network.loss_percent.store(100, Ordering::Relaxed);
-    one.write_u8(1).await.unwrap();
+    dialled.write_u8(1).await.unwrap();
     assert_eq!(
-        error_within(Duration::from_secs(11), &mut one).await,
+        error_within(Duration::from_secs(11), &mut dialled).await,
         io::ErrorKind::TimedOut
     );
     assert_eq!(
-        error_within(Duration::from_secs(8), &mut two).await,
+        error_within(Duration::from_secs(8), &mut accepted).await,
         io::ErrorKind::TimedOut
     );
 }
 
 #[tokio::test(start_paused = true)]
 async fn spoofed_datagrams_leave_no_state_and_are_not_amplified() {
-    let (network, mut one, mut two) = pair().await;
+    let (network, mut dialled, mut accepted) = pair().await;
     let (id, _) = Body::decode(&network.take_sent()[0]).unwrap();
     let (victim, mut incoming) = network.host(3);
     let connected = Arc::clone(&network.hosts.lock().unwrap()[&address(2)]);
+
     for kind in 0..9 {
         for length in [0, 7, 8, 40, 2000] {
             let datagram = [&PREFIX[..], &[9; 8], &[kind], &vec![0; length]].concat();
@@ -180,23 +191,26 @@ async fn spoofed_datagrams_leave_no_state_and_are_not_amplified() {
             }
         }
     }
+
     connected.receive(address(9), &Body::Reset.encode(id));
 
     victim.receive(address(8), &Body::Hello.encode(5));
     let Some((_, Body::Cookie(cookie))) = Body::decode(&network.take_sent()[0]) else {
         panic!("no cookie");
     };
+
     let open = Body::Open(cookie, Vec::new()).encode(5);
     victim.receive(address(9), &open);
     assert!(victim.streams().is_empty());
     victim.receive(address(8), &open);
     assert_eq!(incoming.try_recv().unwrap().remote(), address(8));
+
     assert!(timeout(2 * COOKIE_PERIOD, incoming.recv()).await.is_err());
     victim.receive(address(8), &open);
     assert!(victim.streams().is_empty());
 
-    one.write_u8(1).await.unwrap();
-    assert_eq!(two.read_u8().await.unwrap(), 1);
+    dialled.write_u8(1).await.unwrap();
+    assert_eq!(accepted.read_u8().await.unwrap(), 1);
 }
 
 /// Anybody with an address of their own reaches smoltcp before the handshake.
@@ -204,6 +218,7 @@ async fn spoofed_datagrams_leave_no_state_and_are_not_amplified() {
 fn hostile_segments_cause_no_panic() {
     let mut numbers = (0..).map(noise);
     let mut below = |limit: usize| numbers.next().unwrap() as usize % limit;
+
     for _ in 0..300 {
         let mut ends = [tcp::Tcp::connect(), tcp::Tcp::listen()];
         let mut in_flight = Vec::<Vec<u8>>::new();
