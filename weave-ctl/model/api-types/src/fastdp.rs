@@ -48,7 +48,7 @@ pub struct FastDatapath {
     pub refusals: Vec<Refusal>,
 }
 
-/// Source address from which a container has sent in vain.
+/// Source address that a container has used without permission, so that its frames were dropped.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct Refusal {
@@ -84,8 +84,9 @@ impl FastDatapath {
 
 /// Returns the counters of dropped packets, without their prefix and without zeros.
 pub fn drops(counters: &BTreeMap<String, u64>) -> impl Iterator<Item = (&str, u64)> {
-    let counted = counters.iter().filter(|(_, count)| **count > 0);
-    counted
+    counters
+        .iter()
+        .filter(|(_, count)| **count > 0)
         .filter_map(|(name, count)| Some((name.strip_prefix(FastDatapath::DROP_PREFIX)?, *count)))
 }
 

@@ -174,7 +174,7 @@ pub struct RisingDrops {
     pub packets: u64,
 }
 
-/// Address that a host has used in vain, as it is neither in its part of the allocation range nor granted to it.
+/// Address that a host may not use, as it is neither in its part of the allocation range nor granted to it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct Unallowed {

@@ -16,14 +16,13 @@ impl Report {
             .router
             .remotes()
             .map(|(connection, _)| &connection.address);
-        let hosts = self.cluster.iter().flat_map(|cluster| &cluster.hosts);
-        let members =
-            hosts.filter(|host| matches!(host.role, Role::Admin | Role::Member | Role::Ephemeral));
-        let latest = members.filter_map(|host| host.addresses.first());
-        let parse = |text: &str| match text.parse::<SocketAddr>() {
-            Ok(address) => Some(address.ip()),
-            Err(_) => text.parse().ok(),
-        };
+        let latest = self
+            .cluster
+            .iter()
+            .flat_map(|cluster| &cluster.hosts)
+            .filter(|host| matches!(host.role, Role::Admin | Role::Member | Role::Ephemeral))
+            .filter_map(|host| host.addresses.first());
+
         let direct = self
             .router
             .indirect_peers
@@ -33,13 +32,23 @@ impl Report {
             .router
             .remotes()
             .filter_map(|(_, remote)| Some(remote.path_address?.ip()));
-        let texts = connected.chain(&self.router.targets).chain(latest);
-        let addresses = texts.flat_map(|text| text.split(','));
-        addresses
-            .filter_map(parse)
+
+        connected
+            .chain(&self.router.targets)
+            .chain(latest)
+            .flat_map(|text| text.split(','))
+            .filter_map(parse_ip)
             .chain(direct)
             .chain(others)
             .collect()
+    }
+}
+
+/// Parses an IP address that may be followed by a port.
+fn parse_ip(text: &str) -> Option<IpAddr> {
+    match text.parse::<SocketAddr>() {
+        Ok(address) => Some(address.ip()),
+        Err(_) => text.parse().ok(),
     }
 }
 
@@ -58,7 +67,7 @@ pub struct Cluster {
     /// Lease of this host, if it is ephemeral.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lease: Option<LeaseStatus>,
-    /// Things that an admin should see to.
+    /// Problems that need an admin's attention.
     pub warnings: Vec<String>,
     /// Addresses, names and projects of this host that the other hosts refuse.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -71,15 +80,15 @@ impl Cluster {
     /// Returns the nicknames of the ephemeral hosts whose leases the admin with this key renews.
     #[must_use]
     pub fn lessees_of(&self, key: &str) -> Vec<String> {
-        let lessees = self
-            .hosts
+        self.hosts
             .iter()
-            .filter(|host| host.lessor.as_deref() == Some(key));
-        lessees.map(|host| host.nick_name.clone()).collect()
+            .filter(|host| host.lessor.as_deref() == Some(key))
+            .map(|host| host.nick_name.clone())
+            .collect()
     }
 }
 
-/// Something of this host that lacks a grant, or is outside its scope.
+/// Address, name or project of this host that lacks a grant, or is outside its scope.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct Refused {

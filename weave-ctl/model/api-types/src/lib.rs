@@ -259,14 +259,16 @@ impl Router {
 
     /// Returns the connections whose neighbour is known.
     pub fn remotes(&self) -> impl Iterator<Item = (&Connection, &Remote)> {
-        let connections = self.connections.iter();
-        connections.filter_map(|one| Some((one, one.remote.as_ref()?)))
+        self.connections
+            .iter()
+            .filter_map(|connection| Some((connection, connection.remote.as_ref()?)))
     }
 
     /// Returns the connections whose latest attempt has failed.
     pub fn attempts(&self) -> impl Iterator<Item = (&Connection, &Attempt)> {
-        let connections = self.connections.iter();
-        connections.filter_map(|one| Some((one, one.attempt.as_ref()?)))
+        self.connections
+            .iter()
+            .filter_map(|connection| Some((connection, connection.attempt.as_ref()?)))
     }
 }
 
@@ -418,6 +420,7 @@ impl Report {
 /// strings.
 pub fn escape_html(json: &str) -> String {
     let mut out = String::with_capacity(json.len());
+
     for c in json.chars() {
         match c {
             '<' | '>' | '&' | '\u{2028}' | '\u{2029}' => {
@@ -426,6 +429,7 @@ pub fn escape_html(json: &str) -> String {
             _ => out.push(c),
         }
     }
+
     out
 }
 

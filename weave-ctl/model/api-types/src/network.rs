@@ -18,13 +18,16 @@ impl Report {
             ipam.default_subnet.parse().ok()?,
             has_host_keys,
         )?;
-        let inside = self
+
+        let used: u64 = self
             .networks
             .iter()
-            .filter(|network| pool.includes(network.subnet));
-        let used: u64 = inside.map(|network| network.subnet.size()).sum();
+            .filter(|network| pool.includes(network.subnet))
+            .map(|network| network.subnet.size())
+            .sum();
         let by_size = used * 100 / pool.size();
         let by_count = (self.networks.len() * 100 / MAX_NETWORKS) as u64;
+
         Some((pool, by_size.max(by_count).min(100).try_into().ok()?))
     }
 }

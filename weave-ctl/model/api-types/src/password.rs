@@ -50,12 +50,14 @@ impl PasswordChange {
         let previous = self.previous.join(", ");
         let different = self.different.join(", ");
         let mut steps = Vec::new();
+
         if !self.begun {
             steps.push(format!(
                 "These hosts have a new password already: {different}. Run 'weave password change' on this host, too."
             ));
             return steps;
         }
+
         if !previous.is_empty() {
             steps.push(format!(
                 "These hosts still have the previous password: {previous}. Run 'weave password change' there."
@@ -67,6 +69,7 @@ impl PasswordChange {
                  here, with the right one."
             ));
         }
+
         if steps.is_empty() {
             steps.push(
                 "This host and all its neighbours have the new password. Once every host reports this, run 'weave \
@@ -74,6 +77,7 @@ impl PasswordChange {
                     .to_owned(),
             );
         }
+
         steps
     }
 

@@ -84,15 +84,18 @@ impl TargetStatus {
 impl ServiceStatus {
     /// Returns one line for each error and each target that is down.
     pub fn problems(&self) -> impl Iterator<Item = String> {
-        let down = |target: &TargetStatus| {
+        let down = self.targets.iter().filter_map(|target| {
             Some(format!(
                 "{} is down: {}",
                 target.title(),
                 target.down.as_ref()?
             ))
-        };
-        let errors = self.errors.iter().cloned();
-        let problems = errors.chain(self.targets.iter().filter_map(down));
-        problems.map(|problem| format!("{} {}: {problem}", self.kind, self.listen))
+        });
+
+        self.errors
+            .iter()
+            .cloned()
+            .chain(down)
+            .map(|problem| format!("{} {}: {problem}", self.kind, self.listen))
     }
 }

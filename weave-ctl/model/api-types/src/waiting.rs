@@ -36,22 +36,50 @@ impl Report {
                 needs_peer: true,
             };
         }
+
+        let (reason, needs_peer) = self.wait_reason();
+        let failed = self
+            .router
+            .attempts()
+            .next()
+            .filter(|_| needs_peer)
+            .map(|(connection, attempt)| format!(" ({}: {})", connection.address, attempt.error))
+            .unwrap_or_default();
+        let is_withheld = self.ipam.as_ref().is_some_and(|ipam| ipam.withheld);
+
+        Wait {
+            reason: format!("{reason}{failed}; 'weave doctor' says what to do"),
+            // Hosts that are connected may soon decide without the missing ones.
+            needs_peer: needs_peer && (is_withheld || self.router.peers.len() <= 1),
+        }
+    }
+
+    /// Returns why the allocator has no address to give out, and whether it takes another host to change that.
+    fn wait_reason(&self) -> (String, bool) {
         let none = Ipam::default();
         let ipam = self.ipam.as_ref().unwrap_or(&none);
         let undivided = "the address range is not divided yet";
-        let unreachable = ipam.entries.iter().filter(|entry| !entry.is_known_peer);
-        let names = unreachable.map(|entry| match entry.nickname.as_str() {
-            "" => entry.peer.as_str(),
-            nickname => nickname,
-        });
-        let names = BTreeSet::from_iter(names);
-        let unreachable = Vec::from_iter(names.iter().copied()).join(", ");
+
+        let names: BTreeSet<_> = ipam
+            .entries
+            .iter()
+            .filter(|entry| !entry.is_known_peer)
+            .map(|entry| match entry.nickname.as_str() {
+                "" => entry.peer.as_str(),
+                nickname => nickname,
+            })
+            .collect();
+        let unreachable = names.iter().copied().collect::<Vec<_>>().join(", ");
+
         let has_lost_data = self
             .process
             .as_ref()
             .is_some_and(|process| process.is_data_lost);
-        let vote = ipam.paxos.as_ref().filter(|paxos| paxos.elector);
-        let vote = vote.map(|paxos| (paxos.quorum, paxos.known_nodes));
+        let vote = ipam
+            .paxos
+            .as_ref()
+            .filter(|paxos| paxos.elector)
+            .map(|paxos| (paxos.quorum, paxos.known_nodes));
         let claim = if ipam.paxos.is_none() {
             ipam.pending_claims.first()
         } else {
@@ -62,9 +90,10 @@ impl Report {
             .as_ref()
             .and_then(|cluster| cluster.lease.as_ref());
         let lessor = lease.map_or("its admin", |lease| &lease.lessor);
+
         let for_peer = |reason: String| (reason, true);
         let for_now = |reason: String| (reason, false);
-        let (reason, needs_peer) = match (vote, claim) {
+        match (vote, claim) {
             _ if has_lost_data => for_peer(format!("this host has no address ring. {DATA_LOST}")),
             _ if ipam.withheld => {
                 for_peer(format!("this ephemeral host has no lease from {lessor}"))
@@ -94,18 +123,6 @@ impl Report {
             _ => for_now(format!(
                 "no address of the subnet is free, except perhaps on hosts that cannot be reached: {unreachable}"
             )),
-        };
-        let failed = if needs_peer {
-            self.router.attempts().next()
-        } else {
-            None
-        };
-        let failed = failed.map(|(one, attempt)| format!(" ({}: {})", one.address, attempt.error));
-        let failed = failed.unwrap_or_default();
-        Wait {
-            reason: format!("{reason}{failed}; 'weave doctor' says what to do"),
-            // Hosts that are connected may soon decide without the missing ones.
-            needs_peer: needs_peer && (ipam.withheld || self.router.peers.len() <= 1),
         }
     }
 }

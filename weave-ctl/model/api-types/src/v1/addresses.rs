@@ -62,6 +62,7 @@ impl fmt::Display for AdoptedRing {
                 separator = "; ";
             }
         }
+
         Ok(())
     }
 }

@@ -75,6 +75,7 @@ impl fmt::Display for Locked {
         if !self.changed {
             return writeln!(f, "The cluster is already locked.");
         }
+
         writeln!(
             f,
             "The cluster is locked: only hosts with a key can connect, and only admins can change policies."
@@ -82,6 +83,7 @@ impl fmt::Display for Locked {
         if self.unreachable.is_empty() {
             return Ok(());
         }
+
         let names = self.unreachable.join(", ");
         writeln!(
             f,
@@ -162,17 +164,20 @@ impl fmt::Display for Revoked {
             record,
             ..
         } = self;
+
         if self.changed {
             writeln!(f, "{nickname} is revoked, with its key {key:.16}.")?;
         } else {
             writeln!(f, "{nickname} is revoked already, with its key {key:.16}.")?;
         }
+
         for id in &self.ended_invitations {
             writeln!(
                 f,
                 "The token {id:.8}, which it joined with, admits no more hosts."
             )?;
         }
+
         if !self.same_token.is_empty() {
             writeln!(
                 f,
@@ -182,6 +187,7 @@ impl fmt::Display for Revoked {
         for JoinedHost { nickname, key } in &self.same_token {
             writeln!(f, "  {key}  {nickname}")?;
         }
+
         if !self.also_excluded.is_empty() {
             let names = self.also_excluded.join(", ");
             writeln!(
@@ -189,9 +195,11 @@ impl fmt::Display for Revoked {
                 "These hosts, which it has invited, are excluded with it: {names}"
             )?;
         }
+
         if self.unconfirmed.is_empty() {
             return writeln!(f, "All remaining hosts have confirmed it.");
         }
+
         let names = self.unconfirmed.join(", ");
         writeln!(
             f,
@@ -202,7 +210,8 @@ impl fmt::Display for Revoked {
             "They learn of it when they connect to a host that knows. To tell one now, run there:"
         )?;
         writeln!(f, "  weave revoke --apply {record}")?;
-        // By then, the name may belong to a new host.
+
+        // The command names the key, because the nickname may belong to a new host by then.
         writeln!(f, "To see who has confirmed since, run here:")?;
         writeln!(f, "  weave revoke {key}")
     }
@@ -265,11 +274,13 @@ impl fmt::Display for Grants {
             ("domain", &self.domains),
             ("network", &self.networks),
         ];
+
         let mut all = Vec::new();
         for (kind, values) in kinds {
             all.extend(values.iter().map(|value| format!("{kind} {value}")));
         }
         all.extend(self.no_quota.then(|| "no quota".to_owned()));
+
         if all.is_empty() {
             return f.write_str("none");
         }
@@ -321,6 +332,7 @@ impl fmt::Display for HostGrants {
                 self.projects.join(", ")
             )?;
         }
+
         writeln!(f, "Grants: {}", self.grants)?;
         for network in &self.refused_networks {
             let host = &self.nickname;
@@ -329,9 +341,11 @@ impl fmt::Display for HostGrants {
                 "WARNING: {host} is cut off from the network {network}. To keep it: weave grant {host} --network {network}"
             )?;
         }
+
         if self.unreachable.is_empty() {
             return Ok(());
         }
+
         let names = self.unreachable.join(", ");
         writeln!(
             f,
@@ -377,24 +391,26 @@ pub struct InvitationList {
 
 impl fmt::Display for InvitationList {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let rows = self.invitations.iter().map(|one| {
-            let role = match one.absence_seconds {
+        let rows = self.invitations.iter().map(|invitation| {
+            let role = match invitation.absence_seconds {
                 Some(seconds) => format!("ephemeral ({})", units::duration(seconds.into())),
-                None if one.is_admin => "admin".to_owned(),
+                None if invitation.is_admin => "admin".to_owned(),
                 None => "member".to_owned(),
             };
-            let left = units::duration(one.seconds.into());
+
+            let left = units::duration(invitation.seconds.into());
             [
-                format!("{:.8}", one.id),
-                if one.projects.is_empty() {
+                format!("{:.8}", invitation.id),
+                if invitation.projects.is_empty() {
                     role
                 } else {
-                    format!("{role} for {}", one.projects.join(", "))
+                    format!("{role} for {}", invitation.projects.join(", "))
                 },
-                one.uses.to_string(),
+                invitation.uses.to_string(),
                 format!("in {left}"),
             ]
         });
+
         f.write_str(&table::render(["ID", "ROLE", "USES LEFT", "EXPIRES"], rows))
     }
 }

@@ -143,12 +143,17 @@ impl From<&Entry> for NetworkInfo {
 
 impl From<&User> for NetworkHost {
     fn from(user: &User) -> Self {
-        let mut uses = Vec::from_iter(user.holders.iter().map(|holder| match holder {
-            Holder::User => NetworkUse::Created,
-            Holder::Docker(_) => NetworkUse::Docker,
-            Holder::Addresses => NetworkUse::Addresses,
-        }));
+        let mut uses: Vec<_> = user
+            .holders
+            .iter()
+            .map(|holder| match holder {
+                Holder::User => NetworkUse::Created,
+                Holder::Docker(_) => NetworkUse::Docker,
+                Holder::Addresses => NetworkUse::Addresses,
+            })
+            .collect();
         uses.dedup();
+
         Self {
             name: user.nickname.clone(),
             peer: user.peer.to_string(),

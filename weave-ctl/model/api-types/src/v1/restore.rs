@@ -24,7 +24,7 @@ operation!(ConfirmRestore => Done, Route::post("/v1/restore/confirm", Access::Op
 pub struct RestoreProgress {
     /// Nicknames of the hosts that agree with this one on the members and on its addresses.
     pub answered: Vec<String>,
-    /// Nicknames of the hosts that have yet to.
+    /// Nicknames of the hosts that have not answered yet.
     pub awaited: Vec<String>,
 }
 

@@ -85,13 +85,20 @@ pub struct ServiceList {
 
 impl fmt::Display for ServiceList {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let listen_widths = self.services.iter().map(|service| service.listen.len());
-        let listen_width = listen_widths.max().unwrap_or(0);
-        let targets = self.services.iter().flat_map(|service| &service.targets);
-        let target_width = targets
+        let listen_width = self
+            .services
+            .iter()
+            .map(|service| service.listen.len())
+            .max()
+            .unwrap_or(0);
+        let target_width = self
+            .services
+            .iter()
+            .flat_map(|service| &service.targets)
             .map(|target| target.title().len())
             .max()
             .unwrap_or(0);
+
         for service in &self.services {
             let start = format!("{:6} {:listen_width$}", service.kind, service.listen);
             for target in &service.targets {
@@ -109,6 +116,7 @@ impl fmt::Display for ServiceList {
                 writeln!(f, "{start} note: {note}")?;
             }
         }
+
         Ok(())
     }
 }
@@ -116,6 +124,7 @@ impl fmt::Display for ServiceList {
 fn state(target: &TargetStatus) -> String {
     let state = if target.checked { "up" } else { "unchecked" };
     let protocols: Vec<&str> = target.sees_client.iter().map(String::as_str).collect();
+
     match &target.down {
         Some(why) => format!("down: {why}"),
         None if protocols.is_empty() => format!("{state}, sees this host's address"),

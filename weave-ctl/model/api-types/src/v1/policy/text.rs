@@ -26,6 +26,7 @@ impl fmt::Display for AppliedDocument {
         } else if self.is_audit {
             write!(f, " (audit only)")?;
         }
+
         if let Some(selector) = &self.unmatched_selector {
             write!(f, "; it selects {selector}, and there are none yet")?;
         }
@@ -65,6 +66,7 @@ fn row(listed: &ListedDocument) -> [String; 6] {
             [mode.to_owned(), effect.containers.to_string(), denied]
         }
     };
+
     let DocumentName { kind, name } = listed.document.clone();
     [kind, name, mode, containers, denied, listed.source.clone()]
 }
@@ -90,17 +92,22 @@ impl PolicyList {
             ];
             f.write_str(&table::layout(width, header, self.documents.iter().map(row)).concat())?;
         }
+
         write_overridden(f, &self.overridden)
     }
 }
 
 fn pairs(labels: &BTreeMap<String, String>) -> String {
-    Vec::from_iter(labels.iter().map(|(key, value)| format!("{key}={value}"))).join(" ")
+    labels
+        .iter()
+        .map(|(key, value)| format!("{key}={value}"))
+        .collect::<Vec<_>>()
+        .join(" ")
 }
 
 impl fmt::Display for ContainerRules {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let addresses = Vec::from_iter(self.addresses.iter().map(ToString::to_string));
+        let addresses: Vec<_> = self.addresses.iter().map(ToString::to_string).collect();
         writeln!(f, "Container: {}", self.name)?;
         writeln!(f, "Namespace: {}", self.namespace)?;
         writeln!(f, "Addresses: {}", addresses.join(" "))?;
@@ -108,6 +115,7 @@ impl fmt::Display for ContainerRules {
         if !self.ports.is_empty() {
             writeln!(f, "    Ports: {}", self.ports.join(" "))?;
         }
+
         if !self.ignored_labels.is_empty() {
             writeln!(
                 f,
@@ -117,6 +125,7 @@ impl fmt::Display for ContainerRules {
                 pairs(&self.ignored_labels)
             )?;
         }
+
         for other in &self.other_namespaces {
             writeln!(
                 f,
@@ -124,6 +133,7 @@ impl fmt::Display for ContainerRules {
                 self.namespace
             )?;
         }
+
         write_rules(f, "Ingress", "from", &self.ingress)?;
         write_rules(f, "Egress", "to", &self.egress)
     }
@@ -138,6 +148,7 @@ fn write_rules(
     if rules.is_empty() {
         return writeln!(f, "\n{title}: open, no policy selects the container");
     }
+
     writeln!(f, "\n{title}: the first rule that matches decides")?;
     for rule in rules {
         let ports = match &rule.ports[..] {
@@ -150,11 +161,13 @@ fn write_rules(
         };
         let audit = if rule.is_audit { ", audit only" } else { "" };
         let Rule { action, origin, .. } = rule;
+
         writeln!(
             f,
             "  {action:5} {ports} {preposition} {peers}  [{origin}{audit}]"
         )?;
     }
+
     Ok(())
 }
 
@@ -188,6 +201,7 @@ impl fmt::Display for ConnectionVerdict {
         if let Some(separation) = &self.separation {
             writeln!(f, "  {separation}")?;
         }
+
         for side in &self.sides {
             let place = if side.is_remote {
                 " (on another host)"
@@ -202,12 +216,14 @@ impl fmt::Display for ConnectionVerdict {
                 writeln!(f, "    {OVERRULED}")?;
             }
         }
+
         if self.denied && self.has_several_backends {
             writeln!(
                 f,
                 "  Each connection to a Service is judged by the backend that it gets, so the others may work."
             )?;
         }
+
         Ok(())
     }
 }
