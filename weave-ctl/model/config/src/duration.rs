@@ -35,6 +35,7 @@ impl From<Interval> for String {
                 return format!("{}{unit}", nanoseconds / length);
             }
         }
+
         format!("{}s", duration.as_secs_f64())
     }
 }
@@ -60,6 +61,7 @@ pub(crate) fn ttl(text: &str) -> Result<u32, String> {
             .parse()
             .or(Err("give whole seconds, or a duration such as 5m"))?,
     };
+
     match i32::try_from(seconds) {
         Ok(seconds @ 0..) => Ok(seconds.unsigned_abs()),
         _ => Err(format!("{seconds} is not in 0..={}", i32::MAX)),
@@ -71,12 +73,14 @@ fn parse(text: &str) -> Option<Duration> {
     if rest == "0" {
         return Some(Duration::ZERO);
     }
+
     let mut sum = 0;
     while !rest.is_empty() || sum == 0 {
         let digits = rest.find(|c: char| !c.is_ascii_digit() && c != '.')?;
         let (number, tail) = rest.split_at(digits);
         let end = tail.find(|c: char| c.is_ascii_digit() || c == '.');
         let (unit, tail) = tail.split_at(end.unwrap_or(tail.len()));
+
         let nanoseconds = match unit {
             "ns" => 1.0,
             "us" | "µs" | "μs" => 1e3,
@@ -87,6 +91,7 @@ fn parse(text: &str) -> Option<Duration> {
             "d" => 86_400e9,
             _ => return None,
         };
+
         let part = number.parse::<f64>().ok()? * nanoseconds;
         sum = (part.round() as u64).checked_add(sum)?;
         if tail.is_empty() {
@@ -94,6 +99,7 @@ fn parse(text: &str) -> Option<Duration> {
         }
         rest = tail;
     }
+
     // Go's maximum is 292 years.
     i64::try_from(sum).ok()?;
     Some(Duration::from_nanos(sum))

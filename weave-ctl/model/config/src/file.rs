@@ -50,6 +50,7 @@ pub fn load(path: &Path) -> Result<Layer, Error> {
         Err(error) => return Err(error_at(path, 0, Problem::Unreadable(error.to_string()))),
         Ok(_) => {}
     }
+
     match find_untrusted(&absolute(path)) {
         Ok(None) => read(path),
         Ok(Some(part)) => Err(error_at(path, 0, Problem::Untrusted(part))),
@@ -67,6 +68,7 @@ pub fn check_trusted(path: &Path) -> io::Result<()> {
     let Some(part) = find_untrusted(absolute(path).components().as_path())? else {
         return Ok(());
     };
+
     let why = format!(
         "a user other than root can change {}: run 'chown root' and 'chmod go-w' on it",
         part.display()
@@ -76,20 +78,23 @@ pub fn check_trusted(path: &Path) -> io::Result<()> {
 
 /// Returns a file, directory or symbolic link through which a user other than root can change what `path` leads to.
 fn find_untrusted(path: &Path) -> io::Result<Option<PathBuf>> {
-    // From the root down, so that nobody can replace a part after its check.
-    for part in Vec::from_iter(path.ancestors()).into_iter().rev() {
+    // Check from the root down, so that nobody can replace a part after its check.
+    let ancestors: Vec<_> = path.ancestors().collect();
+    for part in ancestors.into_iter().rev() {
         let metadata = part.symlink_metadata()?;
         if !is_protected(&metadata) {
             return Ok(Some(part.to_owned()));
         }
+
         if metadata.is_symlink() {
-            // Without a trailing slash, with which the kernel would follow a further link unseen.
+            // `components` strips a trailing slash, which would make the kernel follow a further link without its being checked.
             let target = part.with_file_name(part.read_link()?);
             if let Some(untrusted) = find_untrusted(target.components().as_path())? {
                 return Ok(Some(untrusted));
             }
         }
     }
+
     Ok(None)
 }
 
@@ -115,29 +120,33 @@ pub fn read(path: &Path) -> Result<Layer, Error> {
             "it must be a regular file of at most 1 MiB".to_owned(),
         ));
     }
+
     let text = std::fs::read_to_string(path).map_err(|error| unreadable(error.to_string()))?;
     parse(&text, path)
 }
 
+/// Returns the number of the line that contains a byte offset, counting from 1.
+fn line_at(text: &str, offset: usize) -> usize {
+    1 + text
+        .bytes()
+        .take(offset)
+        .filter(|byte| *byte == b'\n')
+        .count()
+}
+
 pub(crate) fn parse(text: &str, path: &Path) -> Result<Layer, Error> {
-    let line_at = |offset| {
-        1 + text
-            .bytes()
-            .take(offset)
-            .filter(|byte| *byte == b'\n')
-            .count()
-    };
     let table = DeTable::parse(text).map_err(|error| {
-        let line = error.span().map_or(0, |span| line_at(span.start));
+        let line = error.span().map_or(0, |span| line_at(text, span.start));
         // The parser's full message quotes the line, which may hold a misplaced secret.
         error_at(path, line, Problem::Syntax(error.message().to_owned()))
     })?;
-    let mut entries = Vec::from_iter(table.get_ref());
+    let mut entries: Vec<_> = table.get_ref().iter().collect();
     entries.sort_by_key(|(key, _)| key.span().start);
 
     let mut layer = Layer::default();
     for (key, value) in entries {
-        let line = line_at(key.span().start);
+        let line = line_at(text, key.span().start);
+
         let texts = match value.get_ref() {
             DeValue::Array(items) => items.iter().map(|item| scalar(item.get_ref())).collect(),
             other => scalar(other).map(|text| vec![text]),
@@ -152,6 +161,7 @@ pub(crate) fn parse(text: &str, path: &Path) -> Result<Layer, Error> {
             },
         )?;
     }
+
     Ok(layer)
 }
 
@@ -172,6 +182,7 @@ pub fn template() -> String {
     let defaults = schema::defaults();
     let mut text = HEADER.to_owned();
     let mut heading = None;
+
     for (key, arg) in schema::options() {
         if heading != arg.get_help_heading() {
             heading = arg.get_help_heading();
@@ -181,6 +192,7 @@ pub fn template() -> String {
                 format!("#### {} ", heading.unwrap_or_default())
             );
         }
+
         let value = match defaults.get(key) {
             Some(Value::Null) if schema::is_boolean(arg) => true.into(),
             Some(Value::Null) | None => arg.get_value_names().unwrap_or_default().join(" ").into(),
@@ -189,12 +201,14 @@ pub fn template() -> String {
         let help = arg.get_help().map(ToString::to_string).unwrap_or_default();
         let _ = write!(text, "\n{}#{key} = {value}\n", comment(&help));
     }
+
     text
 }
 
 fn comment(text: &str) -> String {
     let mut lines = String::new();
     let mut line = String::from("##");
+
     for word in text.split_whitespace() {
         if line.len() + 1 + word.len() > WIDTH {
             let _ = writeln!(lines, "{line}");
@@ -202,5 +216,6 @@ fn comment(text: &str) -> String {
         }
         let _ = write!(line, " {word}");
     }
+
     format!("{lines}{line}\n")
 }

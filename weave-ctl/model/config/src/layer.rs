@@ -110,7 +110,11 @@ impl Entry {
         match &self.value {
             Value::Null => String::new(),
             Value::String(text) => text.clone(),
-            Value::Array(items) => Vec::from_iter(items.iter().filter_map(Value::as_str)).join(","),
+            Value::Array(items) => items
+                .iter()
+                .filter_map(Value::as_str)
+                .collect::<Vec<_>>()
+                .join(","),
             other => other.to_string(),
         }
     }
@@ -139,6 +143,7 @@ impl Layer {
     pub fn from_flags(matches: &ArgMatches) -> Self {
         let mut values = schema::values(matches);
         let mut layer = Self::default();
+
         for (key, arg) in schema::options() {
             if matches.value_source(arg.get_id().as_str()) == Some(ValueSource::CommandLine)
                 && let Some(value) = values.remove(key)
@@ -146,6 +151,7 @@ impl Layer {
                 layer.insert(key, value, Origin::CommandLine);
             }
         }
+
         layer
     }
 
@@ -162,6 +168,7 @@ impl Layer {
                 Some(_) if key == "no-fastdp" => "true".to_owned(),
                 Some(text) => text,
             };
+
             layer.set(
                 key,
                 &[text],
@@ -170,6 +177,7 @@ impl Layer {
                 },
             )?;
         }
+
         Ok(layer)
     }
 
@@ -187,7 +195,7 @@ impl Layer {
 
     fn insert(&mut self, key: &str, mut value: Value, origin: Origin) {
         if key == "ipv6" {
-            // As one option, a later layer overrides an earlier one in whichever way each has put it.
+            // Store `ipv6` as `ipalloc-range6`, so that a later layer overrides an earlier one whichever of the two options each uses.
             let prefix = if value == true {
                 DEFAULT_PREFIX
             } else {
@@ -202,6 +210,7 @@ impl Layer {
                 .or_insert(entry);
             return;
         }
+
         if let Value::String(text) = &mut value
             && !text.is_empty()
             && schema::find(key).is_ok_and(schema::is_path)
@@ -212,6 +221,7 @@ impl Layer {
             };
             *text = absolute(&path).display().to_string();
         }
+
         self.entries.insert(key.to_owned(), Entry { value, origin });
     }
 
@@ -224,11 +234,11 @@ impl Layer {
     /// Returns the values as flags, for a message.
     #[must_use]
     pub fn describe(&self) -> String {
-        let flags = self
-            .entries
+        self.entries
             .iter()
-            .map(|(key, entry)| format!("--{key}={}", entry.text()));
-        Vec::from_iter(flags).join(" ")
+            .map(|(key, entry)| format!("--{key}={}", entry.text()))
+            .collect::<Vec<_>>()
+            .join(" ")
     }
 
     /// Converts the layer for the library, which keeps `name` as the origin of each value.
@@ -267,12 +277,17 @@ fn merge(layers: &[&Layer]) -> Result<Resolved, config::ConfigError> {
         builder = builder.add_source(layer.source(index.to_string())?);
     }
     let merged = builder.build()?;
-    let entry_of = |(key, value): (String, config::Value)| {
-        let index: usize = value.origin()?.parse().ok()?;
-        let entry = layers.get(index)?.entries.get(&key)?;
-        Some((key, entry.clone()))
-    };
-    let entries = merged.collect()?.into_iter().filter_map(entry_of).collect();
+
+    let entries = merged
+        .collect()?
+        .into_iter()
+        .filter_map(|(key, value): (String, config::Value)| {
+            let index: usize = value.origin()?.parse().ok()?;
+            let entry = layers.get(index)?.entries.get(&key)?;
+            Some((key, entry.clone()))
+        })
+        .collect();
+
     Ok(Resolved {
         config: merged.try_deserialize()?,
         effective: Layer { entries },

@@ -35,9 +35,11 @@ pub fn accept_boolean_value(mut arg: Arg) -> Arg {
     if !is_boolean(&arg) {
         return arg;
     }
+
     if matches!(arg.get_action(), ArgAction::SetTrue) && arg.get_default_values().is_empty() {
         arg = arg.default_value("false").hide_default_value(true);
     }
+
     arg.action(ArgAction::Set)
         .value_name("BOOL")
         .num_args(0..=1)
@@ -62,8 +64,9 @@ pub(crate) fn find(key: &str) -> Result<&'static Arg, Problem> {
     {
         return Err(Problem::Secret { file_key });
     }
-    let scored = options().map(|(known, _)| (strsim::jaro(known, key), known));
-    let best = scored
+
+    let best = options()
+        .map(|(known, _)| (strsim::jaro(known, key), known))
         .filter(|(score, _)| *score > MIN_SIMILARITY)
         .max_by(|a, b| a.0.total_cmp(&b.0));
     Err(Problem::UnknownKey {
@@ -123,6 +126,7 @@ pub(crate) fn parse(key: &str, texts: &[String]) -> Result<Value, Problem> {
     } else {
         std::slice::from_ref(&joined)
     };
+
     let flags = items.iter().map(|text| format!("--{key}={text}"));
     match DEFINITION.clone().try_get_matches_from(flags) {
         Ok(matches) => Ok(values(&matches).remove(key).unwrap_or_default()),
@@ -158,6 +162,7 @@ fn hint(arg: &Arg, error: &clap::Error) -> String {
     if let Some(hint) = choices_hint(error) {
         return hint;
     }
+
     let cause = error
         .source()
         .map_or_else(|| "it must not be empty".to_owned(), ToString::to_string);

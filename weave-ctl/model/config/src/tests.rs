@@ -19,6 +19,7 @@ fn a_file_takes_the_types_of_toml() {
     let text = "port = 7_000\nmtu = 1400\nno-dns = true\ntls = true\nrekey-after = '7d'\npassword-file = 'secret'\n\
                 peers = ['a', 'b:1']\ntrusted-subnets = ['10.0.0.0/8', 'fd00::/8']";
     let config = resolve(&[&parse(text).unwrap()]).unwrap().config;
+
     assert_eq!((config.port, config.mtu), (7000, Mtu::Bytes(1400)));
     assert!(config.no_dns && config.allow_mcast && config.proxy_tls.tls == Some(true));
     assert_eq!(config.rekey_after, Interval(Duration::from_hours(7 * 24)));
@@ -65,10 +66,12 @@ fn a_later_layer_replaces_whole_values() {
     let variables =
         Layer::from_variables(|name| (name == "WEAVE_PORT").then(|| "3".to_owned())).unwrap();
     let layers = [&first, &second, &variables];
+
     let Resolved { config, effective } = resolve(&layers).unwrap();
     assert_eq!((config.port, config.dns_ttl), (3, 2));
     assert_eq!(config.peers, ["c"]);
     assert_eq!(config.ipalloc_range6.unwrap(), "none");
+
     assert!(
         effective
             .entries
@@ -83,6 +86,7 @@ fn a_later_layer_replaces_whole_values() {
 fn the_template_sets_nothing_and_shows_the_real_defaults() {
     let template = file::template();
     assert_eq!(parse(&template).unwrap(), Layer::default());
+
     let defaults = schema::defaults();
     assert_eq!(defaults.len(), schema::options().count());
     for (key, _) in schema::options().filter(|(key, _)| !defaults[*key].is_null()) {
@@ -117,6 +121,7 @@ fn the_recorded_sample_of_the_options_is_only_extended() {
             );
         }
     }
+
     for (key, text) in [
         ("mtu", "1400"),
         ("peers", "host1:7000"),
@@ -128,8 +133,10 @@ fn the_recorded_sample_of_the_options_is_only_extended() {
         let meaning = schema::parse(key, &[text.to_owned()]).unwrap();
         today.insert(format!("value of {key}={text}"), meaning.to_string());
     }
+
     for (variable, key) in VARIABLES {
         today.insert(format!("variable {variable}"), key.to_owned());
     }
+
     Sample::open("options").check_kept(&today);
 }
