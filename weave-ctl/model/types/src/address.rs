@@ -47,11 +47,13 @@ impl Range {
     pub fn size(self) -> u32 {
         self.end - self.start
     }
+
     /// Returns whether the range includes `addr`.
     #[must_use]
     pub fn contains(self, addr: Address) -> bool {
         (self.start..self.end).contains(&addr)
     }
+
     /// Returns the smallest list of CIDRs that cover exactly this range, ascending.
     #[must_use]
     pub fn cidrs(self) -> Vec<Cidr> {
@@ -65,8 +67,10 @@ impl Range {
             cidrs.push(Cidr { addr, prefix_len });
             addr = addr.saturating_add(1 << bits);
         }
+
         cidrs
     }
+
     /// Returns whether both ranges have an address in common.
     #[must_use]
     pub fn overlaps(self, other: Range) -> bool {
@@ -112,6 +116,7 @@ impl Cidr {
         if cidr.network().addr != cidr.addr {
             return Err(CidrError::HostBits(cidr));
         }
+
         Ok(cidr)
     }
 
@@ -244,6 +249,7 @@ pub fn networks_in(range: &RangeInclusive<IpAddr>) -> Vec<IpNetwork> {
         (IpAddr::V6(first), IpAddr::V6(last)) => (first.to_bits(), last.to_bits(), Ipv6Addr::BITS),
         _ => return Vec::new(),
     };
+
     let mut networks = Vec::new();
 
     while first <= last {

@@ -44,11 +44,9 @@ impl AllowedAddresses {
     /// Returns all hosts that may use an address.
     #[must_use]
     pub fn holders(&self, address: IpAddr) -> BTreeSet<PeerName> {
-        let grants = self
-            .grants
+        self.grants
             .iter()
-            .filter(|(_, prefix)| prefix.contains(address));
-        grants
+            .filter(|(_, prefix)| prefix.contains(address))
             .map(|(host, _)| *host)
             .chain(self.owner(address))
             .collect()
@@ -69,8 +67,9 @@ fn prefixes_of(
         addr: 0,
         prefix_len: 0,
     });
-    let from = all.range((host, lowest)..);
-    from.map_while(move |(other, prefix)| (*other == host).then_some(prefix))
+
+    all.range((host, lowest)..)
+        .map_while(move |(other, prefix)| (*other == host).then_some(prefix))
 }
 
 /// Returns the fewest prefixes that cover `prefix` without `hole`. A prefix that does not strictly contain the hole is
@@ -80,20 +79,24 @@ pub fn without(prefix: IpNetwork, hole: IpNetwork) -> Vec<IpNetwork> {
     if prefix.prefix() >= hole.prefix() || !prefix.contains(hole.ip()) {
         return vec![prefix];
     }
-    // On the way down to the hole, each step leaves out the other half.
-    let other_half = |length: u8| {
-        let flipped: IpAddr = match hole.ip() {
-            IpAddr::V4(ip) => Ipv4Addr::from_bits(ip.to_bits() ^ 1 << (32 - length)).into(),
-            IpAddr::V6(ip) => {
-                std::net::Ipv6Addr::from_bits(ip.to_bits() ^ 1 << (128 - length)).into()
-            }
-        };
-        let half = IpNetwork::new(flipped, length).ok()?;
-        IpNetwork::new(half.network(), length).ok()
-    };
+
+    // At each prefix length on the way down to the hole, keep the half that the hole is not in.
     (prefix.prefix() + 1..=hole.prefix())
-        .filter_map(other_half)
+        .filter_map(|length| sibling_prefix(hole.ip(), length))
         .collect()
+}
+
+/// Returns the prefix of this length that differs from the one containing `address` only in its last bit.
+fn sibling_prefix(address: IpAddr, length: u8) -> Option<IpNetwork> {
+    let flipped: IpAddr = match address {
+        IpAddr::V4(ip) => Ipv4Addr::from_bits(ip.to_bits() ^ (1 << (32 - length))).into(),
+        IpAddr::V6(ip) => {
+            std::net::Ipv6Addr::from_bits(ip.to_bits() ^ (1 << (128 - length))).into()
+        }
+    };
+
+    let half = IpNetwork::new(flipped, length).ok()?;
+    IpNetwork::new(half.network(), length).ok()
 }
 
 #[cfg(test)]

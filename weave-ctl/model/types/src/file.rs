@@ -57,8 +57,9 @@ fn directory_of(path: &Path) -> &Path {
 /// Fails if the file cannot be written; the old file then remains.
 pub fn replace_durably(path: &Path, content: &[u8], mode: u32) -> io::Result<()> {
     let new = path.with_extension("new");
-    // An old file may have wider permissions.
+    // Don't reuse a leftover file, which may have wider permissions.
     let _ = fs::remove_file(&new);
+
     let mut file = fs::File::options()
         .write(true)
         .create_new(true)
@@ -67,7 +68,8 @@ pub fn replace_durably(path: &Path, content: &[u8], mode: u32) -> io::Result<()>
     file.write_all(content)?;
     file.set_permissions(fs::Permissions::from_mode(mode))?;
     file.sync_all()?;
-    // A program cannot be run while it is open for writing.
+
+    // Close the file before the rename, because a program cannot be run while it is open for writing.
     drop(file);
     fs::rename(new, path)?;
     fs::File::open(directory_of(path))?.sync_all()

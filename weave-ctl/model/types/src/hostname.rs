@@ -23,17 +23,22 @@ impl FromStr for Hostname {
 
     fn from_str(text: &str) -> Result<Self, InvalidHostname> {
         let name = text.strip_suffix('.').unwrap_or(text);
-        let is_allowed = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
-        let is_label = |label: &str| (1..=MAX_LABEL).contains(&label.len());
-        let reason = if !name.chars().all(is_allowed) {
+        let reason = if !name
+            .chars()
+            .all(|c| c.is_ascii_alphanumeric() || "-_.".contains(c))
+        {
             "it may have only letters, digits, '-', '_' and dots"
-        } else if !name.split('.').all(is_label) {
+        } else if !name
+            .split('.')
+            .all(|label| (1..=MAX_LABEL).contains(&label.len()))
+        {
             "each part between dots must have 1 to 63 characters"
         } else if name.len() > MAX_NAME {
             "it may have at most 253 characters, with its domain"
         } else {
             return Ok(Self(text.to_owned()));
         };
+
         Err(InvalidHostname(
             text.chars().take(MAX_NAME).collect(),
             reason,
@@ -62,6 +67,7 @@ pub fn strip_domain<'a>(name: &'a str, domain: &str) -> Option<&'a str> {
     let name = name.trim_end_matches('.');
     let domain = domain.trim_matches('.');
     let (head, tail) = name.split_at_checked(name.len().checked_sub(domain.len())?)?;
+
     if tail.eq_ignore_ascii_case(domain) {
         head.strip_suffix('.')
     } else {

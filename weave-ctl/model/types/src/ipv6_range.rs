@@ -66,6 +66,7 @@ impl Ipv6Range {
         if found.network() != found.ip() {
             return Err(PrefixError::HostBits(found));
         }
+
         let longest = ipv6_length(range.prefix_len);
         if found.prefix() > longest {
             return Err(PrefixError::TooSmall {
@@ -74,6 +75,7 @@ impl Ipv6Range {
                 longest,
             });
         }
+
         Ok(Self {
             range: range.network(),
             prefix: found,
@@ -96,15 +98,14 @@ impl Ipv6Range {
     /// subnet of the prefix, so that both families separate the same containers.
     #[must_use]
     pub fn implied(&self, cidr: Cidr) -> Option<Ipv6Network> {
-        let has_it = |segment: Cidr| {
-            Cidr {
+        let (segment, first) = self.segments().find(|(segment, _)| {
+            let candidate = Cidr {
                 addr: cidr.addr,
-                ..segment
-            }
-            .network()
-                == segment
-        };
-        let (segment, first) = self.segments().find(|(segment, _)| has_it(*segment))?;
+                ..*segment
+            };
+            candidate.network() == *segment
+        })?;
+
         let address = first.to_bits() + u128::from(cidr.addr - segment.addr);
         let length = if segment == self.range && cidr.prefix_len <= segment.prefix_len {
             self.prefix.prefix()
@@ -113,6 +114,7 @@ impl Ipv6Range {
         } else {
             return None;
         };
+
         Ipv6Network::new(address.into(), length).ok()
     }
 
@@ -133,6 +135,7 @@ impl Ipv6Range {
         let IpNetwork::V6(address) = address else {
             return Ok(());
         };
+
         match self.implied_by(address.ip()) {
             Some(addr) => Err(ImpliedAddress {
                 address: address.ip(),
@@ -152,6 +155,7 @@ impl Ipv6Range {
                 all.push(address);
             }
         }
+
         all
     }
 
@@ -164,6 +168,7 @@ impl Ipv6Range {
             let start = Ipv6Addr::from(first.to_bits().checked_add(offset.into())?);
             self.prefix.contains(start).then_some((pool, start))
         });
+
         std::iter::once((self.range, first)).chain(external)
     }
 }
@@ -184,9 +189,10 @@ impl FromStr for Ipv6Range {
 
     /// Parses the result of the `Display` implementation.
     fn from_str(text: &str) -> Result<Self, PrefixError> {
-        let parts = text.split_once(' ');
-        let parsed = parts.and_then(|(range, prefix)| Some((range.parse().ok()?, prefix)));
-        let (range, prefix) = parsed.ok_or_else(|| PrefixError::Syntax(text.to_owned()))?;
+        let (range, prefix) = text
+            .split_once(' ')
+            .and_then(|(range, prefix)| Some((range.parse().ok()?, prefix)))
+            .ok_or_else(|| PrefixError::Syntax(text.to_owned()))?;
         Self::new(range, prefix)
     }
 }

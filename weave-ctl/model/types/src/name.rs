@@ -90,18 +90,22 @@ impl FromStr for PeerName {
     }
 }
 
+/// Parses groups of one or two hex digits with colons between them. An empty text has no groups.
+fn groups(part: &str) -> Option<Vec<u8>> {
+    if part.is_empty() {
+        return Some(Vec::new());
+    }
+
+    part.split(':')
+        .map(|group| {
+            let fits =
+                (1..=2).contains(&group.len()) && group.bytes().all(|b| b.is_ascii_hexdigit());
+            fits.then(|| u8::from_str_radix(group, 16).ok()).flatten()
+        })
+        .collect()
+}
+
 fn parse(text: &str) -> Option<PeerName> {
-    let groups = |part: &str| -> Option<Vec<u8>> {
-        if part.is_empty() {
-            return Some(Vec::new());
-        }
-        part.split(':')
-            .map(|g| {
-                let fits = (1..=2).contains(&g.len()) && g.bytes().all(|b| b.is_ascii_hexdigit());
-                fits.then(|| u8::from_str_radix(g, 16).ok()).flatten()
-            })
-            .collect()
-    };
     let bytes = match text.split_once("::") {
         None => groups(text)?,
         Some((head, tail)) => {
@@ -114,6 +118,7 @@ fn parse(text: &str) -> Option<PeerName> {
             [head, vec![0; 6 - given], tail].concat()
         }
     };
+
     PeerName::from_bytes(&bytes)
 }
 

@@ -41,7 +41,7 @@ const EXTERNAL_POOL: Cidr = Cidr {
     addr: Ipv4Addr::new(10, 48, 0, 0).to_bits(),
     prefix_len: 13,
 };
-/// The same if the range has avoided 10.0.0.0/8, which the site then probably uses. No site routes it (RFC 2544).
+/// Pool for a range outside 10.0.0.0/8, which suggests that the site uses that block. No site routes this one (RFC 2544).
 const FALLBACK_POOL: Cidr = Cidr {
     addr: Ipv4Addr::new(198, 18, 0, 0).to_bits(),
     prefix_len: 15,
@@ -55,6 +55,7 @@ pub fn pool(range: Cidr, default_subnet: Cidr, has_host_keys: bool) -> Option<Ci
     if inside.is_some() || !has_host_keys {
         return inside;
     }
+
     let candidates = match Ipv4Addr::from(range.addr).octets() {
         [10, ..] => [EXTERNAL_POOL, FALLBACK_POOL],
         _ => [FALLBACK_POOL, EXTERNAL_POOL],
@@ -76,6 +77,7 @@ pub fn halves(range: Cidr) -> Option<[Cidr; 2]> {
     if range.prefix_len > 24 {
         return None;
     }
+
     let lower = Cidr {
         addr: range.network().addr,
         prefix_len: range.prefix_len + 1,
@@ -109,10 +111,12 @@ impl FromStr for NetworkName {
     type Err = InvalidName;
 
     fn from_str(text: &str) -> Result<Self, InvalidName> {
-        let is_allowed = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
         let reason = if !text.starts_with(|c: char| c.is_ascii_alphanumeric()) {
             "it must begin with a letter or a digit"
-        } else if !text.chars().all(is_allowed) {
+        } else if !text
+            .chars()
+            .all(|c| c.is_ascii_alphanumeric() || "-_.".contains(c))
+        {
             "it may have only letters, digits, '-', '_' and '.'"
         } else if text.len() > MAX_NAME {
             "it may have at most 128 characters"
@@ -121,6 +125,7 @@ impl FromStr for NetworkName {
         } else {
             return Ok(Self(text.into()));
         };
+
         Err(InvalidName(text.chars().take(MAX_NAME).collect(), reason))
     }
 }
@@ -263,6 +268,13 @@ pub struct Entry {
     pub local: BTreeSet<Holder>,
 }
 
+impl Entry {
+    /// Returns whether the network is blocked, and this host uses it.
+    fn is_blocked_here(&self) -> bool {
+        self.state == State::Blocked && !self.local.is_empty()
+    }
+}
+
 /// Named networks of the cluster, as one host knows them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Networks {
@@ -280,19 +292,23 @@ impl Networks {
     #[must_use]
     pub fn new(pool: Option<Cidr>, ipv6: Option<Ipv6Range>, mut entries: Vec<Entry>) -> Self {
         entries.sort_by(|a, b| a.network.cmp(&b.network));
-        let blocks_here = |entry: &&Entry| entry.state == State::Blocked && !entry.local.is_empty();
-        let blocked = Vec::from_iter(entries.iter().filter(blocks_here));
+
+        let blocked: Vec<_> = entries
+            .iter()
+            .filter(|entry| entry.is_blocked_here())
+            .collect();
         let mut subnets = Vec::new();
         for (position, entry) in entries.iter().enumerate() {
             let subnet = entry.network.subnet;
             let is_hidden = blocked
                 .iter()
                 .any(|own| own.network.subnet.range().overlaps(subnet.range()));
-            if blocks_here(&entry) || entry.state != State::Blocked && !is_hidden {
+            if entry.is_blocked_here() || (entry.state != State::Blocked && !is_hidden) {
                 subnets.push((subnet, position));
             }
         }
         subnets.sort_unstable();
+
         Self {
             pool,
             range: None,
@@ -390,9 +406,9 @@ impl Networks {
     /// Returns the active network with this name.
     #[must_use]
     pub fn named(&self, name: &str) -> Option<&Entry> {
-        let is_it =
-            |entry: &&Entry| entry.state == State::Active && entry.network.name.as_str() == name;
-        self.entries.iter().find(is_it)
+        self.entries
+            .iter()
+            .find(|entry| entry.state == State::Active && entry.network.name.as_str() == name)
     }
 
     /// Returns the network of an IPv4 address, or of an IPv6 address that one implies; `None` for the default network.
@@ -406,6 +422,7 @@ impl Networks {
         if !subnet.range().contains(addr) {
             return None;
         }
+
         self.entries
             .get(*position)
             .filter(|entry| self.applies(entry))

@@ -47,7 +47,7 @@ impl PathTransport {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum PathHealth {
-    /// Nothing yet.
+    /// The probes have no result yet.
     Validating,
     Working,
     /// It has never answered, although the peer has on another path.

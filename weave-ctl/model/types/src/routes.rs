@@ -25,8 +25,9 @@ pub fn read() -> std::io::Result<Vec<Route>> {
 }
 
 fn parse(line: &str) -> Option<Route> {
-    let fields = Vec::from_iter(line.split_whitespace());
+    let fields: Vec<_> = line.split_whitespace().collect();
     let number = |position: usize| u32::from_str_radix(fields.get(position)?, 16).ok();
+
     let route = Route {
         destination: Cidr {
             addr: u32::from_be(number(1)?),
@@ -35,5 +36,6 @@ fn parse(line: &str) -> Option<Route> {
         device: (*fields.first()?).to_owned(),
         is_on_link: number(2)? == 0,
     };
+
     (route.destination.prefix_len > 0).then_some(route)
 }

@@ -24,9 +24,10 @@ pub fn set(socket: &impl AsRawFd, level: i32, option: i32, value: i32) -> io::Re
 /// Returns the error of `getsockopt`.
 pub fn get(socket: &impl AsRawFd, level: i32, option: i32, value: &mut [u8]) -> io::Result<usize> {
     let fd = socket.as_raw_fd();
-    // Some options take input, which must not be a pointer.
+    // Zero the buffer, because some options also read from it, and must not find a pointer there.
     value.fill(0);
     let mut length = libc::socklen_t::try_from(value.len()).map_err(io::Error::other)?;
+
     // SAFETY: the descriptor is open and `value` is writable for `length` bytes.
     match unsafe {
         libc::getsockopt(
@@ -75,6 +76,7 @@ pub fn set_df(socket: &impl AsRawFd, local: IpAddr, df: bool) -> io::Result<()> 
     } else {
         (libc::IP_PMTUDISC_DONT, libc::IPV6_PMTUDISC_DONT)
     };
+
     if local.is_ipv4() {
         return set(socket, libc::IPPROTO_IP, libc::IP_MTU_DISCOVER, ipv4);
     }

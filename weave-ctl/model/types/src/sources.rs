@@ -46,36 +46,41 @@ impl FromStr for Sources {
     type Err = InvalidSources;
 
     fn from_str(text: &str) -> Result<Self, InvalidSources> {
-        let network = |word: &str| {
-            // `IpNetwork` alone would also read `10.1` and netmasks.
-            let (ip, prefix) = word.split_once('/').unzip();
-            let ip: Option<IpAddr> = ip.unwrap_or(word).parse().ok();
-            let network = ip.and_then(|ip| match prefix {
-                Some(prefix) => IpNetwork::new(ip, prefix.parse().ok()?).ok(),
-                None => Some(ip.into()),
-            });
-            match network.ok_or_else(|| InvalidSources::Syntax(word.chars().take(80).collect()))? {
-                network if network.ip() != network.network() => {
-                    Err(InvalidSources::HostBits(network))
-                }
-                network if network.ip().is_multicast() || network.ip().is_loopback() => {
-                    Err(InvalidSources::NoSource(network))
-                }
-                network => Ok(network),
-            }
-        };
         let sources = match text {
             "none" => Self::None,
             "any" => Self::Any,
             _ => {
-                let networks = text.split(',').map(str::trim).map(network);
+                let networks = text.split(',').map(str::trim).map(parse_network);
                 Self::Networks(networks.collect::<Result<_, _>>()?)
             }
         };
+
         (sources.to_string().len() <= MAX_TEXT)
             .then_some(sources)
             .ok_or(InvalidSources::TooLong)
     }
+}
+
+/// Parses an address or a network from which packets can come.
+fn parse_network(word: &str) -> Result<IpNetwork, InvalidSources> {
+    // The parser of `IpNetwork` is avoided, because it would also accept `10.1` and netmasks.
+    let (ip, prefix) = word.split_once('/').unzip();
+    let ip: Option<IpAddr> = ip.unwrap_or(word).parse().ok();
+    let network = ip
+        .and_then(|ip| match prefix {
+            Some(prefix) => IpNetwork::new(ip, prefix.parse().ok()?).ok(),
+            None => Some(ip.into()),
+        })
+        .ok_or_else(|| InvalidSources::Syntax(word.chars().take(80).collect()))?;
+
+    if network.ip() != network.network() {
+        return Err(InvalidSources::HostBits(network));
+    }
+    if network.ip().is_multicast() || network.ip().is_loopback() {
+        return Err(InvalidSources::NoSource(network));
+    }
+
+    Ok(network)
 }
 
 impl fmt::Display for Sources {
@@ -83,9 +88,12 @@ impl fmt::Display for Sources {
         match self {
             Self::None => f.write_str("none"),
             Self::Any => f.write_str("any"),
-            Self::Networks(all) => {
-                f.write_str(&Vec::from_iter(all.iter().map(IpNetwork::to_string)).join(","))
-            }
+            Self::Networks(all) => f.write_str(
+                &all.iter()
+                    .map(IpNetwork::to_string)
+                    .collect::<Vec<_>>()
+                    .join(","),
+            ),
         }
     }
 }
@@ -132,6 +140,7 @@ impl Sources {
         let unspecified = IpNetwork::from(IpAddr::V4(Ipv4Addr::UNSPECIFIED));
         let has_ipv4 = self.networks().iter().any(IpNetwork::is_ipv4);
         let dhcp = has_ipv4.then_some(&unspecified);
+
         let mut ranges = Vec::new();
         for network in self.networks().iter().chain(dhcp) {
             let address = |bits: u128| match network {
@@ -140,12 +149,14 @@ impl Sources {
             };
             let first = bits(network.network());
             let last = bits(network.broadcast());
+
             let mut add = |start: Option<u128>, end: Option<u128>| {
                 if let Some((start, end)) = start.zip(end).filter(|(start, end)| start <= end) {
                     let is_whole = (start, end) == (first, last);
                     ranges.push((is_whole, end - start, address(start)..=address(end)));
                 }
             };
+
             let mut start = Some(first);
             for hole in given
                 .range(address(first)..=address(last))
@@ -157,6 +168,7 @@ impl Sources {
             }
             add(start, Some(last));
         }
+
         ranges.sort_by_key(|(is_whole, size, _)| std::cmp::Reverse((*is_whole, *size)));
         ranges.into_iter().map(|(.., range)| range).collect()
     }

@@ -21,19 +21,22 @@ pub fn layout<const N: usize>(
     headings: [&str; N],
     rows: impl IntoIterator<Item = [String; N]>,
 ) -> Vec<String> {
-    let printable = |row: [String; N]| row.map(|cell| cell.replace(char::is_control, ""));
-    let rows = std::iter::once(headings.map(str::to_owned)).chain(rows);
-    let rows: Vec<[String; N]> = rows.map(printable).collect();
+    let rows: Vec<[String; N]> = std::iter::once(headings.map(str::to_owned))
+        .chain(rows)
+        .map(|row| row.map(|cell| cell.replace(char::is_control, "")))
+        .collect();
     let mut widths: [usize; N] = std::array::from_fn(|at| {
         rows.iter()
             .map(|row| row[at].chars().count())
             .fold(0, usize::max)
     });
+
     if let Some((last, others)) = widths.split_last_mut() {
         // A long text in the last column is left to the terminal to wrap.
         let needed = others.iter().sum::<usize>() + GAP * others.len() + (*last).min(limit / 2);
         let mut excess = needed.saturating_sub(limit);
-        let mut columns = Vec::from_iter(others.iter_mut().zip(headings));
+
+        let mut columns: Vec<_> = others.iter_mut().zip(headings).collect();
         columns.sort_by_key(|(width, _)| std::cmp::Reverse(**width));
         for (width, heading) in columns {
             let cut = excess.min(width.saturating_sub(heading.len()));
@@ -41,6 +44,7 @@ pub fn layout<const N: usize>(
             excess -= cut;
         }
     }
+
     rows.iter().map(|row| row_text(row, &widths)).collect()
 }
 
@@ -48,6 +52,7 @@ fn row_text(cells: &[String], widths: &[usize]) -> String {
     let mut text = String::new();
     let mut cursor = 0;
     let mut column = 0;
+
     for (cell, width) in cells.iter().zip(widths) {
         if !cell.is_empty() {
             if cursor > 0 && cursor >= column {
@@ -60,6 +65,7 @@ fn row_text(cells: &[String], widths: &[usize]) -> String {
         }
         column += width + GAP;
     }
+
     text + "\n"
 }
 

@@ -40,15 +40,18 @@ impl FromStr for TrustedSubnets {
         if text.is_empty() {
             return Ok(Self::default());
         }
-        let subnet = |part: &str| {
-            let given = network(part.trim())?;
-            IpNetwork::new(given.network(), given.prefix()).ok()
-        };
-        let subnets = text
-            .split(',')
-            .map(|part| subnet(part).ok_or_else(|| InvalidSubnet(part.to_owned())));
-        subnets.collect::<Result<_, _>>().map(Self)
+
+        text.split(',')
+            .map(|part| parse_subnet(part).ok_or_else(|| InvalidSubnet(part.to_owned())))
+            .collect::<Result<_, _>>()
+            .map(Self)
     }
+}
+
+/// Parses a CIDR, and clears its host bits.
+fn parse_subnet(text: &str) -> Option<IpNetwork> {
+    let given = network(text.trim())?;
+    IpNetwork::new(given.network(), given.prefix()).ok()
 }
 
 impl TryFrom<String> for TrustedSubnets {
@@ -61,7 +64,7 @@ impl TryFrom<String> for TrustedSubnets {
 
 impl From<TrustedSubnets> for String {
     fn from(subnets: TrustedSubnets) -> Self {
-        Vec::from_iter(subnets.texts()).join(",")
+        subnets.texts().collect::<Vec<_>>().join(",")
     }
 }
 

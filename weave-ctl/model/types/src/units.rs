@@ -9,6 +9,7 @@ pub fn bytes(n: u64) -> String {
     if n < 1024 {
         return format!("{n} B");
     }
+
     #[allow(clippy::cast_precision_loss)] // at most four digits are shown
     let mut size = n as f64 / 1024.0;
     let mut unit = UNITS[0];
@@ -18,6 +19,7 @@ pub fn bytes(n: u64) -> String {
             unit = next;
         }
     }
+
     if size < 9.95 {
         format!("{size:.1} {unit}")
     } else {
@@ -52,8 +54,12 @@ pub fn duration(seconds: u64) -> String {
         (seconds / 60 % 60, 'm'),
         (seconds % 60, 's'),
     ];
-    let shown = parts.into_iter().filter(|(n, _)| *n > 0);
-    let text: String = shown.map(|(n, unit)| format!("{n}{unit}")).collect();
+
+    let text: String = parts
+        .into_iter()
+        .filter(|(n, _)| *n > 0)
+        .map(|(n, unit)| format!("{n}{unit}"))
+        .collect();
     if text.is_empty() {
         "0s".to_owned()
     } else {

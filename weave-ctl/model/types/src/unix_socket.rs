@@ -28,6 +28,7 @@ pub fn listen(path: &Path, access: Access) -> io::Result<UnixListener> {
     remove_stale(path)?;
     let socket = Socket::new(Domain::UNIX, Type::STREAM, None)?;
     socket.bind(&SockAddr::unix(path)?)?;
+
     let prepared = chown(path, access.user, access.group)
         .and_then(|()| fs::set_permissions(path, Permissions::from_mode(access.mode)))
         .and_then(|()| socket.listen(BACKLOG))
@@ -36,6 +37,7 @@ pub fn listen(path: &Path, access: Access) -> io::Result<UnixListener> {
         let _ = fs::remove_file(path);
         return Err(error);
     }
+
     Ok(socket.into())
 }
 

@@ -41,11 +41,11 @@ fn refuse_if(is_wrong: bool, value: impl Display, why: impl Display) -> Checked 
 /// If it includes unspecified, loopback, multicast or IPv4-mapped addresses.
 pub fn subnet(given: IpNetwork) -> Checked {
     RESERVED.into_iter().try_for_each(|(block, what)| {
-        let overlaps = |block: IpNetwork| block.contains(given.ip()) || given.contains(block.ip());
-        let why = format_args!(
-            "the subnet includes {what} ({block}); choose a private one, within 10.0.0.0/8 or fd00::/8 for example"
-        );
-        refuse_if(network(block).is_some_and(overlaps), given, why)
+let overlaps = network(block).is_some_and(|block| block.contains(given.ip()) || given.contains(block.ip()));
+let why = format_args!(
+"the subnet includes {what} ({block}); choose a private one, within 10.0.0.0/8 or fd00::/8 for example"
+);
+refuse_if(overlaps, given, why)
     })
 }
 
@@ -66,8 +66,10 @@ pub fn pool(given: Cidr) -> Checked {
 pub fn interface_address(given: IpNetwork) -> Checked {
     subnet(given)?;
     destination(given.ip())?;
+
     // Subnets of one or two addresses reserve none (RFC 3021, RFC 6164).
     let reserves = given.prefix() < if given.is_ipv4() { 31 } else { 127 };
+
     // The first address of an IPv4 subnet is an ordinary one. In IPv6, all routers answer at it (RFC 4291).
     let why = "it is the address of the subnet itself; give an address in it, or net:SUBNET for any of them";
     refuse_if(
@@ -75,6 +77,7 @@ pub fn interface_address(given: IpNetwork) -> Checked {
         given,
         why,
     )?;
+
     let why = "it is the broadcast address of the subnet; give another address in it";
     let is_broadcast = given.is_ipv4() && given.ip() == given.broadcast();
     refuse_if(reserves && is_broadcast, given, why)
@@ -124,9 +127,11 @@ pub fn listener(text: &str) -> Checked {
     let Some((host, port)) = text.trim().rsplit_once(':') else {
         return Ok(());
     };
+
     host.trim_matches(['[', ']'])
         .parse()
         .map_or(Ok(()), host_or_all)?;
+
     let why = "no client would know the port; give one from 1 to 65535";
     refuse_if(port.parse() == Ok(0_u16), text, why)
 }
