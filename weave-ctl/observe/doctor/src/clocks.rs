@@ -15,17 +15,19 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
     let Some(ipam) = &view.report.ipam else {
         return found;
     };
+
     let mut all: Vec<i64> = ipam.clock_skew.iter().map(|skew| skew.seconds).collect();
     let others = all.len();
     // The offsets are relative to this host's clock (positive: ahead), so its own offset is 0.
     all.push(0);
     all.sort_unstable();
+
     // Clocks are compared with their median. Of two middle values, the one closer to this host's clock is used, so in a
     // cluster of two the other host is reported.
-    let middle = |at: usize| all.get(at).copied().unwrap_or_default();
-    let low = middle((all.len() - 1) / 2);
-    let high = middle(all.len() / 2);
+    let low = all.get((all.len() - 1) / 2).copied().unwrap_or_default();
+    let high = all.get(all.len() / 2).copied().unwrap_or_default();
     let median = std::cmp::min_by_key(low, high, |offset| offset.unsigned_abs());
+
     let theirs = ipam.clock_skew.iter().map(|skew| {
         let name = view.names.or_display(&skew.nickname, &skew.peer);
         (
@@ -33,20 +35,27 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
             skew.seconds.saturating_sub(median),
         )
     });
-    let mut off = Vec::from_iter(theirs.chain([("this host's clock".to_owned(), -median)]));
-    off.retain(|(_, by)| by.unsigned_abs() > WARNING_SKEW);
+    let off: Vec<_> = theirs
+        .chain([("this host's clock".to_owned(), -median)])
+        .filter(|(_, by)| by.unsigned_abs() > WARNING_SKEW)
+        .collect();
     let Some(worst) = off.iter().map(|(_, by)| by.unsigned_abs()).max() else {
         return found;
     };
-    let text = Vec::from_iter(off.iter().map(|(whose, by)| {
-        let direction = if *by > 0 { "ahead" } else { "behind" };
-        format!("{whose} is {} s {direction}", by.unsigned_abs())
-    }));
+
+    let text: Vec<_> = off
+        .iter()
+        .map(|(whose, by)| {
+            let direction = if *by > 0 { "ahead" } else { "behind" };
+            format!("{whose} is {} s {direction}", by.unsigned_abs())
+        })
+        .collect();
     let reference = match others {
         0 | 1 => " (compared with this host's clock)".to_owned(),
         _ => format!(" (compared with the median of {} clocks)", others + 1),
     };
     let what = format!("{}{reference}", list(&text));
+
     // A cluster that accepts only host keys has no Weave Net peers.
     let finding = if view
         .report
@@ -60,6 +69,7 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
     } else {
         Finding::warning(Code::ClockSkew, what).why(WHY)
     };
+
     let step = "timedatectl set-ntp true (or chronyc makestep), on the hosts named above";
     found.push(finding.run(step));
     found

@@ -165,7 +165,7 @@ impl Code {
             Self::NoQuorum | Self::AllOwnersUnreachable => {
                 &[Self::PasswordDiffers, Self::IncompatibleVersion]
             }
-            // Every host notices a missing owner, but only some dial it, so the owner stands for all these findings.
+            // Every host notices a missing owner, but only some dial it, so the finding about the owner is reported as the cause.
             Self::TargetUnreachable | Self::PeerNotAnswering => {
                 &[Self::OwnerUnreachable, Self::AllOwnersUnreachable]
             }

@@ -15,31 +15,41 @@ const MAX_PENDING: u64 = 2;
 impl View<'_> {
     /// Target that resolves to `address`, as it was given; `None` for a peer that was discovered.
     pub(super) fn target(&self, address: &str) -> Option<String> {
-        let router = &self.report.router;
         let dialled: SocketAddr = address.parse().ok()?;
-        let resolves_to_address = |target: &str| {
-            let (host, port) = match target.parse::<SocketAddr>() {
-                Ok(both) => return both == dialled,
-                Err(_) => match target.rsplit_once(':') {
-                    Some((host, port)) if !host.contains(':') => (host, port.parse().ok()),
-                    _ => (target, Some(router.port)),
-                },
-            };
-            let found = self.facts.resolved.get(host).cloned();
-            let ips = host.parse::<IpAddr>().map(|ip| vec![ip]).ok().or(found);
-            port == Some(dialled.port()) && ips.is_some_and(|ips| ips.contains(&dialled.ip()))
-        };
-        router
+
+        self.report
+            .router
             .targets
             .iter()
-            .find(|target| target.split(',').any(resolves_to_address))
+            .find(|target| {
+                target
+                    .split(',')
+                    .any(|part| self.resolves_to(part, dialled))
+            })
             .cloned()
+    }
+
+    /// Returns whether one address of a target, given as `HOST` or `HOST:PORT`, resolves to `dialled`.
+    fn resolves_to(&self, target: &str, dialled: SocketAddr) -> bool {
+        if let Ok(address) = target.parse::<SocketAddr>() {
+            return address == dialled;
+        }
+
+        let (host, port) = match target.rsplit_once(':') {
+            Some((host, port)) if !host.contains(':') => (host, port.parse().ok()),
+            _ => (target, Some(self.report.router.port)),
+        };
+        let found = self.facts.resolved.get(host).cloned();
+        let ips = host.parse::<IpAddr>().map(|ip| vec![ip]).ok().or(found);
+
+        port == Some(dialled.port()) && ips.is_some_and(|ips| ips.contains(&dialled.ip()))
     }
 }
 
 pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
     let router = &view.report.router;
     let mut found = Vec::new();
+
     // Targets by error and by the peer that last answered there.
     let mut unreached: BTreeMap<(&str, Option<&str>), BTreeMap<&str, String>> = BTreeMap::new();
     for connection in &router.connections {
@@ -60,6 +70,7 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
         }
         found.extend(without_overlay(view, connection));
     }
+
     for peer in &router.indirect_peers {
         let Some(why) = &peer.failure else { continue };
         let name = view.names.display(&peer.name);
@@ -73,15 +84,16 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
             .run("weave status paths, on both hosts"),
         );
     }
+
     if let Some(change) = &router.password_change {
         let finding = Finding::warning(
             Code::PasswordChange,
             "the password of the cluster is being changed",
-        );
-        let finding = finding
-            .why("the previous password remains valid until the change is finished on every host");
+        )
+        .why("the previous password remains valid until the change is finished on every host");
         found.push(change.steps().into_iter().fold(finding, Finding::run));
     }
+
     for (target, why) in &router.unresolved {
         let Some(why) = why else { continue };
         found.push(
@@ -93,6 +105,7 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
                 )),
         );
     }
+
     let mut lost = Vec::new();
     let mut lost_peers = BTreeSet::new();
     for (connection, attempt) in router.attempts() {
@@ -105,6 +118,7 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
             lost_peers.insert(attempt.peer.as_ref().unwrap_or(&connection.address));
         }
     }
+
     if !router.has_connection() && !lost.is_empty() {
         let what = format!("no peer answers at its last address: {}", list(&lost));
         let lost = Finding::problem(Code::PeersLost, what)
@@ -118,6 +132,7 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
             lost.run("fix target-unreachable first: hosts behind NAT may need that host to find each other, or to relay")
         });
     }
+
     // Peers without a direct connection are covered by the check of the topology.
     if !lost.is_empty()
         && view.remotes().next().is_some()
@@ -138,6 +153,7 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
                 .temporary(),
         );
     }
+
     // A target that has never answered may just not be set up yet.
     let has_had_peers = !lost.is_empty() || unreached.keys().any(|(_, peer)| peer.is_some());
     let severity = if has_had_peers && !router.has_connection() {
@@ -150,7 +166,7 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
             Some(peer) => vec![peer],
             None => targets.keys().copied().collect(),
         };
-        let shown = list(&Vec::from_iter(targets.values().cloned()));
+        let shown = list(&targets.values().cloned().collect::<Vec<_>>());
         let given: BTreeSet<String> = targets
             .keys()
             .filter_map(|address| view.target(address))
@@ -165,6 +181,7 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
                 .run(format!("weave forget {}, if it will not return", given.join(" "))),
         );
     }
+
     found
 }
 
@@ -174,11 +191,13 @@ fn without_overlay(view: &View<'_>, connection: &Connection) -> Option<Finding> 
         return None;
     }
     let remote = connection.remote.as_ref()?;
+
     let ends = format!(
         "this host and {} ({})",
         view.names.display(&remote.name),
         connection.address
     );
+
     let finding = match &remote.failure {
         Some(why) => Finding::problem(
             Code::PathBroken,
@@ -197,6 +216,7 @@ fn without_overlay(view: &View<'_>, connection: &Connection) -> Option<Finding> 
         }
         None => return None,
     };
+
     Some(
         finding
             .about([&remote.name])
@@ -204,17 +224,24 @@ fn without_overlay(view: &View<'_>, connection: &Connection) -> Option<Finding> 
     )
 }
 
-/// Step that opens the UDP ports of these connections in the firewalls. `own`: this host's port.
+/// Step that opens the UDP ports of these connections in the firewalls. `own` is this host's port.
 pub(super) fn allow_udp<'a>(
     own: u16,
     connections: impl IntoIterator<Item = &'a Connection>,
 ) -> String {
     // Both ends of the fast path use the port of the one that was dialled (wire.md 8.2).
-    let dialled = connections.into_iter().filter(|one| one.outbound);
-    let theirs = dialled.filter_map(|one| one.address.rsplit_once(':')?.1.parse().ok());
-    let ports: BTreeSet<u16> = theirs.chain([own]).collect();
-    let pair = |port: &u16| format!("{port} and {}", port.wrapping_add(1));
-    let pairs = Vec::from_iter(ports.iter().map(pair)).join(", and ");
+    let ports: BTreeSet<u16> = connections
+        .into_iter()
+        .filter(|connection| connection.outbound)
+        .filter_map(|connection| connection.address.rsplit_once(':')?.1.parse().ok())
+        .chain([own])
+        .collect();
+
+    let pairs = ports
+        .iter()
+        .map(|port| format!("{port} and {}", port.wrapping_add(1)))
+        .collect::<Vec<_>>()
+        .join(", and ");
     format!("allow UDP {pairs} in the firewalls between the hosts, in both directions")
 }
 
@@ -235,6 +262,7 @@ fn refusal(view: &View<'_>, connection: &Connection, attempt: &Attempt) -> Optio
             .why(why)
             .run("weave stop && weave launch --resume --password-file FILE, on the host with the wrong password; FILE has that of the others")
     };
+
     let finding = match attempt.code {
         ErrorKind::Ourself => {
             let target = view.target(address)?;
@@ -268,5 +296,6 @@ fn refusal(view: &View<'_>, connection: &Connection, attempt: &Attempt) -> Optio
         | ErrorKind::Unreachable
         | ErrorKind::Other => return None,
     };
+
     Some(finding.about([address]))
 }

@@ -12,13 +12,14 @@ pub(super) const RECENT: u64 = 600;
 const MAX_DUPLICATES: usize = 20;
 
 pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
-    let refusals = view
+    let mut found: Vec<_> = view
         .report
         .fast_datapath
         .iter()
-        .flat_map(|fast| &fast.refusals);
-    let recent = refusals.filter(|one| one.seconds_ago < RECENT);
-    let mut found = Vec::from_iter(recent.map(refused_source));
+        .flat_map(|fast| &fast.refusals)
+        .filter(|refusal| refusal.seconds_ago < RECENT)
+        .map(refused_source)
+        .collect();
     found.extend(duplicate_addresses(view));
     found
 }
@@ -39,21 +40,24 @@ fn duplicate_addresses(view: &View<'_>) -> Vec<Finding> {
         }
     }
     users.retain(|_, containers| containers.len() > 1);
-    let finding = |(address, containers): (&str, BTreeSet<String>)| {
-        let what = format!(
-            "{} have the same address {address}",
-            list(&Vec::from_iter(containers))
-        );
-        Finding::problem(Code::DuplicateAddress, what)
-            .why("connections to the address reach either container")
-            .run("remove one of the containers, and create it again")
-            .run("if Docker allocates their addresses, create their network with 'weave network create', or with a different --ip-range on each host")
-    };
+
     users
         .into_iter()
         .take(MAX_DUPLICATES)
-        .map(finding)
+        .map(|(address, containers)| duplicate_address(address, containers))
         .collect()
+}
+
+fn duplicate_address(address: &str, containers: BTreeSet<String>) -> Finding {
+    let what = format!(
+        "{} have the same address {address}",
+        list(&containers.into_iter().collect::<Vec<_>>())
+    );
+
+    Finding::problem(Code::DuplicateAddress, what)
+            .why("connections to the address reach either container")
+            .run("remove one of the containers, and create it again")
+            .run("if Docker allocates their addresses, create their network with 'weave network create', or with a different --ip-range on each host")
 }
 
 fn refused_source(refusal: &Refusal) -> Finding {
@@ -66,10 +70,12 @@ fn refused_source(refusal: &Refusal) -> Finding {
         (None, Some(mac)) => format!("the MAC address {mac}"),
         (None, None) => "an unreadable address".to_owned(),
     };
+
     let ago = seconds(refusal.seconds_ago);
     let what = format!("packets of {container} from {source} are dropped, the latest {ago} ago");
     let finding = Finding::warning(Code::SourceRefused, what)
         .why("a container may send only from the addresses that it was given");
+
     let allow = |sources: &str| format!("weave attach --allow-source {sources} {container}");
     let address = if mac.is_none() {
         address.as_ref()
@@ -81,7 +87,7 @@ fn refused_source(refusal: &Refusal) -> Finding {
         (Some(address), None) if address.is_unspecified() => finding.run(format!("for a DHCP client: {}", allow("SUBNET_OF_THE_LEASES"))),
         (Some(address), None) => {
             let all = refusal.allowed.iter().cloned().chain([address.to_string()]);
-            finding.run(format!("if that is intended, as for a floating address: {}", allow(&Vec::from_iter(all).join(","))))
+            finding.run(format!("if that is intended, as for a floating address: {}", allow(&all.collect::<Vec<_>>().join(","))))
         }
         (None, _) => finding.run(format!("if that is intended, as for a bridge in the container: {}", allow("any"))),
     }

@@ -13,6 +13,7 @@ pub(super) fn check(report: Option<&Report>, facts: &HostFacts) -> Vec<Finding> 
         Some(report) => check_with_report(report, facts),
         None => check_without_report(facts),
     };
+
     if report.is_some_and(|report| !report.ready) {
         found.push(
             Finding::warning(Code::NotReady, "the daemon is still starting")
@@ -21,6 +22,7 @@ pub(super) fn check(report: Option<&Report>, facts: &HostFacts) -> Vec<Finding> 
                 .temporary(),
         );
     }
+
     if let Data::Incompatible(why) = &facts.data {
         found.push(
             Finding::problem(Code::DataIncompatible, why.clone())
@@ -38,6 +40,7 @@ pub(super) fn check(report: Option<&Report>, facts: &HostFacts) -> Vec<Finding> 
                 .run("or, to start over: weave reset --force, then weave join with a new token"),
         );
     }
+
     found
 }
 
@@ -50,6 +53,7 @@ fn check_with_report(report: &Report, facts: &HostFacts) -> Vec<Finding> {
         let why = "its report has less information, so fewer checks are possible";
         return vec![Finding::warning(Code::OtherDaemon, what).why(why)];
     };
+
     let pid = process.pid;
     match facts.lock_holder {
         Some(holder) if holder.unsigned_abs() != pid => found.push(
@@ -63,6 +67,7 @@ fn check_with_report(report: &Report, facts: &HostFacts) -> Vec<Finding> {
             found.push(Finding::note(Code::OtherRunDir, what).why("'weave stop' cannot find this daemon"));
         }
     }
+
     if let Some(failure) = process.disk_failure() {
         found.push(
             Finding::problem(Code::NotSaved, failure)
@@ -70,6 +75,7 @@ fn check_with_report(report: &Report, facts: &HostFacts) -> Vec<Finding> {
                 .run("fix the error above; the daemon then continues without a restart"),
         );
     }
+
     if let Some(hold) = &process.restore {
         found.push(
             Finding::problem(Code::RestoreOnHold, hold.to_string())
@@ -77,6 +83,7 @@ fn check_with_report(report: &Report, facts: &HostFacts) -> Vec<Finding> {
                 .run(hold.advice()),
         );
     }
+
     if process.restarts > 0 {
         let what = format!("weave was started again {}", process.restarted());
         found.push(
@@ -85,6 +92,7 @@ fn check_with_report(report: &Report, facts: &HostFacts) -> Vec<Finding> {
                 .run("read the last lines of the previous daemon: weave logs"),
         );
     }
+
     if *version != facts.version {
         let ours = &facts.version;
         let what = format!("the daemon is version {version}, but this command is version {ours}");
@@ -94,6 +102,7 @@ fn check_with_report(report: &Report, facts: &HostFacts) -> Vec<Finding> {
                 .run("weave restart"),
         );
     }
+
     for problem in &process.problems {
         found.push(
             Finding::warning(Code::HostProblem, problem.clone())
@@ -102,11 +111,12 @@ fn check_with_report(report: &Report, facts: &HostFacts) -> Vec<Finding> {
                 .run("fix the error above, or change the options with 'weave options set'"),
         );
     }
+
     found
 }
 
 fn check_without_report(facts: &HostFacts) -> Vec<Finding> {
-    let mut found = Vec::from_iter(no_report(facts));
+    let mut found: Vec<_> = no_report(facts).into_iter().collect();
     for user in &facts.port_users {
         let who = user.who.as_deref().unwrap_or("another process");
         found.push(
@@ -117,6 +127,7 @@ fn check_without_report(facts: &HostFacts) -> Vec<Finding> {
                 ),
         );
     }
+
     if !facts.stale_pins.is_empty() {
         let files = list(&facts.stale_pins);
         let what = format!("a previous daemon left these files behind: {files}");
@@ -128,6 +139,7 @@ fn check_without_report(facts: &HostFacts) -> Vec<Finding> {
         }
         found.push(finding);
     }
+
     found
 }
 
@@ -145,7 +157,7 @@ fn no_report(facts: &HostFacts) -> Option<Finding> {
                 .run("weave stop, to end the restarts")
         }
         (Answer::NoConnection(_), None) => not_running(facts),
-        // The checks of the host name this cause.
+        // The host checks already report that the daemon is out of file descriptors.
         (Answer::NoConnection(_) | Answer::Timeout, _) if facts.is_out_of_files() => return None,
         (Answer::NoConnection(why), Some(pid)) => {
             let what = format!("the daemon is running (process {pid}), but does not answer: {why}");
@@ -188,6 +200,7 @@ fn not_running(facts: &HostFacts) -> Finding {
         what.push_str(&format!("; the bridge {name} has {ports} ports"));
     }
     what.push_str(&last_error(facts));
+
     let finding = Finding::problem(Code::DaemonNotRunning, what).why(NO_DAEMON);
     if matches!(facts.data, Data::Incompatible(_)) {
         return finding;
@@ -197,5 +210,6 @@ fn not_running(facts: &HostFacts) -> Finding {
             .run("weave init, to create a cluster")
             .run("or: weave join, with a token from 'weave invite' on another host");
     }
+
     finding.run("weave launch --resume")
 }

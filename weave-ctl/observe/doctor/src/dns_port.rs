@@ -7,10 +7,17 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
     let Some(dns) = &view.report.dns else {
         return Vec::new();
     };
+
     let DnsConflicts { blocked, misled } = &view.facts.dns_conflicts;
     let mut found = Vec::new();
+
     if !blocked.is_empty() {
-        let sockets = list(&Vec::from_iter(dns.sockets.iter().map(ToString::to_string)));
+        let sockets = list(
+            &dns.sockets
+                .iter()
+                .map(ToString::to_string)
+                .collect::<Vec<_>>(),
+        );
         let what = format!(
             "{} cannot start: WeaveDNS has the published port, at {sockets}",
             list(blocked)
@@ -22,8 +29,14 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
                 .run("or, if all containers use --net=weave: weave options set --dns-listen-address 127.0.0.1:5300"),
         );
     }
+
     if !dns.taken.is_empty() {
-        let taken = list(&Vec::from_iter(dns.taken.iter().map(ToString::to_string)));
+        let taken = list(
+            &dns.taken
+                .iter()
+                .map(ToString::to_string)
+                .collect::<Vec<_>>(),
+        );
         let what = format!("another program has port 53 of {taken}");
         let finding = if misled.is_empty() {
             Finding::note(Code::DnsPort, what)
@@ -39,5 +52,6 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
                 .run("bind that program, which \"ss -lunp 'sport = 53'\" names, to other addresses, and run 'weave restart'"),
         );
     }
+
     found
 }

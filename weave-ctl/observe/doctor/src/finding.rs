@@ -116,25 +116,31 @@ impl Finding {
     /// Returns whether an earlier check has found the same.
     #[must_use]
     pub fn confirms(&self, earlier: &Self) -> bool {
-        let is_known = |subject| earlier.subjects.contains(subject);
-        self.id == earlier.id && (self.subjects.is_empty() || self.subjects.iter().any(is_known))
+        self.id == earlier.id
+            && (self.subjects.is_empty()
+                || self
+                    .subjects
+                    .iter()
+                    .any(|subject| earlier.subjects.contains(subject)))
     }
 
     /// Returns the codes of the findings in `all` that explain this one. A milder finding never hides a more severe one,
     /// and one about a peer never hides one about another.
     fn causes(&self, all: &[Self]) -> Vec<Code> {
-        let is_cause =
-            |other: &&Self| self.id.causes().contains(&other.id) && other.severity <= self.severity;
-        let causes = Vec::from_iter(all.iter().filter(is_cause));
-        let is_explained = |subject| {
+        let causes: Vec<_> = all
+            .iter()
+            .filter(|other| self.id.causes().contains(&other.id) && other.severity <= self.severity)
+            .collect();
+        let is_explained = self.subjects.iter().all(|subject| {
             causes
                 .iter()
                 .any(|cause| cause.subjects.is_empty() || cause.subjects.contains(subject))
-        };
-        if !self.subjects.iter().all(is_explained) {
+        });
+        if !is_explained {
             return Vec::new();
         }
-        let mut codes = Vec::from_iter(causes.iter().map(|cause| cause.id));
+
+        let mut codes: Vec<_> = causes.iter().map(|cause| cause.id).collect();
         codes.sort_unstable();
         codes.dedup();
         codes
@@ -148,7 +154,10 @@ impl Finding {
 
 /// Records in each finding those from which it follows. Call it again after removing findings.
 pub fn link_causes(findings: &mut [Finding]) {
-    let causes = Vec::from_iter(findings.iter().map(|finding| finding.causes(findings)));
+    let causes: Vec<_> = findings
+        .iter()
+        .map(|finding| finding.causes(findings))
+        .collect();
     for (finding, causes) in findings.iter_mut().zip(causes) {
         finding.follows_from = causes;
     }
@@ -156,6 +165,6 @@ pub fn link_causes(findings: &mut [Finding]) {
 
 /// Returns whether two findings may be about the same thing. A finding without subjects is about the whole host.
 #[must_use]
-pub fn subjects_overlap(one: &[String], other: &[String]) -> bool {
-    one.is_empty() || other.is_empty() || one.iter().any(|subject| other.contains(subject))
+pub fn subjects_overlap(first: &[String], second: &[String]) -> bool {
+    first.is_empty() || second.is_empty() || first.iter().any(|subject| second.contains(subject))
 }

@@ -23,10 +23,12 @@ pub(super) fn check(report: Option<&Report>, facts: &HostFacts) -> Vec<Finding> 
         let what = "without root, the ports, BPF programs and the data file cannot be checked";
         found.push(Finding::note(Code::NotRoot, what).run("sudo weave-ctl doctor"));
     }
+
     kernel(report, facts, &mut found);
     bridge(report, facts, &mut found);
     found.extend(port_rules(&facts.port_rules));
     found.extend(facts.blocking_chains.iter().map(firewall_drops));
+
     if facts.no_portmap {
         let what = "the directory of the CNI plugins has no plugin \"portmap\"";
         found.push(
@@ -35,6 +37,7 @@ pub(super) fn check(report: Option<&Report>, facts: &HostFacts) -> Vec<Finding> 
                 .run("install the standard CNI plugins (containernetworking-plugins) into that directory"),
         );
     }
+
     if !facts.skipped.is_empty() {
         found.push(
             Finding::note(Code::StackSkipped, format!("containers' packets to and from other hosts skip {}", list(&facts.skipped)))
@@ -42,9 +45,11 @@ pub(super) fn check(report: Option<&Report>, facts: &HostFacts) -> Vec<Finding> 
                 .run("weave options set --no-stack-bypass, if all packets must pass there"),
         );
     }
+
     if let Some(repairs) = report.and_then(|report| report.repairs.as_ref()) {
         check_repairs(repairs, &mut found);
     }
+
     for lost in &facts.cut_off {
         let container = &lost.container;
         let subnet = &lost.subnet;
@@ -57,6 +62,7 @@ pub(super) fn check(report: Option<&Report>, facts: &HostFacts) -> Vec<Finding> 
                 .temporary(),
         );
     }
+
     for (overlap, option) in [
         (&facts.overlap, "--ipalloc-range"),
         (&facts.ipv6_overlap, "--ipalloc-range6"),
@@ -76,38 +82,50 @@ pub(super) fn check(report: Option<&Report>, facts: &HostFacts) -> Vec<Finding> 
             .run(format!("or create the cluster anew, with another {option}")),
         );
     }
-    if let Some(disk) = facts.disk.as_ref().filter(|disk| disk.free < LOW_DISK) {
-        let free = disk.free >> 20;
-        let total = disk.total >> 20;
-        let path = &disk.path;
-        let what = format!("{free} MB of {total} MB are free on the disk that holds {path}");
-        let finding = if disk.free < FULL_DISK {
-            Finding::problem(Code::DiskFull, what)
-        } else {
-            Finding::warning(Code::DiskFull, what)
-        };
-        found.push(
-            finding
-                .why("addresses can be allocated only if they can be saved")
-                .run("free some disk space, or stop weave, move the data, and run 'weave launch --resume --data-dir DIRECTORY'"),
-        );
-    }
+
+    found.extend(low_disk(facts));
     found.extend(report.and_then(peers_in_range));
     found.extend(file_limit(report, facts));
     found
 }
 
+/// Checks the free space on the disk of the data directory.
+fn low_disk(facts: &HostFacts) -> Option<Finding> {
+    let disk = facts.disk.as_ref().filter(|disk| disk.free < LOW_DISK)?;
+    let free = disk.free >> 20;
+    let total = disk.total >> 20;
+    let path = &disk.path;
+
+    let what = format!("{free} MB of {total} MB are free on the disk that holds {path}");
+    let finding = if disk.free < FULL_DISK {
+        Finding::problem(Code::DiskFull, what)
+    } else {
+        Finding::warning(Code::DiskFull, what)
+    };
+
+    Some(
+        finding
+            .why("addresses can be allocated only if they can be saved")
+            .run("free some disk space, or stop weave, move the data, and run 'weave launch --resume --data-dir DIRECTORY'"),
+    )
+}
+
 /// Checks whether other hosts have addresses that containers may get.
 fn peers_in_range(report: &Report) -> Option<Finding> {
     let ipam = report.ipam.as_ref()?;
-    let ranges = ipam.ipv6_prefix.iter().chain([&ipam.range]);
-    let ranges = Vec::from_iter(ranges.filter_map(|range| weave_types::address::network(range)));
+    let ranges: Vec<_> = ipam
+        .ipv6_prefix
+        .iter()
+        .chain([&ipam.range])
+        .filter_map(|range| weave_types::address::network(range))
+        .collect();
     let mut peers = report.peer_addresses();
     peers.retain(|peer| ranges.iter().any(|range| range.contains(*peer)));
     if peers.is_empty() {
         return None;
     }
-    let peers = list(&Vec::from_iter(peers.iter().map(ToString::to_string)));
+
+    let peers = list(&peers.iter().map(ToString::to_string).collect::<Vec<_>>());
     Some(
         Finding::warning(Code::PeerInRange, format!("the containers' range includes addresses of hosts: {peers}"))
             .why("containers cannot reach these hosts, and neither can a host that has an address on the weave network")
@@ -121,6 +139,7 @@ fn file_limit(report: Option<&Report>, facts: &HostFacts) -> Option<Finding> {
     let process = report.and_then(|report| report.process.as_ref());
     let reported = process.map(|process| (process.open_files, process.open_files_limit));
     let (open, limit) = facts.open_files.or(reported)?;
+
     let what = format!("the daemon has {open} of at most {limit} files open");
     let finding = match facts.lock_holder {
         Some(pid) if facts.is_out_of_files() => {
@@ -134,6 +153,7 @@ fn file_limit(report: Option<&Report>, facts: &HostFacts) -> Option<Finding> {
         }
         _ => return None,
     };
+
     Some(finding.why("at the limit the daemon accepts no new connections, commands fail, and new policies are not enforced"))
 }
 
@@ -172,12 +192,14 @@ fn firewall_drops(blocking: &BlockingChain) -> Finding {
     let traffic = &blocking.traffic;
     let what = format!("the firewall's chain '{chain}' drops {traffic}");
     let why = "weave does not change firewall tables of other programs, and cannot accept packets that they drop";
+
     let found = if blocking.routed {
         Finding::warning(Code::FirewallDrops, what)
             .why("weave cannot accept packets that another firewall table drops; no change is needed if you want to keep other machines out")
     } else {
         Finding::problem(Code::FirewallDrops, what).why(why)
     };
+
     let found = found.run(&blocking.remedy);
     if blocking.is_remedy_permanent {
         return found;
@@ -191,6 +213,7 @@ fn kernel(report: Option<&Report>, facts: &HostFacts, found: &mut Vec<Finding>) 
     if report.is_some() {
         return;
     }
+
     if let Some((major, minor)) = facts.kernel.filter(|kernel| *kernel < OLDEST_KERNEL) {
         found.push(
             Finding::warning(Code::OldKernel, format!("this host runs Linux {major}.{minor}"))
@@ -198,6 +221,7 @@ fn kernel(report: Option<&Report>, facts: &HostFacts, found: &mut Vec<Finding>) 
                 .run("update the kernel"),
         );
     }
+
     if facts.is_unprivileged {
         found.push(Finding::note(Code::NoFastPath, unprivileged::NO_BPF));
     } else if let Some(dir) = &facts.no_bpffs {
@@ -207,6 +231,7 @@ fn kernel(report: Option<&Report>, facts: &HostFacts, found: &mut Vec<Finding>) 
                 .run("mount -t bpf bpf /sys/fs/bpf"),
         );
     }
+
     if facts.no_tun {
         found.push(
             Finding::warning(Code::NoTun, "there is no /dev/net/tun")
@@ -214,6 +239,7 @@ fn kernel(report: Option<&Report>, facts: &HostFacts, found: &mut Vec<Finding>) 
                 .run(if facts.is_unprivileged { unprivileged::ADD_TUN } else { "modprobe tun" }),
         );
     }
+
     if let Some(why) = &facts.no_object {
         found.push(
             Finding::warning(Code::NoBpfObject, why.clone())
@@ -227,6 +253,7 @@ fn kernel(report: Option<&Report>, facts: &HostFacts, found: &mut Vec<Finding>) 
 fn check_repairs(repairs: &Repairs, found: &mut Vec<Finding>) {
     /// Age in seconds after which a repair is not reported any more.
     const RECENT: u64 = 600;
+
     if !repairs.problems.is_empty() {
         found.push(
             Finding::problem(
@@ -238,6 +265,7 @@ fn check_repairs(repairs: &Repairs, found: &mut Vec<Finding>) {
             .temporary(),
         );
     }
+
     if !repairs.latest.is_empty() && repairs.seconds_ago < RECENT {
         found.push(
             Finding::note(
@@ -258,6 +286,7 @@ fn check_repairs(repairs: &Repairs, found: &mut Vec<Finding>) {
 fn bridge(report: Option<&Report>, facts: &HostFacts, found: &mut Vec<Finding>) {
     let name = &facts.bridge_name;
     let relaunch = "weave restart";
+
     if let Some(report) = report.filter(|report| report.process.is_some()) {
         let Some(bridge) = &facts.bridge else {
             let what = format!("the daemon is running, but there is no bridge {name}");
@@ -270,6 +299,7 @@ fn bridge(report: Option<&Report>, facts: &HostFacts, found: &mut Vec<Finding>) 
             );
             return;
         };
+
         if !bridge.up {
             found.push(
                 Finding::problem(Code::BridgeDown, format!("the bridge {name} is down"))
@@ -278,6 +308,7 @@ fn bridge(report: Option<&Report>, facts: &HostFacts, found: &mut Vec<Finding>) 
                     .temporary(),
             );
         }
+
         let vxlan = format!("vxlan-{}", report.router.port.wrapping_add(1));
         let fast = report.fast_datapath.as_ref();
         let ovs = fast.and_then(|fast| fast.open_vswitch.as_ref());
@@ -287,10 +318,10 @@ fn bridge(report: Option<&Report>, facts: &HostFacts, found: &mut Vec<Finding>) 
             Some(ovs) => vec![(true, ovs.datapath.as_str())],
             None => vec![(fast, vxlan.as_str()), (sleeve, TAP)],
         };
-        let is_missing = |port: &str| !bridge.ports.iter().any(|own| own == port);
+
         for (_, port) in wanted
             .iter()
-            .filter(|(wanted, port)| *wanted && is_missing(port))
+            .filter(|(wanted, port)| *wanted && !bridge.ports.iter().any(|own| own == *port))
         {
             let what = format!("the interface {port} is not attached to the bridge {name}");
             found.push(
@@ -305,6 +336,7 @@ fn bridge(report: Option<&Report>, facts: &HostFacts, found: &mut Vec<Finding>) 
             );
         }
     }
+
     if !facts.off_bridge.is_empty() {
         let ports = list(&facts.off_bridge);
         let what =
@@ -321,6 +353,7 @@ fn bridge(report: Option<&Report>, facts: &HostFacts, found: &mut Vec<Finding>) 
         finding.temporary = report.is_some();
         found.push(finding);
     }
+
     if report.is_none() {
         return;
     }
@@ -328,11 +361,13 @@ fn bridge(report: Option<&Report>, facts: &HostFacts, found: &mut Vec<Finding>) 
     let Some(bridge) = bridge.filter(|bridge| !bridge.without_program.is_empty()) else {
         return;
     };
+
     let ports = list(&bridge.without_program);
     let what = format!("weave's BPF program is no longer attached to {ports}");
     let mut finding = Finding::warning(Code::ProgramDetached, what).about(&bridge.without_program).why(
         "traffic on these interfaces does not use the fast path; a VXLAN interface receives nothing at all",
     );
+
     for port in &bridge.without_program {
         let replug = format!("ip link set {port} nomaster && ip link set {port} master {name}");
         finding = if is_container(port) {

@@ -26,9 +26,13 @@ impl View<'_> {
 
     /// Returns the number of addresses that an admin has yet to take over from revoked hosts.
     pub(super) fn addresses_of_revoked_hosts(&self) -> u64 {
-        let entries = self.report.ipam.iter().flat_map(|ipam| &ipam.entries);
-        let revoked = entries.filter(|entry| !entry.is_known_peer && self.is_revoked(&entry.peer));
-        revoked.map(|entry| entry.size).sum()
+        self.report
+            .ipam
+            .iter()
+            .flat_map(|ipam| &ipam.entries)
+            .filter(|entry| !entry.is_known_peer && self.is_revoked(&entry.peer))
+            .map(|entry| entry.size)
+            .sum()
     }
 
     /// Returns whether an address is in space that an admin has yet to take over from a revoked host.
@@ -67,20 +71,26 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
     let Some(cluster) = &view.report.cluster else {
         return Vec::new();
     };
+
     let shut_out = cluster.shut_out.iter().map(|why| {
         Finding::problem(Code::NotAMember, why.clone())
             .why("no other host exchanges traffic with this one")
     });
-    let warning = |what| Finding::warning(Code::HostKeys, what).run("weave hosts");
     let lease = match &cluster.lease {
         Some(lease) if cluster.shut_out.is_none() => overdue_lease(view, lease),
         _ => None,
     };
+
     shut_out
         .chain(lease)
         .chain(absent_lessors(cluster))
         .chain(missing_grants(view, cluster))
-        .chain(cluster.warnings.iter().map(warning))
+        .chain(
+            cluster
+                .warnings
+                .iter()
+                .map(|what| Finding::warning(Code::HostKeys, what).run("weave hosts")),
+        )
         .collect()
 }
 
@@ -89,13 +99,19 @@ fn missing_grants(view: &View<'_>, cluster: &Cluster) -> Option<Finding> {
     if cluster.refused.is_empty() {
         return None;
     }
-    let what = BTreeSet::from_iter(cluster.refused.iter().map(|one| one.what.clone()));
-    let commands = BTreeSet::from_iter(
-        cluster
-            .refused
-            .iter()
-            .filter_map(|one| one.command.as_deref()),
-    );
+
+    let what: BTreeSet<_> = cluster
+        .refused
+        .iter()
+        .map(|refused| refused.what.clone())
+        .collect();
+    let what: Vec<_> = what.into_iter().collect();
+    let commands: BTreeSet<_> = cluster
+        .refused
+        .iter()
+        .filter_map(|refused| refused.command.as_deref())
+        .collect();
+
     let verb = if cluster.locked {
         "refuse"
     } else {
@@ -103,11 +119,11 @@ fn missing_grants(view: &View<'_>, cluster: &Cluster) -> Option<Finding> {
     };
     let mut finding = Finding::warning(
         Code::NoGrant,
-        format!("other hosts {verb} {}", list(&Vec::from_iter(what))),
+        format!("other hosts {verb} {}", list(&what)),
     )
     .why("a member may use only its own addresses, names without dots, and the projects of its scope; an admin can name any address with 'weave dns-add'");
 
-    // A grant would outlast this cause.
+    // Containers that still have a revoked host's addresses only need a restart, so don't suggest a permanent grant.
     let mut holders = view.facts.holders.keys();
     if holders.any(|address| view.is_of_revoked_host(*address)) {
         return Some(finding.run(RESTART_EARLIER_CONTAINERS));
@@ -140,6 +156,7 @@ fn absent_lessors(cluster: &Cluster) -> Vec<Finding> {
             );
         }
     }
+
     found
 }
 
@@ -159,10 +176,12 @@ fn overdue_lease(view: &View<'_>, lease: &LeaseStatus) -> Option<Finding> {
         }
         _ => return None,
     };
+
     let finding = finding
         .why("without a lease its containers are disconnected, because other hosts may get their addresses")
         .run(format!("start weave on {lessor}, or restore the connection to it; this host then continues by itself"))
         .run("if 'weave status connections' shows that the token is refused: weave reset, and weave join with a new one");
+
     let process = view.report.process.as_ref();
     let is_starting = process.is_some_and(|process| process.uptime_seconds < FIRST_LEASE);
     Some(if is_starting {

@@ -9,6 +9,7 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
     let Some(ours) = ipam.and_then(|ipam| ipam.ipv6_prefix.as_deref()) else {
         return Vec::new();
     };
+
     let mut others: BTreeMap<&str, Vec<String>> = BTreeMap::new();
     for remote in view.remotes() {
         if let Some(theirs) = remote
@@ -20,16 +21,19 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
             others.entry(theirs).or_default().push(name);
         }
     }
-    let finding = |(theirs, names): (&str, Vec<String>)| {
-        let names = list(&names);
-        let text = format!(
-            "containers have IPv6 addresses in {ours} on this host, but in {theirs} on {names}"
-        );
-        Finding::warning(Code::Ipv6PrefixDiffers, text)
-            .why("containers with different prefixes cannot reach each other over IPv6")
-            .run(format!(
-                "weave options set --ipalloc-range6 {ours} on all hosts"
-            ))
-    };
-    others.into_iter().map(finding).collect()
+
+    others
+        .into_iter()
+        .map(|(theirs, names)| {
+            let names = list(&names);
+            let text = format!(
+                "containers have IPv6 addresses in {ours} on this host, but in {theirs} on {names}"
+            );
+            Finding::warning(Code::Ipv6PrefixDiffers, text)
+                .why("containers with different prefixes cannot reach each other over IPv6")
+                .run(format!(
+                    "weave options set --ipalloc-range6 {ours} on all hosts"
+                ))
+        })
+        .collect()
 }

@@ -30,17 +30,13 @@ pub struct Joining {
 pub fn describe(report: &Report, facts: &HostFacts) -> Joining {
     let router = &report.router;
     let view = View::new(report, facts);
-    let in_state = |state| {
-        router
-            .connections
-            .iter()
-            .filter(move |one| one.state == state)
-    };
+
     let (established, one_way): (Vec<_>, Vec<_>) =
-        in_state(State::Established).partition(|one| is_mutual(report, one));
-    let pending = [in_state(State::Pending).collect(), one_way].concat();
+        in_state(report, State::Established).partition(|connection| is_mutual(report, connection));
+    let pending = [in_state(report, State::Pending).collect(), one_way].concat();
     let problems = problems(&view, &pending, &established);
     let is_alone = router.connections.is_empty() && router.targets.is_empty();
+
     let name = &router.nick_name;
     let mut lines = vec![match established.len() {
         0 if is_alone => format!("weave runs on {name}, the only host so far."),
@@ -54,10 +50,12 @@ pub fn describe(report: &Report, facts: &HostFacts) -> Joining {
             reason.map(|reason| format!("              because {reason}\n              {hint}")),
         );
     }
+
     lines.push(format!(
         "  Encryption: {}",
         encryption(report, &established)
     ));
+
     for problem in problems.iter().take(MAX_PROBLEMS) {
         let why = Some(problem.why).filter(|why| !why.is_empty());
         lines.push(format!("  Problem:    {}", problem.what));
@@ -69,6 +67,7 @@ pub fn describe(report: &Report, facts: &HostFacts) -> Joining {
                 .map(|step| format!("  To do:      {step}")),
         );
     }
+
     let cluster = report.cluster.as_ref();
     let own = cluster.and_then(|cluster| cluster.hosts.iter().find(|host| host.key == cluster.key));
     let scope = own.map(|host| host.projects.as_slice()).unwrap_or_default();
@@ -78,6 +77,7 @@ pub fn describe(report: &Report, facts: &HostFacts) -> Joining {
             scope.join(", ")
         ));
     }
+
     lines.push(match established.len() {
         _ if !problems.is_empty() => "Next: 'weave doctor' checks again, and lists all problems.".to_owned(),
         0 if report.cluster.is_some() => {
@@ -97,15 +97,26 @@ pub fn describe(report: &Report, facts: &HostFacts) -> Joining {
         }
         _ => "Next: weave attach CONTAINER".to_owned(),
     });
-    let is_changing = in_state(State::Connecting).next().is_some()
+
+    let is_changing = in_state(report, State::Connecting).next().is_some()
         || !pending.is_empty()
-        || established.iter().any(|one| may_become_faster(one));
+        || established
+            .iter()
+            .any(|connection| may_become_faster(connection));
     Joining {
         has_joined: !established.is_empty(),
         is_settled: !is_changing
             && (is_alone || !problems.is_empty() || router.peers.len() > established.len().max(1)),
         text: lines.join("\n") + "\n",
     }
+}
+
+fn in_state(report: &Report, state: State) -> impl Iterator<Item = &Connection> {
+    report
+        .router
+        .connections
+        .iter()
+        .filter(move |connection| connection.state == state)
 }
 
 /// Returns the problems of the connections. `pending` are those that carry no traffic yet.
@@ -121,9 +132,10 @@ fn problems(view: &View<'_>, pending: &[&Connection], established: &[&Connection
     problems.retain(|finding| {
         finding.severity != Severity::Note && !finding.temporary && !UNREACHED.contains(&finding.id)
     });
+
     for finding in problems
         .iter_mut()
-        .filter(|one| one.id == Code::PasswordDiffers)
+        .filter(|finding| finding.id == Code::PasswordDiffers)
     {
         // The reason says the same as the error, in fewer words.
         let address = list(&finding.subjects);
@@ -132,44 +144,46 @@ fn problems(view: &View<'_>, pending: &[&Connection], established: &[&Connection
             "run 'weave stop', and launch again with the password of the other hosts".to_owned(),
         ];
     }
-    // Hosts behind NAT answer no dial, and need none.
-    let is_needed = |one: &&Connection| {
-        !(has_joined && router.encryption) || view.target(&one.address).is_some()
-    };
+
+    // Once an encrypted host has joined, only its given targets count: other hosts may be behind NAT, and need not accept connections.
     problems.extend(
         router
             .connections
             .iter()
-            .filter(is_needed)
+            .filter(|connection| {
+                !(has_joined && router.encryption) || view.target(&connection.address).is_some()
+            })
             .filter_map(unreached),
     );
+
     if !has_joined && problems.is_empty() {
-        for (one, attempt) in router.attempts() {
-            let what = format!("{}: {}", one.address, attempt.error);
+        for (connection, attempt) in router.attempts() {
+            let what = format!("{}: {}", connection.address, attempt.error);
             if attempt.code != ErrorKind::Ourself {
                 problems.push(Finding::problem(Code::TargetUnreachable, what));
             }
         }
     }
-    problems.extend(pending.iter().map(|one| {
-        let address = &one.address;
+
+    problems.extend(pending.iter().map(|connection| {
+        let address = &connection.address;
         let what =
             format!("{address} answers over TCP, but container traffic does not get through");
         Finding::problem(Code::ConnectionPending, what)
-            .run(connections::allow_udp(router.port, [*one]))
+            .run(connections::allow_udp(router.port, [*connection]))
     }));
+
     problems
 }
 
 /// Returns whether the other host has announced that its packets arrive, too.
 fn is_mutual(report: &Report, connection: &Connection) -> bool {
     let name = connection.remote.as_ref().map(|remote| &remote.name);
-    let remote = report
+    report
         .router
         .peers
         .iter()
-        .filter(|peer| Some(&peer.name) == name);
-    remote
+        .filter(|peer| Some(&peer.name) == name)
         .flat_map(|peer| &peer.connections)
         .any(|back| back.name == report.router.name && back.established)
 }
@@ -178,6 +192,7 @@ fn is_mutual(report: &Report, connection: &Connection) -> bool {
 fn unreached(connection: &Connection) -> Option<Finding> {
     let (host, port) = connection.address.rsplit_once(':')?;
     let error = connection.attempt.as_ref().map(|attempt| attempt.code);
+
     let (what, step) = if error == Some(ErrorKind::Refused) {
         (
             format!("{host} refuses connections at TCP port {port}"),
@@ -191,6 +206,7 @@ fn unreached(connection: &Connection) -> Option<Finding> {
     } else {
         return None;
     };
+
     Some(Finding::problem(Code::TargetUnreachable, what).run(step))
 }
 
@@ -206,7 +222,10 @@ fn paths<'a>(
     established: &[&'a Connection],
 ) -> BTreeMap<(&'static str, Option<&'a Fallback>), Vec<String>> {
     let mut paths: BTreeMap<_, Vec<String>> = BTreeMap::new();
-    for remote in established.iter().filter_map(|one| one.remote.as_ref()) {
+    for remote in established
+        .iter()
+        .filter_map(|connection| connection.remote.as_ref())
+    {
         let path = match remote.overlay {
             OverlayInUse::Sleeve => "sleeve (in userspace, slower)",
             _ => "fast path (in the kernel)",
@@ -218,12 +237,13 @@ fn paths<'a>(
 }
 
 fn encryption(report: &Report, established: &[&Connection]) -> String {
-    let is_plain = |one: &&&Connection| !one.is_encrypted();
-    let remotes = established
+    let plain: Vec<_> = established
         .iter()
-        .filter(is_plain)
-        .flat_map(|one| &one.remote);
-    let plain = Vec::from_iter(remotes.map(|remote| remote.nick_name.clone()));
+        .filter(|connection| !connection.is_encrypted())
+        .flat_map(|connection| &connection.remote)
+        .map(|remote| remote.nick_name.clone())
+        .collect();
+
     let port = report.router.port;
     if !report.router.encryption {
         format!("none. Without a password, everyone who reaches TCP {port} can join")

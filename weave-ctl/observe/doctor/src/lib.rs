@@ -58,6 +58,7 @@ impl<'a> View<'a> {
         for host in report.cluster.iter().flat_map(|cluster| &cluster.hosts) {
             roles.entry(host.name.as_str()).or_default().push(host.role);
         }
+
         Self {
             report,
             facts,
@@ -78,6 +79,7 @@ impl<'a> View<'a> {
 pub fn findings(report: Option<&Report>, facts: &HostFacts) -> Vec<Finding> {
     let mut found = daemon::check(report, facts);
     found.extend(host::check(report, facts));
+
     if let Some(report) = report {
         let view = View::new(report, facts);
         for check in [
@@ -103,19 +105,20 @@ pub fn findings(report: Option<&Report>, facts: &HostFacts) -> Vec<Finding> {
             dns_port::check,
         ] {
             found.extend(check(&view));
-            // All else follows from this, and its advice would be wrong.
+            // If this host is shut out of the cluster, all later findings would follow from that, and give the wrong advice.
             if matches!(&report.cluster, Some(cluster) if cluster.shut_out.is_some()) {
                 break;
             }
         }
     }
+
     found.sort_by_key(|finding| finding.severity);
     link_causes(&mut found);
     found
 }
 
 /// Returns the problems and warnings that `weave status` shows: the [`findings`] that need neither a look at the host
-/// nor a second check. So `doctor` cannot be content while `status` is not.
+/// nor a second check. This way, `doctor` reports every problem that `status` shows.
 #[must_use]
 pub fn problems(report: &Report) -> Vec<String> {
     lasting_findings(report, HostFacts::default())
@@ -140,12 +143,14 @@ pub fn lasting_findings(report: &Report, known: HostFacts) -> impl Iterator<Item
         version: report.version.clone(),
         ..known
     };
+
     // The status of Weave Net has no such lines.
-    let found = report
+    let mut found = report
         .process
         .as_ref()
-        .map(|_| findings(Some(report), &facts));
-    let mut found = found.unwrap_or_default();
+        .map(|_| findings(Some(report), &facts))
+        .unwrap_or_default();
+
     found.retain(|finding| finding.severity != Severity::Note && !finding.temporary);
     link_causes(&mut found);
     found.into_iter()

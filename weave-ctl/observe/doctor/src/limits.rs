@@ -15,73 +15,67 @@ const WARNING_PERCENT: usize = 90;
 pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
     let report = view.report;
     let mut found = Vec::new();
-    let mut limit = |what: &str, used: usize, most: usize, why, remedy: &str| {
-        if used.saturating_mul(100) >= most.saturating_mul(WARNING_PERCENT) && most > 0 {
-            let state = if used < most {
-                "are near"
-            } else {
-                "have reached"
-            };
-            let text = format!("{what} {state} their limit: {used} of {most}");
-            found.push(
-                Finding::warning(Code::LimitReached, text)
-                    .why(why)
-                    .run(remedy),
-            );
-        }
-    };
+
     if let Some(fast) = report
         .fast_datapath
         .as_ref()
         .filter(|fast| fast.is_available())
     {
         // All neighbours on sleeve share one next hop.
-        let on_sleeve = view
+        let on_sleeve: BTreeSet<_> = view
             .remotes()
-            .filter(|remote| remote.overlay == OverlayInUse::Sleeve);
-        let on_sleeve = BTreeSet::from_iter(on_sleeve.map(|remote| &remote.name));
-        let trees = report.router.broadcast_routes.iter();
-        let hops = trees.map(|tree| {
-            tree.via
-                .iter()
-                .filter(|name| !on_sleeve.contains(name))
-                .count()
-        });
-        let hops = hops.max().unwrap_or(0);
+            .filter(|remote| remote.overlay == OverlayInUse::Sleeve)
+            .map(|remote| &remote.name)
+            .collect();
+        let hops = report
+            .router
+            .broadcast_routes
+            .iter()
+            .map(|tree| {
+                tree.via
+                    .iter()
+                    .filter(|name| !on_sleeve.contains(name))
+                    .count()
+            })
+            .max()
+            .unwrap_or(0);
         let why = "further hosts get no broadcasts, such as ARP requests";
         let remedy = "weave options set --conn-limit=200";
-        limit(
+        found.extend(near_limit(
             "the next hops of a broadcast",
             hops,
             MAX_FLOOD_HOPS,
             why,
             remedy,
-        );
+        ));
+
         // `OWNERS` is a cache, which replaces its oldest entries.
         for map in fast.maps.iter().filter(|map| map.name != "OWNERS") {
             let what = format!("the entries of the BPF map {}", map.name);
             let why = "the fast path does not know further ones";
-            limit(
+            found.extend(near_limit(
                 &what,
                 map.entries as usize,
                 map.most as usize,
                 why,
                 &remedy_for(map, report),
-            );
+            ));
         }
     }
+
     let mut maps = report.fast_datapath.iter().flat_map(|fast| &fast.maps);
     if !maps.any(|map| map.name == "MACS") {
         let why = "packets to further ones go to all hosts";
         let remedy = "find the container that generates them: weave report";
-        limit(
+        found.extend(near_limit(
             "the MAC addresses",
             report.router.macs.len(),
             MAX_MACS as usize,
             why,
             remedy,
-        );
+        ));
     }
+
     let mut names = BTreeMap::<_, usize>::new();
     for entry in report.dns.iter().flat_map(|dns| &dns.entries) {
         *names.entry(&entry.origin).or_default() += 1;
@@ -90,14 +84,59 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
     let remedy = "remove names; deleted ones count for up to 30 minutes";
     let all = names.values().sum();
     let of_one = names.into_values().max().unwrap_or(0);
-    limit("the names of WeaveDNS", all, MAX_ENTRIES, why, remedy);
-    limit("the names of one host", of_one, MAX_PER_ORIGIN, why, remedy);
+    found.extend(near_limit(
+        "the names of WeaveDNS",
+        all,
+        MAX_ENTRIES,
+        why,
+        remedy,
+    ));
+    found.extend(near_limit(
+        "the names of one host",
+        of_one,
+        MAX_PER_ORIGIN,
+        why,
+        remedy,
+    ));
+
     let counted = report.policy.iter().flat_map(|policy| &policy.usage.denied);
     let what = "the counters of policy rules";
     let most = MAX_COUNTED_RULES as usize - 3;
     let why = "further rules are enforced, but their denials are not counted";
-    limit(what, counted.count(), most, why, "use fewer rules");
+    found.extend(near_limit(
+        what,
+        counted.count(),
+        most,
+        why,
+        "use fewer rules",
+    ));
+
     found
+}
+
+/// Returns a warning if a table with room for `most` entries is nearly full.
+fn near_limit(
+    what: &str,
+    used: usize,
+    most: usize,
+    why: &'static str,
+    remedy: &str,
+) -> Option<Finding> {
+    if most == 0 || used.saturating_mul(100) < most.saturating_mul(WARNING_PERCENT) {
+        return None;
+    }
+
+    let state = if used < most {
+        "are near"
+    } else {
+        "have reached"
+    };
+    let text = format!("{what} {state} their limit: {used} of {most}");
+    Some(
+        Finding::warning(Code::LimitReached, text)
+            .why(why)
+            .run(remedy),
+    )
 }
 
 /// Returns the number of addresses that the ring shows as being in use in the whole cluster.

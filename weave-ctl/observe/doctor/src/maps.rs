@@ -1,7 +1,5 @@
 //! Check for other programs that change the maps of the BPF programs.
 
-use weave_api_types::MapRepairs;
-
 use super::{Code, Finding, View, list, seconds};
 
 /// Number of repairs that causes a warning.
@@ -10,24 +8,28 @@ const MIN_REPAIRS: u64 = 3;
 const RECENT: u64 = 10 * 60;
 
 pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
-    let repairs = view
+    let recent: Vec<_> = view
         .report
         .fast_datapath
         .iter()
-        .flat_map(|fast| &fast.repairs);
-    let recent: Vec<_> = repairs
+        .flat_map(|fast| &fast.repairs)
         .filter_map(|map| Some((map, map.seconds_ago.filter(|ago| *ago < RECENT)?)))
         .collect();
     let times: u64 = recent.iter().map(|(map, _)| map.times).sum();
     if times < MIN_REPAIRS {
         return Vec::new();
     }
+
     let last = recent.iter().map(|(_, ago)| *ago).min();
     let Some(last) = last.map(seconds) else {
         return Vec::new();
     };
-    let describe = |(map, _): &(&MapRepairs, _)| format!("{} ({} entries)", map.name, map.entries);
-    let maps = list(&Vec::from_iter(recent.iter().map(describe)));
+
+    let maps: Vec<_> = recent
+        .iter()
+        .map(|(map, _)| format!("{} ({} entries)", map.name, map.entries))
+        .collect();
+    let maps = list(&maps);
     let what = format!(
         "another program keeps changing weave's BPF maps: repaired {times} times, last {last} ago: {maps}"
     );

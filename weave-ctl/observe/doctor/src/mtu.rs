@@ -13,6 +13,7 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
     let Some(fast) = &view.report.fast_datapath else {
         return found;
     };
+
     let ours = fast.mtu.bytes;
     let mut different: BTreeMap<u32, Vec<String>> = BTreeMap::new();
     let mut path_too_small: BTreeMap<(u32, u32), Vec<String>> = BTreeMap::new();
@@ -23,14 +24,15 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
             weave_common::OVERHEAD
         };
         let name = view.names.display(&remote.name);
+
         // Weave Net's default is not reported: hosts have it during a migration, and keep it for running containers.
-        let is_weave_net_mtu = |mtu: u32| ours.min(mtu) == WEAVE_NET_MTU;
         if let Some(mtu) = remote
             .mtu
-            .filter(|mtu| *mtu != ours && !is_weave_net_mtu(*mtu))
+            .filter(|mtu| *mtu != ours && ours.min(*mtu) != WEAVE_NET_MTU)
         {
             different.entry(mtu).or_default().push(name.clone());
         }
+
         // Sleeve, the overlay in userspace, splits frames to fit the path, so a small path MTU does no harm there.
         if remote.overlay != OverlayInUse::Sleeve
             && let Some(mtu) = remote.path_mtu
@@ -42,6 +44,7 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
                 .push(name);
         }
     }
+
     for ((mtu, overhead), names) in path_too_small {
         let what = format!(
             "the overlay's MTU is {ours}; with {overhead} bytes of headers, it exceeds the path MTU of {mtu} to {}",
@@ -58,13 +61,14 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
             _ => finding,
         });
     }
+
     if let Some(&smallest) = different.keys().next() {
         let groups = different
             .iter()
             .map(|(mtu, names)| format!("{mtu} on {}", list(names)));
         let what = format!(
             "the overlay's MTU is {ours} here, and {}",
-            Vec::from_iter(groups).join("; ")
+            groups.collect::<Vec<_>>().join("; ")
         );
         found.push(
             Finding::note(Code::MtuDiffers, what)
@@ -72,5 +76,6 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
                 .run(format!("to use the same MTU everywhere: weave options set --mtu {} on all hosts", ours.min(smallest))),
         );
     }
+
     found
 }

@@ -18,15 +18,19 @@ pub(super) struct Names {
 impl Names {
     pub(super) fn new(report: &Report) -> Self {
         let peers = report.router.peers.iter().map(|p| (&p.name, &p.nick_name));
-        let owners = report.ipam.iter().flat_map(|ipam| &ipam.entries);
-        let owners = owners.map(|entry| (&entry.peer, &entry.nickname));
+        let owners = report
+            .ipam
+            .iter()
+            .flat_map(|ipam| &ipam.entries)
+            .map(|entry| (&entry.peer, &entry.nickname));
         // The router's nicknames are more recent than those in the ring.
         let mut nick: BTreeMap<String, String> = owners
             .chain(peers)
             .filter(|(_, nick)| !nick.is_empty())
             .map(|(name, nick)| (name.clone(), nick.clone()))
             .collect();
-        // After a reboot, only the roster may know an owner. Its other hosts may have been replaced under the same nickname.
+
+        // After a reboot, only the roster may know the nickname of an owner in the ring. The roster's other hosts are skipped, as they may have been replaced under the same nickname.
         let entries = report.ipam.iter().flat_map(|ipam| &ipam.entries);
         let in_ring: BTreeSet<&String> = entries.map(|entry| &entry.peer).collect();
         for host in report.cluster.iter().flat_map(|cluster| &cluster.hosts) {
@@ -35,11 +39,13 @@ impl Names {
                     .or_insert_with(|| host.nick_name.clone());
             }
         }
+
         let mut shared: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
         for (name, nick) in &nick {
             shared.entry(nick.clone()).or_default().insert(name.clone());
         }
         shared.retain(|_, names| names.len() > 1);
+
         Self { nick, shared }
     }
 
@@ -62,12 +68,10 @@ impl Names {
 
     /// Unambiguous name for commands such as `rmpeer`.
     pub(super) fn argument(&self, name: &str) -> String {
-        let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
-        match self
-            .nick
-            .get(name)
-            .filter(|nick| nick.chars().all(is_plain))
-        {
+        match self.nick.get(name).filter(|nick| {
+            nick.chars()
+                .all(|c| c.is_ascii_alphanumeric() || "-_.".contains(c))
+        }) {
             Some(nick) if !self.shared.contains_key(nick) => nick.clone(),
             _ => name.to_owned(),
         }
@@ -77,6 +81,7 @@ impl Names {
 pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
     let router = &view.report.router;
     let mut found = Vec::new();
+
     for collision in &router.collisions {
         let nick = match collision.nick_name.as_str() {
             "" => "another peer",
@@ -91,6 +96,7 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
         if !collision.outcome.is_empty() {
             what.push_str(&format!(": {}", collision.outcome));
         }
+
         found.push(if collision.resolves_itself {
             Finding::note(Code::NameCollision, what)
                 .why("the hosts are clones of each other; nothing needs to be done")
@@ -101,10 +107,12 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
             name_collision(what)
         });
     }
+
     for (connection, attempt) in router.attempts() {
         if attempt.code != ErrorKind::NameCollision || !router.collisions.is_empty() {
             continue;
         }
+
         let mut finding = name_collision(format!("{}: {}", connection.address, attempt.error));
         if attempt.retry_seconds.is_none()
             && let Some(target) = view.target(&connection.address)
@@ -113,6 +121,7 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
         }
         found.push(finding);
     }
+
     for (nick, names) in &view.names.shared {
         // A host that has joined again has the nickname of its revoked predecessor.
         let count = names.iter().filter(|name| !view.is_revoked(name)).count();
@@ -120,7 +129,7 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
             continue;
         }
 
-        let names = list(&Vec::from_iter(names.iter().cloned()));
+        let names = list(&names.iter().cloned().collect::<Vec<_>>());
         let what = format!("the nickname {nick} belongs to {count} peers: {names}");
         let finding = Finding::warning(Code::DuplicateNickname, what);
 
@@ -135,12 +144,14 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
                 .run("until then, give 'weave rmpeer' the internal name, as listed above"),
         });
     }
+
     let mut ids: BTreeMap<u16, Vec<String>> = BTreeMap::new();
     // Zero is skipped, because the report also uses it for peers without a short ID.
     for peer in router.peers.iter().filter(|peer| peer.short_id != 0) {
         let name = view.names.display(&peer.name);
         ids.entry(peer.short_id).or_default().push(name);
     }
+
     for (id, peers) in ids.into_iter().filter(|(_, peers)| peers.len() > 1) {
         let what = format!("{} have the same short ID {id}", list(&peers));
         found.push(
@@ -150,6 +161,7 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
                 .temporary(),
         );
     }
+
     found
 }
 

@@ -14,11 +14,11 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
     if networks.is_empty() {
         return Vec::new();
     }
-    let mut found = Vec::from_iter(
-        networks
-            .iter()
-            .filter_map(|network| conflict(view, network)),
-    );
+
+    let mut found: Vec<_> = networks
+        .iter()
+        .filter_map(|network| conflict(view, network))
+        .collect();
     found.extend(weave_net_hosts(view));
     found.extend(pool(view.report));
     found
@@ -45,6 +45,7 @@ fn conflict(view: &View<'_>, network: &NamedNetwork) -> Option<Finding> {
             )
         }
     };
+
     for host in &network.affected {
         let place = view.names.display(&host.peer);
         let containers = match host.containers.as_slice() {
@@ -55,6 +56,7 @@ fn conflict(view: &View<'_>, network: &NamedNetwork) -> Option<Finding> {
             "on {place}: {containers}run 'weave network rm {name}'; with Compose, 'docker compose down' before that"
         ));
     }
+
     let internal = if network.internal { " --internal" } else { "" };
     let again = format!(
         "then, on the same hosts: run 'weave network create {name}{internal}' and recreate the containers; with Compose, 'weave compose setup' and 'docker compose up -d' instead"
@@ -63,13 +65,15 @@ fn conflict(view: &View<'_>, network: &NamedNetwork) -> Option<Finding> {
 }
 
 fn weave_net_hosts(view: &View<'_>) -> Option<Finding> {
-    let old = view
+    let names: Vec<_> = view
         .remotes()
-        .filter(|remote| remote.implementation.is_none());
-    let names = Vec::from_iter(old.map(|remote| view.names.display(&remote.name)));
+        .filter(|remote| remote.implementation.is_none())
+        .map(|remote| view.names.display(&remote.name))
+        .collect();
     if names.is_empty() {
         return None;
     }
+
     let what = format!(
         "these hosts run Weave Net, which doesn't isolate named networks: {}",
         list(&names)
@@ -86,6 +90,7 @@ fn pool(report: &Report) -> Option<Finding> {
     let range: Cidr = ipam.range.parse().ok()?;
     let subnets = report.networks.iter().map(|network| network.subnet);
     let mut inside = subnets.filter(|subnet| range.includes(*subnet));
+
     let Some((pool, percent)) = pool.filter(|(pool, _)| inside.all(|subnet| pool.includes(subnet)))
     else {
         let what = format!(
@@ -98,9 +103,11 @@ fn pool(report: &Report) -> Option<Finding> {
             "give all hosts the same ipalloc-default-subnet: see docs/reference/networks.md",
         ));
     };
+
     if percent < NEARLY_FULL {
         return None;
     }
+
     let what = format!("the pool of named networks, {pool}, is {percent} % full");
     let finding = Finding::warning(Code::PoolNearlyFull, what)
         .why("when it is full, no network can be created");

@@ -19,6 +19,7 @@ fn open_vswitch(fast: &FastDatapath) -> Vec<Finding> {
     let Some(ovs) = &fast.open_vswitch else {
         return found;
     };
+
     if !fast.program.loaded {
         found.push(
             Finding::warning(Code::OvsWithoutBpf, UNCHECKED)
@@ -26,6 +27,7 @@ fn open_vswitch(fast: &FastDatapath) -> Vec<Finding> {
                 .run("permit BPF, or start containers without NET_RAW and NET_ADMIN: see docs/reference/ovs.md"),
         );
     }
+
     if let Some(why) = &ovs.problem {
         found.push(
             Finding::problem(
@@ -37,6 +39,7 @@ fn open_vswitch(fast: &FastDatapath) -> Vec<Finding> {
             .temporary(),
         );
     }
+
     if ovs.flows > ovs.max_flows / 4 * 3 {
         let flows = ovs.flows;
         let most = ovs.max_flows;
@@ -47,6 +50,7 @@ fn open_vswitch(fast: &FastDatapath) -> Vec<Finding> {
                 .run(format!("ovs-dpctl dump-flows {}", ovs.datapath)),
         );
     }
+
     found
 }
 
@@ -54,6 +58,7 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
     let mut found = Vec::new();
     let report = view.report;
     found.extend(report.fast_datapath.iter().flat_map(open_vswitch));
+
     let missing = report
         .fast_datapath
         .as_ref()
@@ -81,6 +86,7 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
         ),
         None => {}
     }
+
     if let Some(why) = report
         .sleeve
         .as_ref()
@@ -93,25 +99,38 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
                 .run("fix the error above, then: weave restart"),
         );
     }
-    let over_tcp = Vec::from_iter(
-        report
-            .router
-            .connections
-            .iter()
-            .filter(|one| one.remote.as_ref().is_some_and(|remote| remote.is_over_tcp)),
-    );
+
+    let over_tcp: Vec<_> = report
+        .router
+        .connections
+        .iter()
+        .filter(|connection| {
+            connection
+                .remote
+                .as_ref()
+                .is_some_and(|remote| remote.is_over_tcp)
+        })
+        .collect();
     if !over_tcp.is_empty() {
-        let names = Vec::from_iter(
-            over_tcp
-                .iter()
-                .flat_map(|one| &one.remote)
-                .map(|remote| view.names.display(&remote.name)),
-        );
-        let own = format!("port {} of this host", report.router.port);
-        let targets = over_tcp
+        let names: Vec<_> = over_tcp
             .iter()
-            .map(|one| if one.outbound { &one.address } else { &own });
-        let targets = Vec::from_iter(BTreeSet::from_iter(targets.cloned()));
+            .flat_map(|connection| &connection.remote)
+            .map(|remote| view.names.display(&remote.name))
+            .collect();
+        let own = format!("port {} of this host", report.router.port);
+        let targets: BTreeSet<_> = over_tcp
+            .iter()
+            .map(|connection| {
+                if connection.outbound {
+                    &connection.address
+                } else {
+                    &own
+                }
+            })
+            .cloned()
+            .collect();
+        let targets: Vec<_> = targets.into_iter().collect();
+
         found.push(
             Finding::warning(
                 Code::OverTcp,
@@ -123,7 +142,7 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
             .about(
                 over_tcp
                     .iter()
-                    .flat_map(|one| &one.remote)
+                    .flat_map(|connection| &connection.remote)
                     .map(|remote| &remote.name),
             )
             .why("that is slower, and each lost packet delays all containers' traffic to the peer")
@@ -137,10 +156,12 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
             )),
         );
     }
+
     // Without a fast path on this host, individual peers need no finding.
     if missing.is_some() {
         return found;
     }
+
     let mut stuck: BTreeMap<&Fallback, Vec<&Remote>> = BTreeMap::new();
     for remote in view.remotes() {
         // TCP and relays have findings of their own.
@@ -153,21 +174,27 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
             stuck.entry(reason).or_default().push(remote);
         }
     }
+
     for (reason, remotes) in stuck {
         found.push(
             on_sleeve(view, reason, &remotes).about(remotes.iter().map(|remote| &remote.name)),
         );
     }
+
     found
 }
 
 fn on_sleeve(view: &View<'_>, reason: &Fallback, remotes: &[&Remote]) -> Finding {
-    let describe = |remote: &&Remote| {
-        let time = seconds(remote.overlay_seconds);
-        format!("{} (for {time})", view.names.display(&remote.name))
-    };
-    let names = list(&Vec::from_iter(remotes.iter().map(describe)));
+    let names: Vec<_> = remotes
+        .iter()
+        .map(|remote| {
+            let time = seconds(remote.overlay_seconds);
+            format!("{} (for {time})", view.names.display(&remote.name))
+        })
+        .collect();
+    let names = list(&names);
     let what = format!("traffic to {names} uses the slower overlay, sleeve: {reason}");
+
     if matches!(
         reason,
         Fallback::CannotEncrypt { .. } | Fallback::CannotCheckAddresses | Fallback::NotOffered
@@ -176,16 +203,18 @@ fn on_sleeve(view: &View<'_>, reason: &Fallback, remotes: &[&Remote]) -> Finding
             .shared_cause(reason.to_string())
             .why("the options or kernels of the two hosts allow no fast path between them");
     }
+
     if matches!(reason, Fallback::Outranked | Fallback::TooNarrow { .. }) {
         return Finding::note(Code::OnSleeve, what)
             .why("the fast path works, but sleeve has the better path")
             .run("weave status paths");
     }
+
     let finding = Finding::warning(Code::StuckOnSleeve, what)
         .why("traffic to these peers goes through userspace, which is much slower, until weave finds that the fast path works");
     let recent = remotes
         .iter()
-        .any(|one| one.overlay_seconds < MTU_PROBE_TIME);
+        .any(|remote| remote.overlay_seconds < MTU_PROBE_TIME);
     if matches!(
         (reason, recent),
         (Fallback::MeasuringMtu { .. }, _) | (Fallback::MtuLimited { .. }, true)
@@ -194,11 +223,13 @@ fn on_sleeve(view: &View<'_>, reason: &Fallback, remotes: &[&Remote]) -> Finding
             .run("weave doctor, in half a minute, when the MTU of the path has been measured")
             .temporary();
     }
+
     let router = &view.report.router;
     let affected = router
         .remotes()
         .filter(|(_, remote)| remotes.contains(remote));
     let udp = allow_udp(router.port, affected.map(|(connection, _)| connection));
+
     match (reason, reason.symptom()) {
         (Fallback::MtuTooLarge { .. } | Fallback::MtuBelowWeaveNet { .. }, _) => {
             finding.run("weave options set --mtu auto on all hosts, or raise the MTU of the path")

@@ -8,6 +8,7 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
     let Some(policy) = &view.report.policy else {
         return Vec::new();
     };
+
     let failing = policy.failure.iter().map(|why| {
         Finding::problem(Code::PolicyFailing, format!("this host cannot enforce network policy: {why}"))
             .why("running containers keep their earlier rules, or none; new containers that a policy selects are refused")
@@ -18,6 +19,7 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
             .why("the rules in force may differ from those that you expect")
             .run("weave policy list")
     });
+
     let flows = policy.usage.flows;
     let capacity = policy.usage.flow_capacity as usize;
     let full = (flows * 10 > capacity * 9).then(|| {
@@ -25,7 +27,11 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
             .why("late replies of or to this container may be dropped; other containers have tables of their own")
             .run(format!("weave options set --max-flows={}", capacity * 4))
     });
-    let quarantines = policy.quarantines.iter().map(|one| quarantined(view, one));
+
+    let quarantines = policy
+        .quarantines
+        .iter()
+        .map(|quarantine| quarantined(view, quarantine));
     failing
         .chain(incomplete)
         .chain(full)
@@ -34,11 +40,12 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
 }
 
 fn quarantined(view: &View<'_>, Quarantine { container, hosts }: &Quarantine) -> Finding {
-    let names = Vec::from_iter(hosts.iter().map(|host| view.names.display(host)));
+    let names: Vec<_> = hosts.iter().map(|host| view.names.display(host)).collect();
     let what = format!(
         "{container} is in quarantine: its traffic with {} is denied",
         list(&names)
     );
+
     Finding::warning(Code::Quarantined, what)
         .why("a host that has not confirmed the container may give it the rights of an earlier holder of its address")
         .run("run 'weave doctor' on these hosts; the quarantine ends by itself once they answer")

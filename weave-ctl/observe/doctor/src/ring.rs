@@ -15,6 +15,7 @@ const BRING_BACK: &str = "if weave runs there, allow TCP connections to it in th
 
 /// First advice for a host without any connection, which may itself be at fault.
 pub(super) const CHECK_THIS_HOST: &str = "check this host first: its network and firewall, 'host' and 'port' in 'weave options', and the errors in 'weave status connections'";
+
 pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
     let mut found = Vec::new();
     if let Some(ipam) = &view.report.ipam {
@@ -40,6 +41,7 @@ fn conflicts(view: &View<'_>, ipam: &Ipam, found: &mut Vec<Finding>) {
             .why(
                 "the two sides allocate addresses independently, so two containers may get the same address",
             );
+
         found.push(match adopt {
             _ if conflict.ranges_differ => finding.run(conflict.remedy.clone()),
             Some(peer) if peer == conflict.peer => {
@@ -68,12 +70,13 @@ fn conflicts(view: &View<'_>, ipam: &Ipam, found: &mut Vec<Finding>) {
 fn lost_addresses(view: &View<'_>, ipam: &Ipam, found: &mut Vec<Finding>) {
     for lost in &ipam.lost {
         let address = &lost.address;
-        // Docker's plugin records an address under itself.
+        // Docker's plugin records an address as its own owner, so look up the container that has it.
         let holder = address
             .parse()
             .ok()
             .and_then(|ip| view.facts.holders.get(&ip));
         let ident = holder.map_or(&lost.ident, |holder| &holder.name);
+
         let owner = format!("{}({})", lost.peer, lost.nickname);
         let what = match lost.their_ident.as_str() {
             _ if lost.is_disconnected => {
@@ -84,6 +87,7 @@ fn lost_addresses(view: &View<'_>, ipam: &Ipam, found: &mut Vec<Finding>) {
                 format!("{address} is in use twice: by {ident} here, and by {theirs} on {owner}")
             }
         };
+
         let mut finding = Finding::problem(Code::AddressLost, what).why(if lost.is_disconnected {
             "the address was given away while this ephemeral host was absent"
         } else {
@@ -92,6 +96,7 @@ fn lost_addresses(view: &View<'_>, ipam: &Ipam, found: &mut Vec<Finding>) {
         if !ipam.conflicts.is_empty() {
             finding = finding.run("fix the finding 'ring-conflict' first");
         }
+
         found.push(finding.run(match ident.as_str() {
             EXPOSE => "weave hide && weave expose".to_owned(),
             _ if holder.is_some_and(|holder| holder.needs_restart) => {
@@ -137,6 +142,15 @@ impl View<'_> {
             .collect()
     }
 
+    /// Lists the first few of these peers by the names that users know.
+    fn list_peers<'a>(&self, peers: impl IntoIterator<Item = &'a str>) -> String {
+        let names: Vec<_> = peers
+            .into_iter()
+            .map(|peer| self.names.display(peer))
+            .collect();
+        list(&names)
+    }
+
     /// Returns whether this neighbour is a Weave Net peer.
     fn is_weave_net(&self, peer: &str) -> bool {
         self.remotes()
@@ -147,12 +161,14 @@ impl View<'_> {
 /// Returns the peer whose ring this host should adopt, if any. The side with fewer peers adopts the other ring. In a
 /// tie, this host adopts if the other peer has the lower name, or runs Weave Net, which cannot adopt a ring.
 fn ring_to_adopt<'a>(view: &View<'_>, ipam: &'a Ipam) -> Option<&'a str> {
-    let rings = ipam
+    let conflicting: BTreeSet<&str> = ipam
         .conflicts
         .iter()
-        .filter(|conflict| !conflict.ranges_differ);
-    let conflicting: BTreeSet<&str> = rings.map(|conflict| conflict.peer.as_str()).collect();
+        .filter(|conflict| !conflict.ranges_differ)
+        .map(|conflict| conflict.peer.as_str())
+        .collect();
     let first = *conflicting.first()?;
+
     let names = view.remotes().map(|remote| remote.name.as_str());
     let ours = 1 + names.filter(|name| !conflicting.contains(name)).count();
     let this_side_yields = match conflicting.len().cmp(&ours) {
@@ -170,40 +186,39 @@ fn unreachable_owners(view: &View<'_>, ipam: &Ipam, found: &mut Vec<Finding>) {
         *size += entry.size;
         *since = (*since).max(entry.unreachable_seconds);
     }
+
     let expected = unreachable.extract_if(.., |name, _| view.may_be_absent(name));
     let (revoked, ephemeral): (Vec<&str>, _) = expected
         .map(|(name, _)| name)
         .partition(|name| view.is_revoked(name));
-    let shown = |names: Vec<&str>| {
-        list(&Vec::from_iter(
-            names.into_iter().map(|name| view.names.display(name)),
-        ))
-    };
+
     if !revoked.is_empty() {
-        let what = format!("revoked hosts still own addresses: {}", shown(revoked));
+        let what = format!(
+            "revoked hosts still own addresses: {}",
+            view.list_peers(revoked)
+        );
         found.push(
             Finding::note(Code::OwnerRemoved, what)
                 .why("they are taken over about 15 s after all other hosts are reachable at the same time")
                 .run("if another host is gone for good: weave revoke NAME"),
         );
     }
+
     if !ephemeral.is_empty() {
-        let what = format!("ephemeral hosts are absent: {}", shown(ephemeral));
+        let what = format!("ephemeral hosts are absent: {}", view.list_peers(ephemeral));
         let why = "the admin that has invited them removes them when their absence has lasted long enough";
         let run = "if that admin is gone for good, revoke it: weave revoke NAME";
         found.push(Finding::note(Code::OwnerRemoved, what).why(why).run(run));
     }
+
     if unreachable.is_empty() {
         return;
     }
+
     let is_isolated = !view.report.router.has_connection();
     let total = ipam.range_num_ips.max(1);
     if unreachable.len() == owner_count(ipam) {
-        let names: Vec<String> = unreachable
-            .keys()
-            .map(|name| view.names.display(name))
-            .collect();
-        let names = list(&names);
+        let names = view.list_peers(unreachable.keys().copied());
         let what = format!("all addresses belong to peers that cannot be reached: {names}");
         let mut finding = Finding::problem(Code::AllOwnersUnreachable, what)
             .why("no addresses can be allocated on this host");
@@ -219,11 +234,10 @@ fn unreachable_owners(view: &View<'_>, ipam: &Ipam, found: &mut Vec<Finding>) {
         found.push(finding);
         return;
     }
+
     // An isolated host cannot tell whether it or the others are at fault.
     if is_isolated {
-        let names = list(&Vec::from_iter(
-            unreachable.keys().map(|name| view.names.display(name)),
-        ));
+        let names = view.list_peers(unreachable.keys().copied());
         let what = format!("this host has no connection, and so reaches none of {names}");
         let mut finding = Finding::problem(Code::OwnerUnreachable, what)
             .about(unreachable.keys())
@@ -237,6 +251,7 @@ fn unreachable_owners(view: &View<'_>, ipam: &Ipam, found: &mut Vec<Finding>) {
 
         return found.push(finding);
     }
+
     for (name, (size, since)) in unreachable {
         let since = since
             .map(|s| format!(" for {}", seconds(s)))
@@ -246,6 +261,7 @@ fn unreachable_owners(view: &View<'_>, ipam: &Ipam, found: &mut Vec<Finding>) {
         let what = format!(
             "{shown} has been unreachable{since}, and owns {size} addresses ({percent:.1}% of the range)"
         );
+
         found.push(
             Finding::warning(Code::OwnerUnreachable, what)
                 .about([name])
@@ -287,5 +303,6 @@ fn consensus(paxos: &Paxos) -> Finding {
         let what = format!("{known} peers are negotiating how to divide the address range");
         Finding::note(Code::Voting, what).why("no addresses can be allocated until they agree")
     };
+
     finding.temporary()
 }

@@ -22,6 +22,7 @@ fn quota(view: &View<'_>, ipam: &Ipam) -> Option<Finding> {
     if ipam.quota_reached.is_empty() {
         return None;
     }
+
     let host = view.names.argument(&view.report.router.name);
     let what = format!(
         "this host has used up its share of {}",
@@ -40,6 +41,7 @@ fn pending(ipam: &Ipam, found: &mut Vec<Finding>) {
     if waiting == 0 || is_recent || ipam.paxos.is_some() {
         return;
     }
+
     let claims = ipam.pending_claims.iter().map(|claim| {
         let cidr = &claim.cidr;
         format!("{} for {}/{}", claim.ident, cidr.addr, cidr.prefix_len)
@@ -52,9 +54,10 @@ fn pending(ipam: &Ipam, found: &mut Vec<Finding>) {
         .collect();
     let age = ipam
         .pending_seconds
-        .map(|age| format!(" for {}", seconds(age)));
-    let age = age.unwrap_or_default();
+        .map(|age| format!(" for {}", seconds(age)))
+        .unwrap_or_default();
     let what = format!("{waiting} requests have been waiting{age}: {}", list(&who));
+
     found.push(
         Finding::problem(Code::AllocationPending, what)
             .why("the containers start without an address, or not at all")
@@ -66,8 +69,9 @@ fn pending(ipam: &Ipam, found: &mut Vec<Finding>) {
 
 /// Number of free addresses of all reachable owners; `None` if an entry lacks the number.
 fn reachable_free(ipam: &Ipam) -> Option<u64> {
-    let reachable = ipam.entries.iter().filter(|entry| entry.is_known_peer);
-    reachable
+    ipam.entries
+        .iter()
+        .filter(|entry| entry.is_known_peer)
         .map(|entry| Some(entry.free?.min(entry.size)))
         .sum()
 }
@@ -83,12 +87,14 @@ fn free_space(view: &View<'_>, ipam: &Ipam, found: &mut Vec<Finding>) {
     if ipam.withheld {
         return;
     }
+
     let whole = if ipam.entries.is_empty() {
         None
     } else {
         reachable_free(ipam)
     };
     let whole = whole.map(|free| (free, ipam.range_num_ips));
+
     // These addresses are about to be taken over, and another finding reports them until then.
     let returning = view.addresses_of_revoked_hosts();
     let is_low = |&(free, total): &(u64, u64)| {
@@ -99,6 +105,7 @@ fn free_space(view: &View<'_>, ipam: &Ipam, found: &mut Vec<Finding>) {
     let Some((free, total)) = subnet.or(whole.filter(is_low)) else {
         return;
     };
+
     let scope = match subnet {
         Some(_) if ipam.default_subnet != ipam.range => {
             format!(" of the default subnet {}", ipam.default_subnet)
@@ -110,6 +117,7 @@ fn free_space(view: &View<'_>, ipam: &Ipam, found: &mut Vec<Finding>) {
         0 => Finding::problem(Code::SpaceExhausted, what),
         _ => Finding::warning(Code::SpaceNearlyExhausted, what),
     };
+
     found.push(
         finding
             .why("without free addresses, new containers wait forever")

@@ -14,37 +14,47 @@ const ONE: &str = "7a:00:00:00:00:01";
 const TWO: &str = "7a:00:00:00:00:02";
 const THREE: &str = "7a:00:00:00:00:03";
 
+/// Returns a peer's connection to another peer, as the topology lists it.
+fn topology_link(to: &str, nick: &str, host: u8) -> Value {
+    json!({"Name": to, "NickName": nick, "Address": format!("172.30.0.{host}:6783"), "Outbound": true,
+           "Established": true})
+}
+
+fn topology_peer(name: &str, nick: &str, id: u16, links: [&Value; 2]) -> Value {
+    json!({"Name": name, "NickName": nick, "UID": 7, "ShortID": id, "Version": 3, "Connections": links})
+}
+
+/// Returns an established connection of this host, on the fast path.
+fn fast_connection(name: &str, nick: &str, host: u8) -> Value {
+    json!({"Address": format!("172.30.0.{host}:6783"), "Outbound": true, "State": "established",
+           "Info": "", "Attrs": {"name": "fastdp", "mtu": 1416},
+           "Remote": {"Name": name, "NickName": nick, "MTU": 1416, "PathMTU": 1500, "Overlay": "fastdp",
+                      "Implementation": format!("weave-ctl {}", weave_types::VERSION), "OverlaySeconds": 100}})
+}
+
+/// Returns an entry of the address ring, with 1024 addresses.
+fn owned(token: &str, name: &str, nick: &str) -> Value {
+    json!({"Token": token, "Size": 1024, "Peer": name, "Nickname": nick, "IsKnownPeer": true, "Version": 1,
+           "Free": 1000})
+}
+
 /// Report of host h1 in a healthy cluster of three.
 fn healthy() -> Value {
-    let link = |to: &str, nick: &str, host: u8| {
-        json!({"Name": to, "NickName": nick, "Address": format!("172.30.0.{host}:6783"), "Outbound": true,
-               "Established": true})
-    };
-    let to_one = link(ONE, "h1", 1);
-    let to_two = link(TWO, "h2", 2);
-    let to_three = link(THREE, "h3", 3);
-    let peer = |name: &str, nick: &str, id: u16, links: [&Value; 2]| json!({"Name": name, "NickName": nick, "UID": 7, "ShortID": id, "Version": 3, "Connections": links});
-    let connection = |name: &str, nick: &str, host: u8| {
-        json!({"Address": format!("172.30.0.{host}:6783"), "Outbound": true, "State": "established",
-               "Info": "", "Attrs": {"name": "fastdp", "mtu": 1416},
-               "Remote": {"Name": name, "NickName": nick, "MTU": 1416, "PathMTU": 1500, "Overlay": "fastdp",
-                          "Implementation": format!("weave-ctl {}", weave_types::VERSION), "OverlaySeconds": 100}})
-    };
-    let owned = |token: &str, name: &str, nick: &str| {
-        json!({"Token": token, "Size": 1024, "Peer": name, "Nickname": nick, "IsKnownPeer": true, "Version": 1,
-               "Free": 1000})
-    };
+    let to_one = topology_link(ONE, "h1", 1);
+    let to_two = topology_link(TWO, "h2", 2);
+    let to_three = topology_link(THREE, "h3", 3);
+
     json!({
         "Ready": true, "Version": weave_types::VERSION,
         "VersionCheck": {"Enabled": false, "Success": false, "NewVersion": "", "NextCheckAt": ""},
         "Router": {
             "Protocol": "weave", "ProtocolMinVersion": 2, "ProtocolMaxVersion": 2, "Encryption": false,
             "PeerDiscovery": true, "Name": ONE, "NickName": "h1", "Port": 6783,
-            "Peers": [peer(ONE, "h1", 11, [&to_two, &to_three]), peer(TWO, "h2", 12, [&to_one, &to_three]),
-                      peer(THREE, "h3", 13, [&to_one, &to_two])],
+            "Peers": [topology_peer(ONE, "h1", 11, [&to_two, &to_three]), topology_peer(TWO, "h2", 12, [&to_one, &to_three]),
+                      topology_peer(THREE, "h3", 13, [&to_one, &to_two])],
             "UnicastRoutes": [{"Dest": ONE, "Via": "00:00:00:00:00:00"}, {"Dest": TWO, "Via": TWO},
                               {"Dest": THREE, "Via": THREE}],
-            "BroadcastRoutes": null, "Connections": [connection(TWO, "h2", 2), connection(THREE, "h3", 3)],
+            "BroadcastRoutes": null, "Connections": [fast_connection(TWO, "h2", 2), fast_connection(THREE, "h3", 3)],
             "TerminationCount": 0, "Targets": ["172.30.0.2", "host3"], "OverlayDiagnostics": {},
             "TrustedSubnets": [], "Interface": "weave (via BPF)", "CaptureStats": {}, "MACs": null
         },
@@ -102,8 +112,10 @@ fn with(changes: &[(&str, Value)], facts: &HostFacts) -> Vec<Finding> {
             Err(_) => parent[key] = value.clone(),
         }
     }
+
     let report: Report = serde_json::from_value(report).unwrap();
     let found = findings(Some(&report), facts);
+
     // Whatever the fault, `status` shows nothing that leaves `doctor` content.
     assert!(
         problems(&report).is_empty() || !text::is_healthy(&found),
@@ -121,6 +133,7 @@ fn only(findings: &[Finding], id: &str, severity: Severity, expected_texts: &[&s
     assert_eq!(ids(findings), [id], "{findings:#?}");
     let finding = findings.first().unwrap();
     assert_eq!(finding.severity, severity, "{finding:#?}");
+
     let whole = format!("{} | {}", finding.what, finding.run.join(" | "));
     for word in expected_texts {
         assert!(whole.contains(word), "no {word:?} in {whole}");
@@ -165,32 +178,39 @@ fn remote(key: &'static str) -> &'static str {
     }
 }
 
+/// Changes that put the connection to h2 on sleeve.
+fn on_sleeve(reason: Fallback) -> Vec<(&'static str, Value)> {
+    vec![
+        (remote("Overlay"), json!("sleeve")),
+        (remote("Fallback"), json!(reason)),
+    ]
+}
+
+/// Changes that set the clock skew of h2 and h3, in seconds.
+fn skew(two: i64, three: i64) -> Vec<(&'static str, Value)> {
+    vec![(
+        "/IPAM/ClockSkew",
+        json!([{"Peer": TWO, "Nickname": "h2", "Seconds": two},
+               {"Peer": THREE, "Nickname": "h3", "Seconds": three}]),
+    )]
+}
+
+/// Changes that leave each host this number of free addresses.
+fn free(count: u64) -> Vec<(&'static str, Value)> {
+    [
+        "/IPAM/Entries/0/Free",
+        "/IPAM/Entries/1/Free",
+        "/IPAM/Entries/2/Free",
+    ]
+    .map(|place| (place, json!(count)))
+    .to_vec()
+}
+
 fn cases() -> Vec<Case> {
     use Severity::{Note, Problem, Warning};
+
     let heartbeats = HeartbeatProblem::TimedOut;
     let blocked = || Fallback::VxlanBlocked { heartbeats };
-    let on_sleeve = |reason: Fallback| {
-        vec![
-            (remote("Overlay"), json!("sleeve")),
-            (remote("Fallback"), json!(reason)),
-        ]
-    };
-    let skew = |two: i64, three: i64| {
-        vec![(
-            "/IPAM/ClockSkew",
-            json!([{"Peer": TWO, "Nickname": "h2", "Seconds": two},
-                   {"Peer": THREE, "Nickname": "h3", "Seconds": three}]),
-        )]
-    };
-    let free = |free: u64| {
-        [
-            "/IPAM/Entries/0/Free",
-            "/IPAM/Entries/1/Free",
-            "/IPAM/Entries/2/Free",
-        ]
-        .map(|place| (place, json!(free)))
-        .to_vec()
-    };
     let collision = json!([{"Name": ONE, "NickName": "clone", "Address": "172.30.0.9:6783", "SecondsAgo": 300}]);
     let waiting = vec![
         ("/IPAM/PendingAllocates", json!(["c1 10.32.0.0/20"])),
@@ -198,6 +218,7 @@ fn cases() -> Vec<Case> {
     ];
     let mut pending = vec![("/Router/Connections/0/State", json!("pending"))];
     pending.push((remote("Overlay"), json!("none")));
+
     #[rustfmt::skip]
     let cases: Vec<Case> = vec![
         ("owner-unreachable", Warning,
@@ -365,6 +386,7 @@ fn each_fault_of_the_host_gives_its_finding() {
         ("fenced-off", Note, |f| f.port_rules = PortRules::Dropped(7), &["7 packets", "--peers-behind"]),
         ("disk-full", Problem, |f| f.disk.as_mut().unwrap().free = 1 << 20, &["/var/lib/weave"]),
     ];
+
     for (id, severity, change, expected_texts) in cases {
         let mut facts = host();
         change(&mut facts);
@@ -387,6 +409,7 @@ fn without_a_daemon_the_host_is_still_checked() {
         Severity::Problem,
         &["3 ports", "weave launch --resume"],
     );
+
     let fresh = HostFacts {
         data: Data::Absent,
         bridge: None,
@@ -398,6 +421,7 @@ fn without_a_daemon_the_host_is_still_checked() {
         Severity::Problem,
         &["the host is in no cluster", "weave init", "weave join"],
     );
+
     let all = HostFacts {
         last_error: Some("FATA: it hurts".to_owned()),
         data: Data::Bad("weave.redb is damaged".to_owned()),
@@ -427,6 +451,7 @@ fn without_a_daemon_the_host_is_still_checked() {
     assert!(
         found[0].what.ends_with("FATA: it hurts") && found[1].what.ends_with("process 12 (nginx)")
     );
+
     let silent = HostFacts {
         answer: Answer::Timeout,
         ..host()
@@ -437,6 +462,7 @@ fn without_a_daemon_the_host_is_still_checked() {
         Severity::Problem,
         &["does not respond"],
     );
+
     let exhausted = HostFacts {
         open_files: Some((1024, 1024)),
         ..silent
@@ -447,6 +473,7 @@ fn without_a_daemon_the_host_is_still_checked() {
         Severity::Problem,
         &["1024 of at most 1024"],
     );
+
     let foreign = HostFacts {
         answer: Answer::Other("no report".to_owned()),
         ..host()
@@ -472,6 +499,7 @@ fn an_owner_without_a_nickname_gets_that_of_the_roster() {
         ("/IPAM/Entries/2/Nickname", json!("")),
         ("/IPAM/Entries/2/IsKnownPeer", json!(false)),
     ];
+
     let found = with(&changes, &host());
     only(
         &found,
@@ -525,26 +553,34 @@ fn commands_avoid_ambiguous_nicknames() {
     );
 }
 
+/// Returns the change that makes this host's ring conflict with those of these peers, given by name and nickname.
+fn conflict(peers: &[(&str, &str)]) -> (&'static str, Value) {
+    let all: Vec<Value> = peers
+        .iter()
+        .map(|(peer, nick)| {
+            json!({"Peer": peer, "Nickname": nick, "SinceSeconds": 60, "Remedy": "",
+                   "Text": "IP allocation was seeded by different peers"})
+        })
+        .collect();
+
+    ("/IPAM/Conflicts", Value::Array(all))
+}
+
+fn safe_fixes(findings: &[Finding]) -> Vec<Fix> {
+    findings
+        .iter()
+        .flat_map(|finding| finding.safe_fix.clone())
+        .collect()
+}
+
+fn adoption_from(peer: &str) -> Vec<Fix> {
+    vec![Fix::Adopt {
+        peer: peer.to_owned(),
+    }]
+}
+
 #[test]
 fn the_smaller_side_of_a_conflict_adopts_the_other_ring() {
-    let conflict = |peers: &[(&str, &str)]| {
-        let all: Vec<Value> = peers
-            .iter()
-            .map(|(peer, nick)| {
-                json!({"Peer": peer, "Nickname": nick, "SinceSeconds": 60, "Remedy": "",
-                       "Text": "IP allocation was seeded by different peers"})
-            })
-            .collect();
-        ("/IPAM/Conflicts", Value::Array(all))
-    };
-    let adopts = |findings: &[Finding]| -> Vec<Fix> {
-        findings.iter().flat_map(|f| f.safe_fix.clone()).collect()
-    };
-    let adopt = |peer: &str| {
-        vec![Fix::Adopt {
-            peer: peer.to_owned(),
-        }]
-    };
     // One of three hosts differs: that host has to adopt the ring.
     let found = with(&[conflict(&[(THREE, "h3")])], &host());
     let finding = only(
@@ -554,9 +590,11 @@ fn the_smaller_side_of_a_conflict_adopts_the_other_ring() {
         &["with h3 for 60 s", "doctor --fix, on h3"],
     );
     assert_eq!(finding.safe_fix, []);
+
     // Both other hosts differ: this host adopts their ring, once.
     let found = with(&[conflict(&[(TWO, "h2"), (THREE, "h3")])], &host());
-    assert_eq!(adopts(&found), adopt(TWO));
+    assert_eq!(safe_fixes(&found), adoption_from(TWO));
+
     // If both sides have the same size, the peer with the higher name adopts.
     let alone = healthy()["Router"]["Connections"][0].clone();
     let tie = |own: &str| {
@@ -569,8 +607,9 @@ fn the_smaller_side_of_a_conflict_adopts_the_other_ring() {
             &host(),
         )
     };
-    assert_eq!(adopts(&tie(ONE)), []);
-    assert_eq!(adopts(&tie(THREE)), adopt(TWO));
+    assert_eq!(safe_fixes(&tie(ONE)), []);
+    assert_eq!(safe_fixes(&tie(THREE)), adoption_from(TWO));
+
     // Weave Net has no command to adopt a ring.
     let weave_net = weave_net_connection();
     let tie = with(
@@ -580,7 +619,8 @@ fn the_smaller_side_of_a_conflict_adopts_the_other_ring() {
         ],
         &host(),
     );
-    assert_eq!(adopts(&tie), adopt(TWO));
+    assert_eq!(safe_fixes(&tie), adoption_from(TWO));
+
     // Ranges cannot be adopted.
     let mut range = conflict(&[(TWO, "h2"), (THREE, "h3")]);
     for each in range.1.as_array_mut().unwrap() {
@@ -589,7 +629,7 @@ fn the_smaller_side_of_a_conflict_adopts_the_other_ring() {
     }
     let found = with(&[range], &host());
     assert_eq!(
-        (ids(&found), adopts(&found)),
+        (ids(&found), safe_fixes(&found)),
         (vec!["ring-conflict"; 2], vec![])
     );
     assert_eq!(found[0].run, ["launch it with the same range"]);
@@ -619,6 +659,7 @@ fn relayed_peers_are_reported_with_the_reason() {
             json!([healthy()["Router"]["Peers"][2]["Connections"][1]]),
         ),
     ];
+
     let found = with(&changes, &host());
     only(
         &found,
@@ -626,6 +667,7 @@ fn relayed_peers_are_reported_with_the_reason() {
         Severity::Warning,
         &["h3 (through h2): connection refused", "TCP 6783"],
     );
+
     let quiet: Vec<_> = changes
         .into_iter()
         .chain([("/Router/PeerDiscovery", json!(false))])
@@ -652,6 +694,7 @@ fn lost_peers_are_reported_with_their_addresses() {
             .contains("172.30.0.9:6783: no route to host"),
         "{lost_peers:#?}"
     );
+
     let mut connections = healthy()["Router"]["Connections"].clone();
     connections.as_array_mut().unwrap().push(lost);
     // With other peers still connected, nothing needs a repair.
@@ -677,10 +720,12 @@ fn targets_are_found_by_name_address_and_port() {
         facts: &facts,
         names: Names::new(&report),
     };
+
     assert_eq!(view.target("172.30.0.2:6783").unwrap(), "172.30.0.2");
     assert_eq!(view.target("172.30.0.3:6783").unwrap(), "host3");
     assert_eq!(view.target("172.30.0.2:7000"), None);
     assert_eq!(view.target("nonsense"), None);
+
     let mut report = report.clone();
     report.router.targets = vec!["172.30.0.2:7000".to_owned(), "host3:7001".to_owned()];
     view.report = &report;
@@ -702,6 +747,7 @@ fn output_as_text_and_json() {
             ..host()
         },
     );
+
     let text = text::for_people(&found, Colour::Off);
     let heads: Vec<&str> = text.lines().filter(|line| !line.starts_with(' ')).collect();
     assert_eq!(
@@ -717,6 +763,7 @@ fn output_as_text_and_json() {
         ]
     );
     assert!(!text.contains('\x1b') && text::for_people(&found, Colour::On).contains('\x1b'));
+
     let json: Value = serde_json::from_str(&text::for_scripts(&found, None).unwrap()).unwrap();
     assert_eq!(
         (&json["problems"], &json["warnings"], &json["notes"]),
@@ -766,11 +813,13 @@ fn an_effect_is_reported_under_its_cause_unless_it_is_about_another_peer() {
         let found = with(&[pending.clone(), (route, json!(ONE))], &host());
         text::for_people(&found, Colour::Off)
     };
+
     let same = printed("/Router/UnicastRoutes/1/Dest");
     assert!(
         same.contains("causes no-route: no route to h2") && same.contains("1 problem,"),
         "{same}"
     );
+
     let other = printed("/Router/UnicastRoutes/2/Dest");
     assert!(
         !other.contains("causes") && other.contains("2 problems,"),
@@ -790,6 +839,7 @@ fn named_networks_are_checked() {
         changes.extend_from_slice(more);
         with(&changes, &host())
     };
+
     assert!(check("10.32.8.0/24", "active", &[]).is_empty());
     for state in ["superseded", "blocked"] {
         let found = check("10.32.8.0/24", state, &[]);
@@ -801,6 +851,7 @@ fn named_networks_are_checked() {
             &texts,
         );
     }
+
     assert_eq!(
         ids(&check("10.32.8.0/21", "active", &[])),
         ["pool-nearly-full"]
@@ -814,14 +865,15 @@ fn named_networks_are_checked() {
 fn every_code_is_documented_and_does_not_follow_from_itself() {
     let guide = include_str!("../../../../docs/reference/repair.md");
     let all = <Code as strum::VariantArray>::VARIANTS;
-    let missing = Vec::from_iter(
-        all.iter()
-            .filter(|code| !guide.contains(&format!("`{code}`"))),
-    );
+    let missing: Vec<_> = all
+        .iter()
+        .filter(|code| !guide.contains(&format!("`{code}`")))
+        .collect();
     assert!(
         missing.is_empty(),
         "docs/reference/repair.md lacks {missing:?}"
     );
+
     for code in all {
         let mut causes = code.causes().to_vec();
         while let Some(cause) = causes.pop() {
@@ -842,6 +894,7 @@ fn a_host_that_is_down_counts_once() {
         ];
         text::for_people(&with(&changes, &host()), Colour::Off)
     };
+
     assert!(printed(Some(TWO)).contains("causes target-unreachable"));
     assert!(printed(None).contains("\n  target-unreachable"));
 }
@@ -868,6 +921,7 @@ fn data_of_another_version_cannot_be_resumed() {
         lock_holder: None,
         ..host()
     };
+
     let found = findings(None, &facts);
     assert!(text::for_people(&found, Colour::Off).contains("1 problem,"));
     assert!(
@@ -886,6 +940,7 @@ fn an_isolated_host_suspects_itself_first() {
         ("/Router/Targets", json!([])),
         ("/IPAM/Entries/1/IsKnownPeer", json!(false)),
     ];
+
     let found = with(&changes, &host());
     for code in [Code::OwnerUnreachable, Code::PeersLost] {
         let finding = found.iter().find(|finding| finding.id == code).unwrap();
@@ -912,6 +967,7 @@ fn nobody_is_asked_to_bring_back_a_revoked_or_ephemeral_host() {
                 json!({"Fingerprint": "", "Key": "", "Locked": true, "Warnings": [], "Hosts": [two]}),
             ),
         ];
+
         let found = with(&changes, &host());
         let has = |code| found.iter().any(|finding| finding.id == code);
         assert!(has(Code::OwnerRemoved), "{found:?}");
@@ -938,6 +994,7 @@ fn addresses_of_a_revoked_host_count_as_free_unless_none_is_left() {
             ("/IPAM/Entries/2/Free", json!(free)),
             ("/Cluster", cluster),
         ];
+
         let mut codes = with(&changes, &host())
             .into_iter()
             .map(|finding| finding.id);
@@ -983,10 +1040,12 @@ fn an_absent_admin_is_reported_with_the_hosts_that_have_leases_from_it() {
         let admin = json!({"NickName": "two", "Name": TWO, "Key": "aa", "Role": "admin", "Addresses": [], "LastSeenSeconds": last_seen});
         let lessee = json!({"NickName": "job", "Name": "", "Key": "bb", "Role": "ephemeral", "Lessor": "aa", "Addresses": []});
         let cluster = json!({"Fingerprint": "", "Key": "", "Locked": true, "Warnings": [], "Hosts": [admin, lessee]});
+
         let found = with(&[("/Cluster", cluster)], &host());
-        let names_lessee =
-            |finding: &Finding| finding.id == Code::NoLease && finding.what.ends_with("job");
-        assert_eq!(found.iter().any(names_lessee), is_reported, "{found:?}");
+        let names_lessee = found
+            .iter()
+            .any(|finding| finding.id == Code::NoLease && finding.what.ends_with("job"));
+        assert_eq!(names_lessee, is_reported, "{found:?}");
     }
 }
 

@@ -20,6 +20,7 @@ impl Colour {
             (Self::On, Severity::Problem) => 31,
             (Self::On, Severity::Warning) => 33,
         };
+
         let (visible, end) = text.split_at(text.trim_end().len());
         format!("\x1b[{code}m{visible}\x1b[0m{end}")
     }
@@ -34,8 +35,10 @@ pub const HEADINGS: [(Severity, &str); 3] = [
 
 /// Returns the findings of a severity that follow from no other.
 fn root_causes(findings: &[Finding], severity: Severity) -> Vec<&Finding> {
-    let is_root = |one: &&Finding| one.severity == severity && one.follows_from.is_empty();
-    findings.iter().filter(is_root).collect()
+    findings
+        .iter()
+        .filter(|finding| finding.severity == severity && finding.follows_from.is_empty())
+        .collect()
 }
 
 fn count(findings: &[Finding], severity: Severity) -> usize {
@@ -44,10 +47,13 @@ fn count(findings: &[Finding], severity: Severity) -> usize {
 
 /// Appends the findings that follow from `cause`, directly or not, and removes them from `pending`.
 fn push_effects(text: &mut String, cause: &Finding, pending: &mut Vec<&Finding>) {
-    let follows = |one: &mut &Finding| {
-        one.follows_from.contains(&cause.id) && subjects_overlap(&one.subjects, &cause.subjects)
-    };
-    let effects = Vec::from_iter(pending.extract_if(.., follows));
+    let effects: Vec<_> = pending
+        .extract_if(.., |finding| {
+            finding.follows_from.contains(&cause.id)
+                && subjects_overlap(&finding.subjects, &cause.subjects)
+        })
+        .collect();
+
     for effect in effects {
         text.push_str(&format!("    causes {}: {}\n", effect.id, effect.what));
         push_effects(text, effect, pending);
@@ -66,12 +72,14 @@ pub fn is_healthy(findings: &[Finding]) -> bool {
 #[must_use]
 pub fn for_people(findings: &[Finding], colour: Colour) -> String {
     let mut text = String::new();
-    let mut pending = Vec::from_iter(findings);
+    let mut pending: Vec<_> = findings.iter().collect();
+
     for (severity, title) in HEADINGS {
         let group = root_causes(findings, severity);
         if group.is_empty() {
             continue;
         }
+
         text.push_str(&colour.paint(severity, title));
         for finding in group {
             text.push_str(&format!("  {}: {}\n", finding.id, finding.what));
@@ -85,22 +93,27 @@ pub fn for_people(findings: &[Finding], colour: Colour) -> String {
         }
         text.push('\n');
     }
+
     text + &summary(findings) + "\n"
+}
+
+fn with_plural(count: usize, what: &str) -> String {
+    match count {
+        1 => format!("1 {what}"),
+        _ => format!("{count} {what}s"),
+    }
 }
 
 fn summary(findings: &[Finding]) -> String {
     if is_healthy(findings) {
         return "nothing to repair".to_owned();
     }
-    let with_plural = |count: usize, what: &str| match count {
-        1 => format!("1 {what}"),
-        _ => format!("{count} {what}s"),
-    };
+
     let problems = with_plural(count(findings, Severity::Problem), "problem");
     let warnings = with_plural(count(findings, Severity::Warning), "warning");
     match findings
         .iter()
-        .filter(|one| !one.safe_fix.is_empty())
+        .filter(|finding| !finding.safe_fix.is_empty())
         .count()
     {
         0 => format!("{problems}, {warnings}"),
@@ -128,6 +141,7 @@ pub fn for_scripts(
         #[serde(skip_serializing_if = "Option::is_none")]
         fixed: Option<&'a [String]>,
     }
+
     let output = JsonOutput {
         problems: count(findings, Severity::Problem),
         warnings: count(findings, Severity::Warning),

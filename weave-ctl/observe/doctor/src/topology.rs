@@ -17,17 +17,25 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
     found
 }
 
+/// Returns whether a peer reports its connection to another as established; `None` if it reports no such connection.
+fn is_established(from: &Peer, to: &str) -> Option<bool> {
+    let connection = from
+        .connections
+        .iter()
+        .find(|connection| connection.name == to)?;
+    Some(connection.established)
+}
+
 /// Reports connections that only one side has, or that only one side has established.
 fn one_sided(view: &View<'_>, found: &mut Vec<Finding>) {
     let peers = &view.report.router.peers;
-    let link =
-        |from: &Peer, to: &str| Some(from.connections.iter().find(|c| c.name == to)?.established);
     let mut unconfirmed = Vec::new();
     let mut half_established = Vec::new();
     let by_name: BTreeMap<&str, &Peer> = peers
         .iter()
         .map(|peer| (peer.name.as_str(), peer))
         .collect();
+
     for peer in peers {
         for connection in &peer.connections {
             let Some(other) = by_name.get(connection.name.as_str()) else {
@@ -35,7 +43,7 @@ fn one_sided(view: &View<'_>, found: &mut Vec<Finding>) {
             };
             let from = view.names.display(&peer.name);
             let to = view.names.display(&other.name);
-            match (connection.established, link(other, &peer.name)) {
+            match (connection.established, is_established(other, &peer.name)) {
                 (_, None) => unconfirmed.push(format!("{from} reports a connection to {to}")),
                 (true, Some(false)) => {
                     half_established.push(format!("on {from}, but not yet on {to}"))
@@ -44,6 +52,7 @@ fn one_sided(view: &View<'_>, found: &mut Vec<Finding>) {
             }
         }
     }
+
     if !unconfirmed.is_empty() {
         let what = format!(
             "connections are known on one side only: {}",
@@ -56,6 +65,7 @@ fn one_sided(view: &View<'_>, found: &mut Vec<Finding>) {
                 .temporary(),
         );
     }
+
     if !half_established.is_empty() {
         let links = list(&half_established);
         let what = format!("connections are established on one side only: {links}");
@@ -72,12 +82,19 @@ fn limit(view: &View<'_>, found: &mut Vec<Finding>) {
     let Some(process) = &view.report.process else {
         return;
     };
-    let connections = view.report.router.connections.iter();
-    let over_tcp = connections
-        .filter(|c| matches!(c.state, State::Established | State::Pending))
+
+    let router = &view.report.router;
+    let over_tcp = router
+        .connections
+        .iter()
+        .filter(|connection| matches!(connection.state, State::Established | State::Pending))
         .count();
-    let indirect = view.report.router.indirect_peers.iter();
-    let over_udp = indirect.filter(|peer| peer.is_connected).count();
+    let over_udp = router
+        .indirect_peers
+        .iter()
+        .filter(|peer| peer.is_connected)
+        .count();
+
     let count = (over_tcp + over_udp) as u64;
     let limit = process.connection_limit;
     if limit > 0 && count >= limit {
@@ -109,6 +126,7 @@ fn relay_notes(relayed: Relayed, remedy: &str) -> Vec<Finding> {
                 .run(remedy)
         });
     }
+
     found
 }
 
@@ -128,6 +146,7 @@ fn relayed_neighbours(view: &View<'_>, found: &mut Vec<Finding>) {
         );
         relayed.entry(reason).or_default().push(line);
     }
+
     let port = view.report.router.port;
     let remedy = format!("if the direct path is blocked, allow UDP {port} between the hosts");
     found.extend(relay_notes(relayed, &remedy));
@@ -142,16 +161,18 @@ fn unconnected(view: &View<'_>, found: &mut Vec<Finding>) {
         .iter()
         .map(|route| (route.dest.as_str(), route.via.as_str()))
         .collect();
+
     let mut relayed = Vec::new();
     let mut sealed = Relayed::new();
     let mut cut_off = Vec::new();
+
     for peer in router.peers.iter().filter(|peer| peer.name != router.name) {
         if !via.contains_key(peer.name.as_str()) {
             cut_off.push((&peer.name, view.names.display(&peer.name)));
         } else if let Some(indirect) = router
             .indirect_peers
             .iter()
-            .find(|one| one.name == peer.name && one.is_end_to_end)
+            .find(|indirect| indirect.name == peer.name && indirect.is_end_to_end)
         {
             let Some(relay) = &indirect.relay else {
                 continue;
@@ -183,6 +204,7 @@ fn unconnected(view: &View<'_>, found: &mut Vec<Finding>) {
             ));
         }
     }
+
     if !cut_off.is_empty() {
         let (peers, cut_off): (Vec<_>, Vec<_>) = cut_off.into_iter().unzip();
         found.push(
@@ -193,11 +215,15 @@ fn unconnected(view: &View<'_>, found: &mut Vec<Finding>) {
                 .temporary(),
         );
     }
+
     // NAT is worth a note only if it may explain a detour.
     if !router.translated_addresses.is_empty() && (!sealed.is_empty() || !relayed.is_empty()) {
-        let seen = list(&Vec::from_iter(
-            router.translated_addresses.iter().map(ToString::to_string),
-        ));
+        let seen: Vec<_> = router
+            .translated_addresses
+            .iter()
+            .map(ToString::to_string)
+            .collect();
+        let seen = list(&seen);
         found.push(
             Finding::note(
                 Code::BehindNat,
@@ -210,6 +236,7 @@ fn unconnected(view: &View<'_>, found: &mut Vec<Finding>) {
             }),
         );
     }
+
     if router.peer_discovery {
         let remedy = format!(
             "for a permanent connection, allow or forward TCP and UDP {} to one of the two hosts",
@@ -217,6 +244,7 @@ fn unconnected(view: &View<'_>, found: &mut Vec<Finding>) {
         );
         found.extend(relay_notes(sealed, &remedy));
     }
+
     if router.peer_discovery && !relayed.is_empty() {
         found.push(
             Finding::warning(
@@ -238,17 +266,23 @@ fn unconnected(view: &View<'_>, found: &mut Vec<Finding>) {
 /// matched against the addresses at which other peers are connected to that peer.
 fn error_to(view: &View<'_>, name: &str) -> Option<String> {
     let router = &view.report.router;
-    let host = |address: &str| address.rsplit_once(':').map(|(host, _)| host.to_owned());
     let known: BTreeSet<String> = router
         .peers
         .iter()
         .flat_map(|peer| &peer.connections)
         .filter(|connection| connection.name == name)
-        .filter_map(|connection| host(&connection.address))
+        .filter_map(|connection| host_of(&connection.address))
         .collect();
-    let mut attempts = router.connections.iter().filter(|c| c.attempt.is_some());
-    let attempt = attempts.find(|c| host(&c.address).is_some_and(|host| known.contains(&host)))?;
-    Some(attempt.attempt.as_ref()?.error.clone())
+
+    let (_, attempt) = router.attempts().find(|(connection, _)| {
+        host_of(&connection.address).is_some_and(|host| known.contains(&host))
+    })?;
+    Some(attempt.error.clone())
+}
+
+/// Returns the part of `HOST:PORT` before the port.
+fn host_of(address: &str) -> Option<String> {
+    address.rsplit_once(':').map(|(host, _)| host.to_owned())
 }
 
 #[cfg(test)]

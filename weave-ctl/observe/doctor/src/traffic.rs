@@ -16,9 +16,10 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
     let recent = report
         .unallowed
         .iter()
-        .filter(|one| one.seconds_ago < RECENT);
+        .filter(|refused| refused.seconds_ago < RECENT);
+
     services
-        .chain(recent.map(|one| unallowed(view, one)))
+        .chain(recent.map(|refused| unallowed(view, refused)))
         .chain(drops)
         .chain(report.notices.iter().map(noticed))
         .collect()
@@ -58,8 +59,7 @@ fn unallowed(view: &View<'_>, refused: &Unallowed) -> Finding {
     let owner = refused
         .owner
         .as_ref()
-        .map(|owner| view.names.display(owner));
-    let owner = owner
+        .map(|owner| view.names.display(owner))
         .map(|owner| format!(", which belongs to {owner}"))
         .unwrap_or_default();
     let what = format!(
@@ -90,15 +90,18 @@ fn dropped(drops: &RisingDrops) -> Option<Finding> {
     let overlay = &drops.overlay;
     let reason = &drops.reason;
     let packets = drops.packets;
-    let mut known = Counters::NAMES.iter().zip(Counters::DESCRIPTIONS);
-    let meaning = known.find(|(name, _)| name.strip_prefix("drop_") == Some(reason));
-    let meaning = meaning
+
+    let meaning = Counters::NAMES
+        .iter()
+        .zip(Counters::DESCRIPTIONS)
+        .find(|(name, _)| name.strip_prefix("drop_") == Some(reason))
         .and_then(|(_, text)| text.split_once(": "))
         .map(|(_, text)| format!(": {text}"));
     let what = format!(
         "{overlay} keeps dropping packets, {packets} in the last minute ({reason}){}",
         meaning.unwrap_or_default().trim_end_matches('.')
     );
+
     let step = match reason.trim_start_matches("xdp_") {
         // Nothing is lost: these frames are not meant to leave the host.
         "spanning_tree" | "local_destination" => return None,
@@ -124,6 +127,7 @@ fn dropped(drops: &RisingDrops) -> Option<Finding> {
         }
         _ => "weave status connections, to see whether a peer is missing",
     };
+
     let finding = Finding::warning(Code::DropsRising, what)
         .why("the traffic does not arrive, and its sender gets no error");
     Some(finding.run(step).run("weave options set --log-level=debug, after which 'weave logs' shows the packets that the fast path drops"))

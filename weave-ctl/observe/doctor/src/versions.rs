@@ -8,10 +8,12 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
     let mut found = Vec::new();
     let mut weave_net_peers = Vec::new();
     let mut others: BTreeMap<&str, Vec<String>> = BTreeMap::new();
+
     // Only Weave Net's report lacks `process`, and that report does not say what the peers run.
     if view.report.process.is_none() {
         return found;
     }
+
     let ours = format!("weave-ctl {}", view.report.version);
     for remote in view.remotes() {
         let name = view.names.display(&remote.name);
@@ -21,16 +23,19 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
             Some(_) => {}
         }
     }
+
     if !weave_net_peers.is_empty() {
         let what = format!("these peers run Weave Net 2: {}", list(&weave_net_peers));
         let why = "with such peers a broken path is noticed only after a minute, and the MTU towards them is 1376";
         found.push(Finding::note(Code::OriginalPeers, what).why(why));
     }
+
     for (version, names) in others {
         let names = list(&names);
         let what = format!("this host runs {ours}, but these peers run {version}: {names}");
         let why = "this is fine while hosts are updated one by one; finish the update";
         found.push(Finding::note(Code::VersionMix, what).why(why));
     }
+
     found
 }

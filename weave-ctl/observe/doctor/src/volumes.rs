@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use weave_api_types::{Dns, DnsEntry};
+use weave_api_types::Dns;
 
 use super::{Code, Finding, View, list};
 use crate::facts::ServiceVolume;
@@ -11,14 +11,18 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
     let Some(dns) = &view.report.dns else {
         return Vec::new();
     };
+
     let mut found = BTreeMap::new();
     for local in &view.facts.volumes {
         let Some((service, peers)) = spread(local, dns) else {
             continue;
         };
-        let hosts = list(&Vec::from_iter(
-            peers.into_iter().map(|peer| view.names.display(peer)),
-        ));
+
+        let hosts: Vec<_> = peers
+            .into_iter()
+            .map(|peer| view.names.display(peer))
+            .collect();
+        let hosts = list(&hosts);
         let what = format!(
             "the service {service} has the volume {}, and runs on several hosts: {hosts}",
             local.volume
@@ -31,31 +35,41 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
             .run("if this is intended, mount the volume read-only, or give the service the label weave.volumes=ignore");
         found.insert(service, finding);
     }
+
     found.into_values().collect()
 }
 
 /// Returns `PROJECT/SERVICE` and the peers on which it runs, if they are several.
 fn spread<'a>(local: &ServiceVolume, dns: &'a Dns) -> Option<(String, BTreeSet<&'a str>)> {
     let domain = dns.domain.trim_end_matches('.');
-    let has_name = |entry: &&DnsEntry| {
-        let name = weave_types::hostname::strip_domain(&entry.hostname, domain);
-        entry.tombstone == 0 && name.is_some_and(|name| name.eq_ignore_ascii_case(&local.service))
-    };
-    let named = Vec::from_iter(dns.entries.iter().filter(has_name));
+    let named: Vec<_> = dns
+        .entries
+        .iter()
+        .filter(|entry| {
+            let name = weave_types::hostname::strip_domain(&entry.hostname, domain);
+            entry.tombstone == 0
+                && name.is_some_and(|name| name.eq_ignore_ascii_case(&local.service))
+        })
+        .collect();
+
     let own = named
         .iter()
         .copied()
         .find(|entry| entry.container_id == local.container_id)?;
     let project = own.namespace.as_deref()?;
-    let replicas = named
+    let peers: BTreeSet<_> = named
         .into_iter()
-        .filter(|entry| entry.namespace == own.namespace);
-    let peers = BTreeSet::from_iter(replicas.map(|entry| entry.origin.as_str()));
+        .filter(|entry| entry.namespace == own.namespace)
+        .map(|entry| entry.origin.as_str())
+        .collect();
+
     (peers.len() > 1).then(|| (format!("{project}/{}", local.service), peers))
 }
 
 #[cfg(test)]
 mod tests {
+    use weave_api_types::DnsEntry;
+
     use super::*;
 
     #[test]
