@@ -37,6 +37,7 @@ impl ClusterView {
                 let chain =
                     std::iter::successors(Some((host, finding)), |effect| self.cause_of(*effect));
                 let (origin, root) = chain.take(MAX_DEPTH).last().unwrap_or((host, finding));
+
                 // Descriptions of the same subject differ in ages and counts.
                 let is_shared =
                     !root.subjects.is_empty() || root.code().is_some_and(Code::is_cluster_wide);
@@ -54,6 +55,7 @@ impl ClusterView {
                     other_end,
                     description,
                 );
+
                 let cause = causes.entry(key).or_insert_with(|| Cause {
                     finding: root.clone(),
                     hosts: vec![origin.name.clone()],
@@ -70,13 +72,18 @@ impl ClusterView {
                 }
             }
         }
-        let mut causes = Vec::from_iter(causes.into_values().chain(self.differing_domains()));
+
+        let mut causes: Vec<_> = causes
+            .into_values()
+            .chain(self.differing_domains())
+            .collect();
         if !causes
             .iter()
             .any(|cause| cause.finding.code() == Some(Code::DuplicateAddress))
         {
             causes.extend(self.duplicate_addresses());
         }
+
         causes.sort_by_key(|cause| cause.finding.severity());
         causes
     }
@@ -85,7 +92,11 @@ impl ClusterView {
     fn duplicate_addresses(&self) -> Vec<Cause> {
         let mut users = BTreeMap::<IpAddr, BTreeMap<&str, &str>>::new();
         for host in &self.hosts {
-            for address in host.containers.iter().flat_map(|one| &one.addresses) {
+            for address in host
+                .containers
+                .iter()
+                .flat_map(|container| &container.addresses)
+            {
                 users
                     .entry(*address)
                     .or_default()
@@ -93,23 +104,27 @@ impl ClusterView {
             }
         }
         users.retain(|_, hosts| hosts.len() > 1);
-        let cause = |(address, hosts): (IpAddr, BTreeMap<&str, &str>)| Cause {
-            finding: Finding {
-                id: Code::DuplicateAddress.to_string(),
-                severity: "problem".to_owned(),
-                what: format!("containers on several hosts have the same address {address}"),
-                why: "connections to the address reach either container".to_owned(),
-                run: vec![
+
+        users
+            .into_iter()
+            .take(MAX_DUPLICATES)
+            .map(|(address, hosts)| Cause {
+                finding: Finding {
+                    id: Code::DuplicateAddress.to_string(),
+                    severity: "problem".to_owned(),
+                    what: format!("containers on several hosts have the same address {address}"),
+                    why: "connections to the address reach either container".to_owned(),
+                    run: vec![
                     "weave ls, to find the containers".to_owned(),
                     "create their Docker networks with different values of --subnet or --ip-range"
                         .to_owned(),
                 ],
-                ..Finding::default()
-            },
-            hosts: hosts.into_values().map(str::to_owned).collect(),
-            effects: BTreeMap::new(),
-        };
-        users.into_iter().take(MAX_DUPLICATES).map(cause).collect()
+                    ..Finding::default()
+                },
+                hosts: hosts.into_values().map(str::to_owned).collect(),
+                effects: BTreeMap::new(),
+            })
+            .collect()
     }
 
     /// Compares the DNS domains of the hosts, which no host can do by itself.
@@ -122,10 +137,13 @@ impl ClusterView {
         if domains.len() < 2 {
             return None;
         }
+
         let groups = domains
             .iter()
-            .map(|(domain, hosts)| format!("{domain} on {}", some_of(hosts)));
-        let groups = Vec::from_iter(groups).join("; ");
+            .map(|(domain, hosts)| format!("{domain} on {}", some_of(hosts)))
+            .collect::<Vec<_>>()
+            .join("; ");
+
         let finding = Finding {
             id: Code::DnsDomainDiffers.to_string(),
             severity: "warning".to_owned(),
@@ -134,6 +152,7 @@ impl ClusterView {
             run: vec!["weave options set --dns-domain DOMAIN, on the hosts that differ".to_owned()],
             ..Finding::default()
         };
+
         Some(Cause {
             finding,
             hosts: domains.into_values().flatten().collect(),
@@ -143,35 +162,43 @@ impl ClusterView {
 
     /// Returns the finding that explains this one, on the same host or on the peer that it is about.
     fn cause_of<'a>(&'a self, (host, effect): Reported<'a>) -> Option<Reported<'a>> {
-        if let Some(cause) = host.findings.iter().find(|one| {
-            effect.follows_from.contains(&one.id)
-                && subjects_overlap(&one.subjects, &effect.subjects)
+        if let Some(cause) = host.findings.iter().find(|finding| {
+            effect.follows_from.contains(&finding.id)
+                && subjects_overlap(&finding.subjects, &effect.subjects)
         }) {
             return Some((host, cause));
         }
+
         let code = effect.code()?;
         let [subject] = effect.subjects.as_slice() else {
             return None;
         };
         let peer = self.hosts.iter().find(|peer| peer.peer == *subject)?;
-        let explains = |theirs: &&Finding| {
-            if theirs.id != effect.id {
-                let is_cause = theirs
-                    .code()
-                    .is_some_and(|cause| code.causes_on_peer().contains(&cause));
-                let concerns_host =
-                    theirs.subjects.is_empty() || theirs.subjects.contains(&host.peer);
-                return is_cause && concerns_host && theirs.severity() <= effect.severity();
-            }
-            // The fault is more likely at a host that has it with several peers. Names break the tie.
-            let is_preferred = theirs.subjects.len() > 1 || peer.peer < host.peer;
-            code.is_mutual() && theirs.subjects.contains(&host.peer) && is_preferred
-        };
+
         peer.findings
             .iter()
-            .find(explains)
+            .find(|&theirs| explains_on_peer((peer, theirs), (host, effect), code))
             .map(|cause| (peer, cause))
     }
+}
+
+/// Returns whether a finding on a peer explains the finding `effect`, with the code `code`, that `host` has about that peer.
+fn explains_on_peer(
+    (peer, theirs): Reported<'_>,
+    (host, effect): Reported<'_>,
+    code: Code,
+) -> bool {
+    if theirs.id != effect.id {
+        let is_cause = theirs
+            .code()
+            .is_some_and(|cause| code.causes_on_peer().contains(&cause));
+        let concerns_host = theirs.subjects.is_empty() || theirs.subjects.contains(&host.peer);
+        return is_cause && concerns_host && theirs.severity() <= effect.severity();
+    }
+
+    // The fault is more likely at a host that has it with several peers. Names break the tie.
+    let is_preferred = theirs.subjects.len() > 1 || peer.peer < host.peer;
+    code.is_mutual() && theirs.subjects.contains(&host.peer) && is_preferred
 }
 
 #[cfg(test)]

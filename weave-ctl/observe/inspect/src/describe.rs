@@ -17,22 +17,28 @@ use crate::messages::{
 pub(crate) fn host(report: &Report, world: &World) -> Host {
     let router = &report.router;
     let names = dns_names(report);
+
     let mut containers = BTreeMap::<End, Vec<IpAddr>>::new();
     for port in world.ports.values().filter(|port| port.secondary.is_none()) {
-        let unnamed = || Some(End::named(Kind::Container, port.addresses.first()?));
-        if let Some(end) = port.workload.as_deref().map(End::of).or_else(unnamed) {
+        let end = port
+            .workload
+            .as_deref()
+            .map(End::of)
+            .or_else(|| Some(End::named(Kind::Container, port.addresses.first()?)));
+        if let Some(end) = end {
             containers.entry(end).or_default().extend(&port.addresses);
         }
     }
+
     let own = report
         .ipam
         .iter()
         .flat_map(|ipam| &ipam.entries)
         .filter(|entry| entry.peer == router.name);
-    let findings = serde_json::to_value(Vec::from_iter(weave_doctor::lasting_findings(
-        report,
-        HostFacts::default(),
-    )));
+    let findings = serde_json::to_value(
+        weave_doctor::lasting_findings(report, HostFacts::default()).collect::<Vec<_>>(),
+    );
+
     Host {
         name: router.nick_name.clone(),
         peer: router.name.clone(),
@@ -67,8 +73,8 @@ pub(crate) fn host(report: &Report, world: &World) -> Host {
         exported: report
             .services
             .iter()
-            .filter(|one| one.kind == ServiceKind::Export)
-            .flat_map(|one| &one.targets)
+            .filter(|service| service.kind == ServiceKind::Export)
+            .flat_map(|service| &service.targets)
             .filter_map(|target| target.address)
             .collect(),
         published: world
@@ -86,11 +92,12 @@ pub(crate) fn host(report: &Report, world: &World) -> Host {
 
 /// Returns the addresses of this host on the weave network, followed by the IPv6 addresses that they imply.
 fn host_addresses(report: &Report, world: &World) -> Vec<IpAddr> {
-    let given = report
+    let mut all: Vec<IpAddr> = report
         .host_addresses
         .iter()
-        .filter_map(|one| one.address.split('/').next()?.parse().ok());
-    let mut all: Vec<IpAddr> = given.collect();
+        .filter_map(|given| given.address.split('/').next()?.parse().ok())
+        .collect();
+
     for address in &world.host {
         if let (IpAddr::V6(ip), Some(range)) = (address, world.ipv6)
             && range.implied_by(*ip).is_some()
@@ -99,22 +106,25 @@ fn host_addresses(report: &Report, world: &World) -> Vec<IpAddr> {
             all.push(*address);
         }
     }
+
     all
 }
 
 /// Returns [`Container::published`] of the container with these addresses.
 fn published_ports(world: &World, addresses: &[IpAddr]) -> Vec<String> {
-    let own = world
+    let texts: BTreeSet<_> = world
         .published
         .iter()
-        .filter(|(_, server)| addresses.contains(server));
-    let texts = own.map(|(port, _)| match port.frontend {
-        frontend if frontend.ip().is_unspecified() => {
-            format!("{}->{}", frontend.port(), port.target)
-        }
-        frontend => format!("{frontend}->{}", port.target),
-    });
-    Vec::from_iter(BTreeSet::from_iter(texts))
+        .filter(|(_, server)| addresses.contains(server))
+        .map(|(port, _)| match port.frontend {
+            frontend if frontend.ip().is_unspecified() => {
+                format!("{}->{}", frontend.port(), port.target)
+            }
+            frontend => format!("{frontend}->{}", port.target),
+        })
+        .collect();
+
+    texts.into_iter().collect()
 }
 
 /// What the container runtimes know about one interface of a container on this host.
@@ -143,9 +153,10 @@ pub(crate) fn add_attachment(host: &mut Host, attachment: Attachment) {
         addresses,
         inherited,
     } = attachment;
+
     if state == ContainerState::Stopped {
         // A container has a record for each of its interfaces.
-        if !id.is_empty() && host.containers.iter().any(|one| one.id == id) {
+        if !id.is_empty() && host.containers.iter().any(|container| container.id == id) {
             return;
         }
         host.containers.push(Container {
@@ -158,9 +169,14 @@ pub(crate) fn add_attachment(host: &mut Host, attachment: Attachment) {
         });
         return;
     }
-    let has_interface =
-        |one: &&mut Container| one.addresses.iter().any(|own| addresses.contains(own));
-    if let Some(container) = host.containers.iter_mut().find(has_interface) {
+
+    let owner = host.containers.iter_mut().find(|container| {
+        container
+            .addresses
+            .iter()
+            .any(|own| addresses.contains(own))
+    });
+    if let Some(container) = owner {
         container.id = id;
         container.aliases.extend(aliases);
         container.aliases.sort_unstable();
@@ -174,8 +190,13 @@ pub(crate) fn add_attachment(host: &mut Host, attachment: Attachment) {
 /// Marks the containers that this host, if it is ephemeral, keeps from using their addresses.
 pub(crate) fn mark_disconnected(host: &mut Host, report: &Report) {
     let Some(ipam) = &report.ipam else { return };
-    let lost = ipam.lost.iter().filter(|lost| lost.is_disconnected);
-    let lost = BTreeSet::<IpAddr>::from_iter(lost.filter_map(|lost| lost.address.parse().ok()));
+    let lost: BTreeSet<IpAddr> = ipam
+        .lost
+        .iter()
+        .filter(|lost| lost.is_disconnected)
+        .filter_map(|lost| lost.address.parse().ok())
+        .collect();
+
     for container in &mut host.containers {
         if container
             .addresses
@@ -193,6 +214,7 @@ type Names<'a> = BTreeMap<IpAddr, Vec<(String, &'a str)>>;
 fn dns_names(report: &Report) -> Names<'_> {
     let mut names = Names::new();
     let Some(dns) = &report.dns else { return names };
+
     for entry in &dns.entries {
         if let (Ok(address), 0) = (entry.address.parse(), entry.tombstone) {
             let name = entry.hostname.strip_suffix(&dns.domain);
@@ -204,14 +226,20 @@ fn dns_names(report: &Report) -> Names<'_> {
             }
         }
     }
+
     names
 }
 
 fn container(end: End, host: &str, mut addresses: Vec<IpAddr>, names: &Names<'_>) -> Container {
     addresses.sort_unstable();
-    let own = addresses.iter().filter_map(|address| names.get(address));
-    let own = BTreeSet::from_iter(own.flatten().map(|(name, _)| name.as_str()));
+    let own: BTreeSet<_> = addresses
+        .iter()
+        .filter_map(|address| names.get(address))
+        .flatten()
+        .map(|(name, _)| name.as_str())
+        .collect();
     let dns_names = own.into_iter().map(str::to_owned).collect();
+
     Container {
         end,
         host: host.to_owned(),
@@ -225,6 +253,7 @@ fn container(end: End, host: &str, mut addresses: Vec<IpAddr>, names: &Names<'_>
 pub(crate) fn relays(report: &Report) -> BTreeMap<String, String> {
     let router = &report.router;
     let mut relays = BTreeMap::new();
+
     for route in &router.unicast_routes {
         if route.via != route.dest
             && route.dest != router.name
@@ -233,6 +262,7 @@ pub(crate) fn relays(report: &Report) -> BTreeMap<String, String> {
             relays.insert(route.dest.clone(), route.via.clone());
         }
     }
+
     // A selected path takes precedence over the mesh's route.
     for peer in &router.indirect_peers {
         match &peer.relay {
@@ -240,11 +270,13 @@ pub(crate) fn relays(report: &Report) -> BTreeMap<String, String> {
             None => relays.remove(&peer.name),
         };
     }
+
     for (_, remote) in router.remotes() {
         if let Some(relay) = &remote.relay {
             relays.insert(remote.name.clone(), relay.name.clone());
         }
     }
+
     relays
 }
 
@@ -268,7 +300,7 @@ fn indirect_link(peer: &weave_api_types::IndirectPeer) -> (String, Link) {
 fn link(connection: &Connection) -> Option<(String, Link)> {
     let remote = connection.remote.as_ref()?;
     let attrs = connection.attrs.as_ref()?;
-    let text = |key: &str| Some(attrs.get(key)?.as_str()?.to_owned());
+
     let path = match remote.overlay {
         _ if connection.state != State::Established => PathKind::Down,
         _ if remote.relay.is_some() => PathKind::Relayed,
@@ -276,15 +308,17 @@ fn link(connection: &Connection) -> Option<(String, Link)> {
         _ if connection.bypasses_stack() => PathKind::Bypass,
         _ => PathKind::Stack,
     };
-    let mut reason = text("reason");
+
+    let mut reason = connection.attr("reason").map(str::to_owned);
     if reason.is_none() && path == PathKind::Down {
         reason = remote.fallback.as_ref().map(ToString::to_string);
     }
+
     let link = Link {
         path,
         encrypted: connection.is_encrypted(),
         mtu: attrs.get("mtu").and_then(serde_json::Value::as_u64),
-        mtu_limited: text("mtu-limited"),
+        mtu_limited: connection.attr("mtu-limited").map(str::to_owned),
         round_trip_micros: remote.round_trip_micros,
         reason,
         is_weave_net: remote.implementation.is_none(),
@@ -294,19 +328,24 @@ fn link(connection: &Connection) -> Option<(String, Link)> {
 
 /// Returns all other hosts that this one knows of, each with the reason that it has unless it answers.
 pub(crate) fn others(report: &Report, own: &Host) -> Vec<Silent> {
-    let owners = report.ipam.iter().flat_map(|ipam| &ipam.entries);
     // A revoked host stays in the ring until an admin has taken its addresses over. A new key may have its name.
-    let roster = || report.cluster.iter().flat_map(|cluster| &cluster.hosts);
-    let mut excluded = BTreeSet::from_iter(roster().map(|host| &host.name));
-    for member in roster().filter(|host| !host.role.is_excluded()) {
+    let roster = report.cluster.iter().flat_map(|cluster| &cluster.hosts);
+    let mut excluded: BTreeSet<_> = roster.clone().map(|host| &host.name).collect();
+    for member in roster.filter(|host| !host.role.is_excluded()) {
         excluded.remove(&member.name);
     }
+
     let why = if own.links.is_empty() {
         Silence::NoConnection
     } else {
         Silence::Unreachable
     };
-    let owners = owners.map(|entry| (&entry.peer, (&entry.nickname, why)));
+    let owners = report
+        .ipam
+        .iter()
+        .flat_map(|ipam| &ipam.entries)
+        .map(|entry| (&entry.peer, (&entry.nickname, why)));
+
     let present = report.router.peers.iter().map(|peer| {
         let is_old = own
             .links
@@ -319,14 +358,30 @@ pub(crate) fn others(report: &Report, own: &Host) -> Vec<Silent> {
         };
         (&peer.name, (&peer.nick_name, why))
     });
-    let mut all = BTreeMap::from_iter(owners.chain(present));
+
+    let mut all: BTreeMap<_, _> = owners.chain(present).collect();
     all.retain(|peer, _| **peer != own.peer && !excluded.contains(peer));
-    let silent = all.into_iter().map(|(peer, (name, why))| Silent {
-        name: if name.is_empty() { peer } else { name }.clone(),
-        peer: peer.clone(),
-        why,
-    });
-    silent.collect()
+    all.into_iter()
+        .map(|(peer, (name, why))| Silent {
+            name: if name.is_empty() { peer } else { name }.clone(),
+            peer: peer.clone(),
+            why,
+        })
+        .collect()
+}
+
+/// Returns the peer name of the host that owns an IPv4 address according to the ring.
+fn ring_owner(report: &Report, address: IpAddr) -> Option<&str> {
+    let IpAddr::V4(address) = address else {
+        return None;
+    };
+
+    let entry = report.ipam.as_ref()?.entries.iter().find(|entry| {
+        let start = entry.token.parse::<Ipv4Addr>().ok();
+        let offset = start.and_then(|start| address.to_bits().checked_sub(start.to_bits()));
+        offset.is_some_and(|offset| u64::from(offset) < entry.size)
+    })?;
+    Some(&entry.peer)
 }
 
 /// Returns the containers of `silent` hosts, from their labels and from WeaveDNS.
@@ -334,36 +389,31 @@ pub(crate) fn elsewhere(report: &Report, world: &World, silent: &[Silent]) -> Ve
     if silent.is_empty() {
         return Vec::new();
     }
+
     let names = dns_names(report);
     let mut found = BTreeMap::<(End, &str), Vec<IpAddr>>::new();
-    let owner = |address: IpAddr| {
-        let (IpAddr::V4(address), mut entries) = (address, report.ipam.as_ref()?.entries.iter())
-        else {
-            return None;
-        };
-        let offset =
-            |token: &str| u32::from(address).checked_sub(token.parse::<Ipv4Addr>().ok()?.into());
-        let entry =
-            entries.find(|entry| offset(&entry.token).is_some_and(|at| u64::from(at) < entry.size));
-        Some(entry?.peer.as_str())
-    };
-    let known = world.holders.keys().chain(names.keys());
-    for address in BTreeSet::from_iter(known) {
+
+    let known: BTreeSet<_> = world.holders.keys().chain(names.keys()).collect();
+    for address in known {
         let (name, origin) = names
             .get(address)
             .and_then(|all| all.first().cloned())
             .unzip();
-        let end = world.workload(*address).map(End::of);
-        let end = end.or_else(|| Some(End::named(Kind::Container, &name?)));
-        let host = silent
-            .iter()
-            .find(|host| Some(host.peer.as_str()) == origin.or_else(|| owner(*address)));
+        let end = world
+            .workload(*address)
+            .map(End::of)
+            .or_else(|| Some(End::named(Kind::Container, &name?)));
+        let host = silent.iter().find(|host| {
+            Some(host.peer.as_str()) == origin.or_else(|| ring_owner(report, *address))
+        });
+
         if let Some((end, host)) = end.zip(host)
             && world.port_of(*address).is_none()
         {
             found.entry((end, &host.name)).or_default().push(*address);
         }
     }
+
     found
         .into_iter()
         .map(|((end, host), addresses)| container(end, host, addresses, &names))

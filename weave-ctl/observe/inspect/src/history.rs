@@ -37,7 +37,7 @@ struct FlowHistory {
     near_miss: Option<String>,
 }
 
-/// Aggregates by their client, who alone loses some if it has too many. All outside addresses are one client.
+/// Aggregates by their client, so that a client with too many only displaces its own. All outside addresses count as one client.
 #[derive(Default)]
 pub(crate) struct History {
     /// Most clients have one or two aggregates, and a map reserves room for eleven: boxes keep that small.
@@ -48,7 +48,7 @@ pub(crate) struct History {
 }
 
 impl History {
-    /// Adds the counts of `aggregate` at the time `now`, in seconds. `samples`: packets of the client after the start of a flow.
+    /// Adds the counts of `aggregate` at the time `now`, in seconds. `samples` is the number of the client's packets that were sampled after the start of a flow.
     pub(crate) fn add(&mut self, now: u64, aggregate: FlowAggregate, samples: u32) {
         let client = Some(aggregate.from.clone()).filter(|end| end.kind != Kind::Outside);
         let key = Key {
@@ -58,21 +58,21 @@ impl History {
             denied: aggregate.denied,
             at_client: aggregate.at_client,
         };
+
         let own = self.clients.get(&client);
         if !own.is_some_and(|own| own.contains_key(&key)) {
             let is_full = own.is_some_and(|own| own.len() >= MAX_AGGREGATES.0);
             if is_full || self.len >= MAX_AGGREGATES.1 {
-                let largest = || {
-                    self.clients
-                        .iter()
-                        .max_by_key(|(_, all)| all.len())?
-                        .0
-                        .clone()
+                let victim = if is_full {
+                    client.clone()
+                } else {
+                    self.largest_client()
                 };
-                self.evict(now, &if is_full { client.clone() } else { largest() });
+                self.evict(now, &victim);
             }
             self.len += 1;
         }
+
         let record = self
             .clients
             .entry(client)
@@ -92,6 +92,7 @@ impl History {
             record.is_audit = aggregate.is_audit;
             record.near_miss = aggregate.near_miss;
         }
+
         let minute = (now / 60) as u32;
         let connections = u32::try_from(aggregate.connections).unwrap_or(u32::MAX);
         match record.minutes.back_mut().filter(|last| last.0 == minute) {
@@ -108,15 +109,22 @@ impl History {
         }
     }
 
+    /// Returns the client with the most aggregates; `None` stands for the outside addresses.
+    fn largest_client(&self) -> Option<End> {
+        let (client, _) = self.clients.iter().max_by_key(|(_, all)| all.len())?;
+        client.clone()
+    }
+
     /// Removes the aggregate of a client that has been used least.
     fn evict(&mut self, now: u64, client: &Option<End>) {
         let Some(all) = self.clients.get_mut(client) else {
             return;
         };
+
         let least = all
             .iter()
-            .min_by_key(|(_, one)| (one.minutes.len(), one.seen));
-        let least = least.map(|(key, _)| key.clone());
+            .min_by_key(|(_, record)| (record.minutes.len(), record.seen))
+            .map(|(key, _)| key.clone());
         if let Some((key, record)) = least.and_then(|key| all.remove_entry(&key)) {
             self.len -= 1;
             let name = client
@@ -139,11 +147,13 @@ impl History {
     pub(crate) fn expire(&mut self, now: u64) {
         for all in self.clients.values_mut() {
             all.retain(|_, record| {
-                let is_kept = |minute: u32| (u64::from(minute) + 1) * 60 + KEPT > now;
-                record.minutes.retain(|(minute, ..)| is_kept(*minute));
+                record
+                    .minutes
+                    .retain(|(minute, ..)| (u64::from(*minute) + 1) * 60 + KEPT > now);
                 !record.minutes.is_empty()
             });
         }
+
         self.clients.retain(|_, all| !all.is_empty());
         self.len = self.clients.values().map(BTreeMap::len).sum();
         self.lost.retain(|_, (_, at)| *at + KEPT > now);
@@ -153,8 +163,12 @@ impl History {
     /// sentence for each container that had too many.
     pub(crate) fn since(&self, now: u64, seconds: u64) -> (Vec<FlowAggregate>, Vec<String>) {
         let start = now.saturating_sub(seconds);
-        let records = self.clients.values().flatten();
-        let records = records.filter(|(_, record)| record.seen >= start);
+
+        let records = self
+            .clients
+            .values()
+            .flatten()
+            .filter(|(_, record)| record.seen >= start);
         let aggregates = records.map(|(key, record)| {
             let Key {
                 from,
@@ -163,12 +177,10 @@ impl History {
                 denied,
                 at_client,
             } = Key::clone(key);
-            let minutes = || {
-                record
-                    .minutes
-                    .iter()
-                    .filter(|one| u64::from(one.0) >= start / 60)
-            };
+            let minutes = record
+                .minutes
+                .iter()
+                .filter(|minute| u64::from(minute.0) >= start / 60);
 
             FlowAggregate {
                 from,
@@ -179,20 +191,22 @@ impl History {
                 probes: record.probes,
                 answered: record.answered,
                 is_counted_by_pods: record.is_counted_by_pods,
-                connections: minutes().map(|minute| u64::from(minute.1)).sum(),
-                bytes: minutes().map(|minute| minute.2).sum(),
+                connections: minutes.clone().map(|minute| u64::from(minute.1)).sum(),
+                bytes: minutes.map(|minute| minute.2).sum(),
                 idle_seconds: now - record.seen,
                 rule: record.rule.clone(),
                 is_audit: record.is_audit,
                 near_miss: record.near_miss.clone(),
             }
         });
+
         let lost = self.lost.iter().filter(|(_, (_, at))| *at >= start);
         let lost = lost.map(|(name, (count, _))| {
             format!(
                 "{count} connections from or to {name} are left out: too many addresses or ports"
             )
         });
+
         (aggregates.collect(), lost.collect())
     }
 }

@@ -62,11 +62,13 @@ pub struct Row {
 pub fn list(report: &Report, view: &ClusterView) -> Vec<Row> {
     let mut known = BTreeMap::<&str, Row>::new();
     let mut rows = Vec::new();
+
     for entry in report.ipam.iter().flat_map(|ipam| &ipam.entries) {
         let row = known.entry(&entry.peer).or_default();
         row.name.clone_from(&entry.nickname);
         row.down_seconds = entry.unreachable_seconds;
     }
+
     for peer in &report.router.peers {
         known
             .entry(&peer.name)
@@ -74,6 +76,7 @@ pub fn list(report: &Report, view: &ClusterView) -> Vec<Row> {
             .name
             .clone_from(&peer.nick_name);
     }
+
     for host in report.cluster.iter().flat_map(|cluster| &cluster.hosts) {
         let mut row = Row {
             name: host.nick_name.clone(),
@@ -84,6 +87,7 @@ pub fn list(report: &Report, view: &ClusterView) -> Vec<Row> {
             down_seconds: host.last_seen_seconds.filter(|seconds| *seconds > 0),
             ..Row::default()
         };
+
         if host.role.is_excluded() {
             // The same machine may have joined again with a new key.
             known.retain(|peer, other| *peer != host.name || other.role.is_some());
@@ -100,12 +104,14 @@ pub fn list(report: &Report, view: &ClusterView) -> Vec<Row> {
             known.insert(&host.name, row);
         }
     }
+
     let relays = crate::describe::relays(report);
     for (peer, mut row) in known {
         row.peer = Some(peer.to_owned());
         if row.name.is_empty() {
             row.name = peer.to_owned();
         }
+
         add_path(&mut row, peer, report, view);
         if let Some(relay) = relays.get(peer) {
             let host = report.router.peers.iter().find(|host| host.name == *relay);
@@ -115,12 +121,13 @@ pub fn list(report: &Report, view: &ClusterView) -> Vec<Row> {
         }
         rows.push(row);
     }
+
     add_failed_attempts(&mut rows, report);
     rows.sort_by(|a, b| a.name.cmp(&b.name));
     rows
 }
 
-/// Returns whether a path is encrypted whose hops each decide that for themselves. This host knows only the first one.
+/// Returns whether a relayed path is encrypted. Each hop decides that for itself, and this host knows only the first, so the answer is either no or unknown.
 fn encryption_via(relay: &str, report: &Report) -> Option<bool> {
     let (first_hop, _) = report
         .router
@@ -144,12 +151,14 @@ fn add_path(row: &mut Row, peer: &str, report: &Report, view: &ClusterView) {
         row.version = Some(report.version.clone());
         return;
     }
+
     if router.peers.iter().any(|present| present.name == peer) {
         row.path = Path::Blocked;
     }
     if router.idle_peers.contains(peer) {
         row.path = Path::Idle;
     }
+
     if let Some(host) = view.hosts.iter().find(|host| host.peer == peer) {
         row.version = Some(host.version.clone());
     } else if view
@@ -159,6 +168,7 @@ fn add_path(row: &mut Row, peer: &str, report: &Report, view: &ClusterView) {
     {
         row.version = Some(WEAVE_NET.to_owned());
     }
+
     if let Some((connection, remote)) = router.remotes().find(|(_, remote)| remote.name == peer) {
         let program = remote.implementation.as_deref().unwrap_or(WEAVE_NET);
         row.version = Some(program.trim_start_matches("weave-ctl ").to_owned());
@@ -171,6 +181,7 @@ fn add_path(row: &mut Row, peer: &str, report: &Report, view: &ClusterView) {
             .failure
             .clone()
             .or_else(|| remote.fallback.as_ref().map(ToString::to_string));
+
         if connection.state == State::Established {
             row.encrypted = Some(connection.is_encrypted());
             row.path = match remote.overlay {
@@ -180,7 +191,12 @@ fn add_path(row: &mut Row, peer: &str, report: &Report, view: &ClusterView) {
             };
         }
     }
-    if let Some(indirect) = router.indirect_peers.iter().find(|one| one.name == peer) {
+
+    if let Some(indirect) = router
+        .indirect_peers
+        .iter()
+        .find(|indirect| indirect.name == peer)
+    {
         row.reason = indirect.explanation();
         row.round_trip_micros = indirect.round_trip_micros;
         if indirect.is_end_to_end {
@@ -200,24 +216,31 @@ fn add_path(row: &mut Row, peer: &str, report: &Report, view: &ClusterView) {
 /// Says why hosts are down, and adds those that are known only by their address.
 fn add_failed_attempts(rows: &mut Vec<Row>, report: &Report) {
     use weave_types::connection::ErrorKind::{Duplicate, Ourself};
+
     for (connection, attempt) in report.router.attempts() {
         if matches!(attempt.code, Ourself | Duplicate) {
             continue;
         }
+
         let address = ip_of(&connection.address);
-        let is_dialled = |row: &&mut Row| match &attempt.peer {
+        let is_target = report
+            .router
+            .targets
+            .iter()
+            .flat_map(|target| target.split(','))
+            .any(|text| text == connection.address || text.parse().ok() == address);
+        let reason = Some(attempt.error.clone());
+        let dialled = rows.iter_mut().find(|row| match &attempt.peer {
             Some(_) => row.peer == attempt.peer,
             None => row.address == address,
-        };
-        let is_address = |text: &str| text == connection.address || text.parse().ok() == address;
-        let is_target = |target: &String| target.split(',').any(is_address);
-        let reason = Some(attempt.error.clone());
-        if let Some(row) = rows.iter_mut().find(is_dialled) {
+        });
+
+        if let Some(row) = dialled {
             if row.path == Path::Down {
                 row.address = address;
                 row.reason = reason;
             }
-        } else if attempt.peer.is_some() || report.router.targets.iter().any(is_target) {
+        } else if attempt.peer.is_some() || is_target {
             let peer = attempt.peer.clone();
             let name = peer.as_ref().unwrap_or(&connection.address).clone();
             rows.push(Row {

@@ -1,4 +1,6 @@
 //! Asks all hosts, and answers their questions (control.md 9.1).
+//!
+//! The `Inspector` sends a request to the other hosts as a unicast message of the mesh, waits a limited time for their answers, and combines them into a `ClusterView`. It also answers the requests of other hosts, as far as their scope and this host's settings allow. Texts from other hosts are stripped of control characters before a command prints them.
 
 mod check;
 mod lookup;
@@ -91,7 +93,7 @@ impl Asker {
     }
 }
 
-/// Message of the channel. The number is the asker's, and random.
+/// Message of the channel. The requester chooses a random number, which the answer repeats.
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 enum Message {
@@ -145,11 +147,13 @@ impl Inspector {
             recorder,
             waiting,
         }));
+
         let own = inspector.clone();
         let task = async move {
             let recording = Recorder::new(&own.0, name).run(queries);
             tokio::join!(recording, own.receive());
         };
+
         (inspector, task)
     }
 
@@ -176,21 +180,24 @@ impl Inspector {
 
     /// Returns the reply as a JSON value, in which all texts of other hosts have been made safe to print.
     async fn run(&self, request: Request) -> Result<Value, RequestError> {
-        let reply = match &request {
-            Request::ClusterQuery(wanted) => {
-                serde_json::to_value(self.gather_answers(*wanted).await?)
-            }
-            Request::Probe(peer, _) => match peer.parse().map_err(RequestError::bad)? {
-                own if own == self.0.host.config().name => {
-                    return self.answer(request, Asker::ThisHost).await;
+        let reply =
+            match &request {
+                Request::ClusterQuery(wanted) => {
+                    serde_json::to_value(self.gather_answers(*wanted).await?)
                 }
-                peer => {
-                    let outcome = self.ask(peer, &request, SLOW_TIMEOUT).await;
-                    let silence = || Outcome::Failed(format!("it {}", Silence::NoAnswer));
-                    serde_json::to_value(outcome.unwrap_or_else(silence))
-                }
-            },
-        };
+                Request::Probe(peer, _) => match peer.parse().map_err(RequestError::bad)? {
+                    own if own == self.0.host.config().name => {
+                        return self.answer(request, Asker::ThisHost).await;
+                    }
+                    peer => {
+                        let outcome = self.ask(peer, &request, SLOW_TIMEOUT).await;
+                        serde_json::to_value(outcome.unwrap_or_else(|| {
+                            Outcome::Failed(format!("it {}", Silence::NoAnswer))
+                        }))
+                    }
+                },
+            };
+
         let mut reply = reply.map_err(RequestError::internal)?;
         defuse(&mut reply);
         Ok(reply)
@@ -200,6 +207,7 @@ impl Inspector {
         let (report, world) = self.state().await?;
         let own = describe::host(&report, &world);
         let mut silent = describe::others(&report, &own);
+
         let request = Request::ClusterQuery(wanted);
         let deadline = if wanted.doctor { SLOW_TIMEOUT } else { TIMEOUT };
         let reachable = silent.iter().filter(|host| host.why == Silence::NoAnswer);
@@ -215,7 +223,8 @@ impl Inspector {
             self.complete(own, &report, wanted, Asker::ThisHost),
             join_all(asked)
         );
-        let mut hosts = Vec::from_iter(others.into_iter().flatten());
+
+        let mut hosts: Vec<_> = others.into_iter().flatten().collect();
         let scopes = HostScope::all(&report);
         for host in &mut hosts {
             if let Some(scope) = scopes.get(host.peer.as_str()) {
@@ -224,6 +233,7 @@ impl Inspector {
         }
         hosts.sort_by(|a, b| (a.name.len(), &a.name).cmp(&(b.name.len(), &b.name)));
         hosts.insert(0, own?);
+
         silent.retain(|other| hosts.iter().all(|host| host.peer != other.peer));
         for other in &mut silent {
             let mut links = hosts.iter().filter_map(|host| host.links.get(&other.peer));
@@ -231,9 +241,13 @@ impl Inspector {
                 other.why = Silence::WeaveNet;
             }
         }
-        // Cloned machines have one nickname.
-        let names = hosts.iter().map(|host| host.name.clone());
-        let names = Vec::from_iter(names.chain(silent.iter().map(|host| host.name.clone())));
+
+        // Cloned machines share a nickname, so add the peer name wherever a nickname is ambiguous.
+        let names: Vec<_> = hosts
+            .iter()
+            .map(|host| host.name.clone())
+            .chain(silent.iter().map(|host| host.name.clone()))
+            .collect();
         let own = hosts.iter_mut().map(|host| (&mut host.name, &host.peer));
         for (name, peer) in own.chain(silent.iter_mut().map(|host| (&mut host.name, &host.peer))) {
             if names.iter().filter(|other| *other == name).count() > 1 {
@@ -248,6 +262,7 @@ impl Inspector {
                 container.host.clone_from(name);
             }
         }
+
         let mut elsewhere = describe::elsewhere(&report, &world, &silent);
         self.add_networks(&mut elsewhere);
         Ok(ClusterView {
@@ -282,6 +297,7 @@ impl Inspector {
             waiting.retain(|_, sender| !sender.is_closed());
             waiting.insert((peer, number), sender);
         }
+
         self.send(peer, &Message::Question(number, request.clone()))
             .await;
         serde_json::from_value(timeout(deadline, answer).await.ok()?.ok()?).ok()
@@ -295,6 +311,7 @@ impl Inspector {
     async fn receive(&self) {
         let mut unicasts = self.0.node.unicasts().await;
         let mut answering = JoinSet::new();
+
         while let Some((from, bytes)) = unicasts.recv().await {
             while answering.try_join_next().is_some() {}
             match serde_json::from_slice(&bytes) {
@@ -343,12 +360,14 @@ impl Inspector {
                     return serde_json::to_value(Outcome::Failed(OUT_OF_SCOPE.to_owned()))
                         .map_err(RequestError::internal);
                 }
+
                 let outcome = self.probe_here(world, probe, asker).await;
                 serde_json::to_value(
                     outcome.unwrap_or_else(|error| Outcome::Failed(format!("{error:#}"))),
                 )
             }
         };
+
         answer.map_err(RequestError::internal)
     }
 
@@ -367,13 +386,15 @@ impl Inspector {
                 Outcome::Found,
             ));
         }
+
         if let Test::Check(mut request) = probe.test {
-            // The asker's scope was checked for this address.
+            // Use the probe's address as the source, because the requester's scope was checked for that one.
             request.from = probe.address.to_string();
             return Ok(Outcome::Checked(Box::new(
                 self.check_here(world, request).await?,
             )));
         }
+
         let outcome = probe::run(self.0.host.netlink(), &world, probe.clone(), asker).await;
         if let Some((to, port)) = probe::destination(&probe.test) {
             let sender = world
@@ -381,6 +402,7 @@ impl Inspector {
                 .map_or(Sender::Host(probe.address), Sender::Port);
             let _ = self.0.recorder.send(Query::Probed(sender, to, port)).await;
         }
+
         outcome
     }
 
@@ -394,13 +416,13 @@ impl Inspector {
         if asker == Asker::ThisHost {
             return Ok(true);
         }
+
         let report = (self.0.report)(Detail::All).await?;
-        let is_inside = |scope: HostScope<'_>| {
+        Ok(asker.scope(&report).is_none_or(|scope| {
             world
                 .workload(address)
-                .is_some_and(|one| scope.has(&one.namespace))
-        };
-        Ok(asker.scope(&report).is_none_or(is_inside))
+                .is_some_and(|workload| scope.has(&workload.namespace))
+        }))
     }
 
     /// Describes this host, as far as the asker may know it.
@@ -410,7 +432,8 @@ impl Inspector {
         let Some(scope) = asker.scope(&report) else {
             return self.complete(own, &report, wanted, asker).await;
         };
-        // Findings may name any container.
+
+        // A host with a limited scope gets no findings, as they may name any container.
         let mut own = self
             .complete(
                 own,
@@ -422,6 +445,7 @@ impl Inspector {
                 asker,
             )
             .await?;
+
         scope.restrict(&mut own);
         own.findings.clear();
         own.exported.clear();
@@ -469,18 +493,21 @@ impl Inspector {
         }
         describe::mark_disconnected(&mut host, report);
         self.add_networks(&mut host.containers);
+
         if !self.allows(asker) {
             if wanted.doctor || wanted.flows.is_some() {
                 host.gaps.push(NOT_ALLOWED.to_owned());
             }
             return Ok(host);
         }
+
         if wanted.doctor {
             match self.doctor().await {
                 Ok(findings) => host.findings = findings,
                 Err(error) => host.gaps.push(format!("{error:#}")),
             }
         }
+
         if wanted.flows.is_none() {
             return Ok(host);
         }
@@ -490,6 +517,7 @@ impl Inspector {
             host.gaps.push(why.to_owned());
             return Ok(host);
         }
+
         let (answer, completed) = oneshot::channel();
         let query = Query::Aggregates(wanted, Box::new(host), answer);
         let _ = self.0.recorder.send(query).await;
@@ -508,6 +536,7 @@ impl Inspector {
             ("WEAVE_DATA_DIR", &paths.data_dir),
             ("WEAVE_BPF_DIR", &paths.bpf_dir),
         ]);
+
         let output = timeout(SLOW_TIMEOUT - TIMEOUT, command.output()).await;
         let output = output.context("its 'weave doctor' hangs")??;
         let mut printed: Value =
@@ -523,6 +552,7 @@ async fn in_window<T>(window: &Semaphore, work: impl Future<Output = T>) -> T {
     let place = window.acquire().await;
     let early = timeout(WINDOW_TIME, &mut work).await;
     drop(place);
+
     match early {
         Ok(result) => result,
         Err(_) => work.await,
@@ -545,6 +575,7 @@ fn shortened(mut host: Host) -> Host {
     {
         host.aggregates.truncate(host.aggregates.len() * 3 / 4);
     }
+
     let dropped = all - host.aggregates.len();
     let gap = format!("its {dropped} least used flows do not fit the answer: ask on that host");
     if dropped > 0 {
@@ -553,21 +584,23 @@ fn shortened(mut host: Host) -> Host {
     host
 }
 
+/// Removes control characters and those that change the direction of text, and limits the length.
+fn printable(text: &str) -> String {
+    text.chars()
+        .filter(|c| {
+            !c.is_control() && !matches!(c, '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
+        })
+        .take(MAX_TEXT)
+        .collect()
+}
+
 /// Makes all texts safe for a terminal.
 fn defuse(value: &mut Value) {
-    let safe = |text: &str| {
-        text.chars()
-            .filter(|c| {
-                !c.is_control() && !matches!(c, '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
-            })
-            .take(MAX_TEXT)
-            .collect::<String>()
-    };
     match value {
-        Value::String(text) => *text = safe(text),
+        Value::String(text) => *text = printable(text),
         Value::Array(items) => items.iter_mut().for_each(defuse),
         Value::Object(fields) => {
-            fields.retain(|key, _| *key == safe(key));
+            fields.retain(|key, _| *key == printable(key));
             fields.values_mut().for_each(defuse);
         }
         _ => {}

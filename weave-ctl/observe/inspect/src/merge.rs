@@ -54,6 +54,7 @@ pub fn summed(
             .and_modify(|sum| sum.add(&aggregate))
             .or_insert(aggregate);
     }
+
     sums
 }
 
@@ -61,12 +62,12 @@ pub fn summed(
 pub fn some_of(names: impl IntoIterator<Item = impl AsRef<str>>) -> String {
     const SHOWN: usize = 10;
     let mut names = names.into_iter();
-    let shown = Vec::from_iter(
-        names
-            .by_ref()
-            .take(SHOWN)
-            .map(|name| name.as_ref().to_owned()),
-    );
+    let shown: Vec<_> = names
+        .by_ref()
+        .take(SHOWN)
+        .map(|name| name.as_ref().to_owned())
+        .collect();
+
     match names.count() {
         0 => shown.join(", "),
         more => format!("{} and {more} more", shown.join(", ")),
@@ -75,6 +76,12 @@ pub fn some_of(names: impl IntoIterator<Item = impl AsRef<str>>) -> String {
 
 /// Step of a route: the host that sends, the peer name of the next, and the path between them if there is one.
 pub type Hop<'a> = (&'a Host, &'a str, Option<&'a Link>);
+
+/// Returns the hop from a host towards a peer; `None` if the host is that peer.
+fn hop<'a>(host: &'a Host, to: &'a str) -> Option<Hop<'a>> {
+    let next = host.relays.get(to).map_or(to, String::as_str);
+    (host.peer != to).then(|| (host, next, host.links.get(next)))
+}
 
 impl ClusterView {
     /// Returns the containers of all hosts, also of silent ones.
@@ -86,7 +93,8 @@ impl ClusterView {
     /// Returns the container that has an address.
     #[must_use]
     pub fn holder(&self, address: IpAddr) -> Option<&Container> {
-        self.containers().find(|one| one.has_address(address))
+        self.containers()
+            .find(|container| container.has_address(address))
     }
 
     /// Returns the nicknames of all hosts by peer name, those that have answered first.
@@ -111,19 +119,21 @@ impl ClusterView {
         all
     }
 
-    /// Returns each aggregate once. Both ends count it; the server's has the last word, and the client's covers what the server's has
-    /// not seen.
+    /// Returns each aggregate once. Both ends count it. The count of the server's host takes precedence, and that of the client's
+    /// host adds what the other has not seen.
     pub(crate) fn merged(&self) -> Vec<FlowAggregate> {
         let all = self.hosts.iter().flat_map(|host| &host.aggregates).cloned();
         let (sent, received): (Vec<_>, Vec<_>) = all.partition(|aggregate| aggregate.at_client);
         let sent = summed(sent, End::clone);
         let mut merged = summed(received, End::clone);
+
         // Without a new connection the roles are a guess, which a server could provoke.
         merged.retain(|key, aggregate| {
             aggregate.connections > 0
                 || aggregate.from.kind != Kind::Container
                 || sent.contains_key(key)
         });
+
         for (key, mut sent) in sent {
             let is_forbidden = !sent.denied && sent.rule.is_some() && !sent.is_audit;
             let denied_key = Key {
@@ -131,6 +141,7 @@ impl ClusterView {
                 ..key.clone()
             };
             let is_refused = !sent.denied && merged.contains_key(&denied_key);
+
             match merged.get_mut(&key) {
                 Some(received) if sent.denied => received.add(&sent),
                 Some(received) => {
@@ -168,6 +179,7 @@ impl ClusterView {
                 }
             }
         }
+
         merged.into_values().collect()
     }
 
@@ -181,13 +193,15 @@ impl ClusterView {
             let end = End::named(Kind::Host, &host.name);
             known.extend(host.addresses.iter().map(|address| (*address, end.clone())));
         }
-        for one in &self.elsewhere {
+        for container in &self.elsewhere {
             known.extend(
-                one.addresses
+                container
+                    .addresses
                     .iter()
-                    .map(|address| (*address, one.end.folded())),
+                    .map(|address| (*address, container.end.folded())),
             );
         }
+
         let node_at = |address| {
             let (node, _) = self.kubernetes.as_ref()?.node(address)?;
             Some(End::named(Kind::Host, &node.name))
@@ -209,24 +223,24 @@ impl ClusterView {
             let why = format!("it {}", host.why);
             hosts.entry(why).or_default().push(&host.name);
         }
+
         for host in &self.hosts {
             for gap in &host.gaps {
                 hosts.entry(gap.clone()).or_default().push(&host.name);
             }
         }
-        let sentence = |(why, names): (String, Vec<&str>)| format!("{}: {why}", some_of(names));
-        hosts.into_iter().map(sentence).collect()
+
+        hosts
+            .into_iter()
+            .map(|(why, names)| format!("{}: {why}", some_of(names)))
+            .collect()
     }
 
     /// Returns the hops from one host towards a peer, as far as the hosts on the way have answered.
     #[must_use]
     pub fn route<'a>(&'a self, from: &'a Host, to: &'a str) -> Vec<Hop<'a>> {
-        let hop = |host: &'a Host| {
-            let next = host.relays.get(to).map_or(to, String::as_str);
-            (host.peer != to).then(|| (host, next, host.links.get(next)))
-        };
-        let hops = std::iter::successors(hop(from), |(_, next, _)| {
-            hop(self.hosts.iter().find(|host| host.peer == *next)?)
+        let hops = std::iter::successors(hop(from, to), |(_, next, _)| {
+            hop(self.hosts.iter().find(|host| host.peer == *next)?, to)
         });
         hops.take(self.hosts.len()).collect()
     }
@@ -241,6 +255,7 @@ impl ClusterView {
         if let Some(measured) = link.and_then(|link| link.round_trip_micros) {
             return Some(measured);
         }
+
         let hops = self.route(from, to);
         let (_, last, _) = hops.last()?;
         if *last != to {

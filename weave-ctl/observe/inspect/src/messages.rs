@@ -358,8 +358,18 @@ pub enum Kind {
 
 /// Returns whether a label has the name of a CronJob's Job, which ends in its scheduled time in minutes.
 fn names_one_run(key: &str, value: &str) -> bool {
-    let is_time = |(_, time): (_, &str)| time.len() >= 8 && time.parse::<u64>().is_ok();
-    key.ends_with("job-name") && value.rsplit_once('-').is_some_and(is_time)
+    key.ends_with("job-name")
+        && value
+            .rsplit_once('-')
+            .is_some_and(|(_, time)| time.len() >= 8 && time.parse::<u64>().is_ok())
+}
+
+/// Returns whether a label differs between replicas, or does not tell one workload from another.
+fn is_incidental(key: &str) -> bool {
+    CHANGING_LABELS
+        .iter()
+        .chain(&INCIDENTAL_LABELS)
+        .any(|part| key.contains(part))
 }
 
 impl End {
@@ -367,6 +377,7 @@ impl End {
         let mut selector = workload.labels.clone();
         selector.retain(|_, value| !["", "*"].contains(&value.as_str()));
         selector.retain(|key, value| !names_one_run(key, value));
+
         let mut labels = selector.clone();
         let naming = SERVICE_LABELS
             .into_iter()
@@ -375,13 +386,8 @@ impl End {
             Some(naming) => key == naming || key == COMPONENT_LABEL,
             None => !CHANGING_LABELS.iter().any(|part| key.contains(part)),
         });
-        let is_incidental = |key: &str| {
-            CHANGING_LABELS
-                .iter()
-                .chain(&INCIDENTAL_LABELS)
-                .any(|part| key.contains(part))
-        };
         labels.retain(|key, _| !selector.contains_key(key) && !is_incidental(key));
+
         let name = workload
             .name
             .strip_prefix("netns:")
@@ -394,6 +400,7 @@ impl End {
             (Some(service), None) => service.clone(),
             (None, _) => name.to_owned(),
         };
+
         Self {
             kind: Kind::Container,
             namespace: workload.namespace.clone(),
@@ -417,8 +424,9 @@ impl End {
     /// Returns whether a person may mean it by `NAME`, `SERVICE`, either after `NAMESPACE/`, or `NAMESPACE/` alone.
     #[must_use]
     pub fn is_called(&self, text: &str) -> bool {
-        let within = text.strip_prefix(self.namespace.as_str());
-        let within = within.and_then(|rest| rest.strip_prefix('/'));
+        let within = text
+            .strip_prefix(self.namespace.as_str())
+            .and_then(|rest| rest.strip_prefix('/'));
         let name = within.unwrap_or(text);
         let name = name.strip_prefix("netns:").unwrap_or(name);
         within == Some("") || name == self.name || name == self.service

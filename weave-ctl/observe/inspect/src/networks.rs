@@ -20,6 +20,7 @@ impl Membership {
                 .iter()
                 .any(|address| subnet.contains(*address));
         }
+
         other
             .networks
             .iter()
@@ -38,14 +39,15 @@ impl Container {
             };
             found.entry(key).or_default().push(*address);
         }
-        let found = found
+
+        self.networks = found
             .into_iter()
             .map(|((name, subnet), addresses)| Membership {
                 name,
                 subnet,
                 addresses,
-            });
-        self.networks = found.collect();
+            })
+            .collect();
     }
 
     /// Returns whether the container is on a network with this name.
@@ -65,8 +67,11 @@ impl Container {
     #[must_use]
     pub fn facing(&self, other: &Self) -> Self {
         let mut copy = self.clone();
-        let rank = |own: &&Membership| (!own.includes(other), own.name != DEFAULT);
-        if let Some(best) = self.networks.iter().min_by_key(rank) {
+        if let Some(best) = self
+            .networks
+            .iter()
+            .min_by_key(|own| (!own.includes(other), own.name != DEFAULT))
+        {
             copy.addresses
                 .sort_by_key(|address| !best.addresses.contains(address));
         }

@@ -54,7 +54,8 @@ impl Resolver {
                 .map(Result::unwrap_or_default)
         };
         let files = tokio::task::spawn_blocking(read_both).await?;
-        // Resolvers accept comments in any encoding.
+
+        // Decode lossily, because resolvers accept comments in any encoding.
         let [hosts, resolv_conf] = files.map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
         Ok(Self {
             hosts,
@@ -65,19 +66,12 @@ impl Resolver {
 
     /// Returns the IPv4 addresses of a name in `/etc/hosts`, or else its IPv6 addresses.
     pub(crate) fn fixed_addresses(&self, name: &str) -> Vec<IpAddr> {
-        let address_in = |line: &str| {
-            let mut words = line.split('#').next()?.split_whitespace();
-            let address: IpAddr = words.next()?.parse().ok()?;
-            words
-                .any(|word| word.eq_ignore_ascii_case(name))
-                .then_some(address)
-        };
-        let mut all = Vec::from_iter(
-            self.hosts
-                .lines()
-                .filter_map(address_in)
-                .take(MAX_ADDRESSES),
-        );
+        let mut all: Vec<_> = self
+            .hosts
+            .lines()
+            .filter_map(|line| address_in_hosts_line(line, name))
+            .take(MAX_ADDRESSES)
+            .collect();
         if all.iter().any(IpAddr::is_ipv4) {
             all.retain(IpAddr::is_ipv4);
         }
@@ -96,6 +90,7 @@ impl Resolver {
                 addresses,
             });
         }
+
         let candidates = self.search.candidates(name);
         let search = move || async move {
             let found =
@@ -104,6 +99,15 @@ impl Resolver {
         };
         ns.run_future(search).await.map_err(io::Error::other)?
     }
+}
+
+/// Returns the address in a line of `/etc/hosts`, if the line lists this name.
+fn address_in_hosts_line(line: &str, name: &str) -> Option<IpAddr> {
+    let mut words = line.split('#').next()?.split_whitespace();
+    let address: IpAddr = words.next()?.parse().ok()?;
+    words
+        .any(|word| word.eq_ignore_ascii_case(name))
+        .then_some(address)
 }
 
 async fn first_existing(
@@ -125,6 +129,7 @@ async fn first_existing(
             Err(error) => result = Err(error),
         }
     }
+
     result
 }
 
@@ -136,9 +141,9 @@ pub(crate) async fn container_at(
 ) -> anyhow::Result<Container> {
     let nsid = world
         .port_of(address)
-        .and_then(|ifindex| world.ports.get(&ifindex)?.netns_id);
-    let nsid =
-        nsid.with_context(|| format!("no container of this host has the address {address}"))?;
+        .and_then(|ifindex| world.ports.get(&ifindex)?.netns_id)
+        .with_context(|| format!("no container of this host has the address {address}"))?;
+
     let found = namespaces::by_nsid(nl).await.open(Some(nsid)).await;
     found.context("cannot find the container's network namespace")
 }
@@ -179,10 +184,12 @@ pub(crate) async fn run(
     } else {
         Some(container_at(nl, world, address).await?)
     };
+
     let ns = container
         .as_ref()
         .map_or(nl.ns(), |container| &container.ns)
         .clone();
+
     let result = match test {
         Test::Route(to) => {
             let own = match ifindex {
@@ -192,6 +199,7 @@ pub(crate) async fn run(
                     all.find(|(_, ip)| *ip == address).map(|(index, _)| index)
                 }
             };
+
             let guest = Netlink::open(&ns).await?;
             return Ok(match underlay::path_to(&guest, to).await {
                 Ok(path) => Outcome::Route {
@@ -229,6 +237,7 @@ pub(crate) async fn run(
                 .await?
         }
     };
+
     Ok(result.unwrap_or_else(|error| match error.kind() {
         ErrorKind::ConnectionRefused => Outcome::Refused,
         ErrorKind::TimedOut | ErrorKind::WouldBlock => Outcome::Silence { bytes: 0 },
@@ -268,29 +277,33 @@ fn echo(to: IpAddr, size: Size) -> io::Result<Outcome> {
         IpAddr::V4(_) => (Protocol::ICMPV4, [8, 0], 20),
         IpAddr::V6(_) => (Protocol::ICMPV6, [128, 129], 40),
     };
+
     let mut bytes = 0;
     for number in 0..ECHOES {
         let socket = Socket::new(Domain::for_address(target), Type::RAW, Some(protocol))?;
         socket.connect(&target.into())?;
         socket.set_read_timeout(Some(ANSWER))?;
+
         bytes = if size == Size::PathMtu {
             path_mtu(&socket, to)?.min(0xffff) & !1
         } else {
             header + 8
         };
+
         let mut packet = [request, 0, 0, 0, id[0], id[1], 0, number].to_vec();
         let sum: u32 = packet
             .chunks(2)
-            .map(|pair| u32::from(pair[0]) << 8 | u32::from(pair[1]))
+            .map(|pair| (u32::from(pair[0]) << 8) | u32::from(pair[1]))
             .sum();
         // The kernel computes the checksum of ICMPv6.
         packet[2..4].copy_from_slice(&(!((sum & 0xffff) + (sum >> 16)) as u16).to_be_bytes());
         packet.resize(bytes.saturating_sub(header).max(8) as usize, 0);
+
         let outcome = timed(|| {
             let until = Instant::now() + ANSWER;
             let mut answer = [0; 32];
             socket.send(&packet)?;
-            // Only IPv4 passes its header on.
+            // A raw socket returns the IP header only for IPv4.
             let at = if to.is_ipv4() { 20 } else { 0 };
             while answer[at] != reply || answer[at + 4..at + 8] != packet[4..8] {
                 if (&socket).read(&mut answer)? == 0 || Instant::now() > until {
@@ -299,12 +312,14 @@ fn echo(to: IpAddr, size: Size) -> io::Result<Outcome> {
             }
             Ok(bytes)
         });
+
         match outcome {
             Err(error) if matches!(error.kind(), ErrorKind::TimedOut | ErrorKind::WouldBlock) => {}
             Err(error) if error.raw_os_error() == Some(libc::EMSGSIZE) => {}
             outcome => return outcome,
         }
     }
+
     Ok(Outcome::Silence { bytes })
 }
 
@@ -322,29 +337,38 @@ fn path_mtu(socket: &Socket, to: IpAddr) -> io::Result<u32> {
 /// Returns the addresses of the sockets of this thread's namespace that wait for clients (proc_net(5)).
 fn listeners(protocol: u8) -> Vec<SocketAddr> {
     use std::io::BufRead as _;
+
     let (name, state) = match protocol {
         TCP => ("tcp", "0A"),
         _ => ("udp", "07"),
     };
-    let files = ["", "6"]
-        .map(|family| std::fs::File::open(format!("/proc/thread-self/net/{name}{family}")));
-    let files = files.into_iter().flatten();
-    let lines = files.flat_map(|file| io::BufReader::new(file).lines().map_while(Result::ok));
-    let parse = |line: String| {
-        let mut words = line.split_whitespace();
-        let (address, port) = words.nth(1)?.split_once(':')?;
-        let found = words.nth(1)?;
-        // The address is printed as words in host byte order.
-        let mut bytes = Vec::new();
-        for at in (0..address.len()).step_by(8) {
-            let word = u32::from_str_radix(address.get(at..at + 8)?, 16).ok()?;
-            bytes.extend(word.to_ne_bytes());
-        }
-        let ip = match <[u8; 4]>::try_from(&bytes[..]) {
-            Ok(ipv4) => IpAddr::from(ipv4),
-            Err(_) => IpAddr::from(<[u8; 16]>::try_from(bytes).ok()?).to_canonical(),
-        };
-        (found == state).then_some(SocketAddr::new(ip, u16::from_str_radix(port, 16).ok()?))
+
+    ["", "6"]
+        .map(|family| std::fs::File::open(format!("/proc/thread-self/net/{name}{family}")))
+        .into_iter()
+        .flatten()
+        .flat_map(|file| io::BufReader::new(file).lines().map_while(Result::ok))
+        .filter_map(|line| parse_socket(&line, state))
+        .take(MAX_LISTENERS)
+        .collect()
+}
+
+/// Returns the local address in a line of a socket table in `/proc/net`, if the socket is in this state.
+fn parse_socket(line: &str, state: &str) -> Option<SocketAddr> {
+    let mut words = line.split_whitespace();
+    let (address, port) = words.nth(1)?.split_once(':')?;
+    let found = words.nth(1)?;
+
+    // The address is printed as words in host byte order.
+    let mut bytes = Vec::new();
+    for at in (0..address.len()).step_by(8) {
+        let word = u32::from_str_radix(address.get(at..at + 8)?, 16).ok()?;
+        bytes.extend(word.to_ne_bytes());
+    }
+    let ip = match <[u8; 4]>::try_from(&bytes[..]) {
+        Ok(ipv4) => IpAddr::from(ipv4),
+        Err(_) => IpAddr::from(<[u8; 16]>::try_from(bytes).ok()?).to_canonical(),
     };
-    lines.filter_map(parse).take(MAX_LISTENERS).collect()
+
+    (found == state).then_some(SocketAddr::new(ip, u16::from_str_radix(port, 16).ok()?))
 }

@@ -1,4 +1,6 @@
 //! The task that moves aggregates from the kernel into the [`History`], and gives them their names on the way.
+//!
+//! The kernel counts by address and port. The `Recorder` reads these counts whenever there is new traffic or a query, names both ends from the current containers and their DNS lookups, and keeps the result for an hour. Counts of a container whose labels are not known yet are held back for a few seconds.
 
 mod naming;
 
@@ -111,7 +113,8 @@ impl<'a> Recorder<'a> {
     pub(crate) async fn run(mut self, mut queries: mpsc::Receiver<Query>) {
         loop {
             let Err(error) = self.follow(&mut queries).await;
-            // The programs may be loaded later.
+
+            // The BPF programs may be loaded later, so try again after a pause, and meanwhile answer queries with the error.
             let until = Instant::now() + 2 * INTERVAL;
             while let Ok(Some(query)) = timeout_at(until, queries.recv()).await {
                 if let Query::Aggregates(_, mut host, answer) = query {
@@ -126,8 +129,10 @@ impl<'a> Recorder<'a> {
     async fn follow(&mut self, queries: &mut mpsc::Receiver<Query>) -> anyhow::Result<Infallible> {
         let mut aggregates = Aggregates::open(&self.daemon.host.config().paths.bpf_dir)?;
         let news = weave_linux::descriptors::watch_readable(aggregates.news()?)?;
-        // Nobody knows any more who had the addresses of what was counted before the start.
+
+        // Discard what was counted before the start, as it is no longer known who had those addresses.
         block_in_place(|| aggregates.read(false))?;
+
         let mut watched_until = Instant::now();
         let mut cost = Duration::ZERO;
         loop {
@@ -148,6 +153,7 @@ impl<'a> Recorder<'a> {
                 woken = woken => woken.map(|()| None)?,
                 () = sleep((100 * cost).clamp(INTERVAL, 6 * INTERVAL)), if !is_idle => None,
             };
+
             let at = Instant::now();
             match query {
                 Some(Query::Aggregates(Wanted { watch: true, .. }, ..)) => {
@@ -172,8 +178,10 @@ impl<'a> Recorder<'a> {
                 }
                 _ => {}
             }
+
             self.read(&mut aggregates, watched_until).await?;
             cost = at.elapsed();
+
             if let Some(Query::Aggregates(wanted, mut host, answer)) = query {
                 let now = self.started.elapsed().as_secs();
                 let seconds = wanted.flows.unwrap_or(0).min(KEPT);
@@ -198,10 +206,12 @@ impl<'a> Recorder<'a> {
             .lookups()
             .map(Lookups::take_queries)
             .unwrap_or_default();
+
         let at = Instant::now();
         let now = (at - self.started).as_secs();
         let mut all = std::mem::take(&mut self.unnamed);
         self.history.expire(now);
+
         let forwarded = (self.daemon.forwarded)();
         for (key, counts) in reading.counted {
             let counted = Counted::new(key, counts);
@@ -212,27 +222,35 @@ impl<'a> Recorder<'a> {
             );
             all.push(counted);
         }
+
         if all.is_empty() && reading.lost.is_empty() && queries.is_empty() {
             return Ok(());
         }
+
         let mut world = with_ended(*self.daemon.node.policy_view().await?, &all, &queries);
-        // The lookups have only outside names.
-        if all.iter().any(|one| {
-            one.is_at_client() && one.is_denied() && world.workload(one.remote()).is_some()
+        // The recorded lookups have only outside names, so a denied connection to a container needs the kernel's resolutions.
+        if all.iter().any(|counted| {
+            counted.is_at_client()
+                && counted.is_denied()
+                && world.workload(counted.remote()).is_some()
         }) {
             self.daemon.host.policy().add_resolutions(&mut world).await;
         }
+
         let mut earlier = match self.earlier.take() {
             Some((then, earlier)) if at < then + 2 * INTERVAL => earlier,
             _ => World::default(),
         };
-        // The others stay, as they may be the reason for a denial at a published port.
-        let contacted = BTreeSet::from_iter(all.iter().map(Counted::remote));
+
+        // Exclude only the contacted addresses on unjoined networks. The others may be the reason for a denial at a published port.
+        let contacted: BTreeSet<_> = all.iter().map(Counted::remote).collect();
         for snapshot in [&mut world, &mut earlier] {
             snapshot.exclude_unjoined(|address| contacted.contains(&address));
         }
+
         block_in_place(|| self.add_lookups(&mut all, &mut world, &earlier));
         self.lookups_read = latest_lookup;
+
         let naming = Naming {
             worlds: [&world, &earlier],
             host: &self.name,
@@ -240,10 +258,11 @@ impl<'a> Recorder<'a> {
         for queries in &queries {
             self.history.add(now, naming.queries(queries), 0);
         }
+
         let range = self.daemon.host.config().range.map(|range| range.range());
         block_in_place(|| {
-            for one in all {
-                let named = naming.aggregates(&one);
+            for counted in all {
+                let named = naming.aggregates(&counted);
                 let is_new = |end: &End| match (end.kind, end.address) {
                     (Kind::Container, _) => end.namespace.is_empty(),
                     (Kind::Outside, Some(IpAddr::V4(address))) => {
@@ -255,26 +274,30 @@ impl<'a> Recorder<'a> {
                 if named
                     .iter()
                     .any(|aggregate| is_new(&aggregate.from) || is_new(&aggregate.to))
-                    && at < one.at + UNNAMED.0
+                    && at < counted.at + UNNAMED.0
                     && self.unnamed.len() < UNNAMED.1
                 {
-                    self.unnamed.push(one);
+                    self.unnamed.push(counted);
                 } else {
                     for aggregate in named {
-                        self.history.add(now, aggregate, one.counts.samples);
+                        self.history.add(now, aggregate, counted.counts.samples);
                     }
                 }
             }
         });
+
         for (ifindex, count) in reading.lost {
             let workload = world
                 .ports
                 .get(&ifindex)
                 .and_then(|port| port.workload.as_deref());
-            let name =
-                workload.map_or_else(|| "a container".to_owned(), |one| End::of(one).to_string());
+            let name = workload.map_or_else(
+                || "a container".to_owned(),
+                |workload| End::of(workload).to_string(),
+            );
             self.history.add_lost(now, name, count);
         }
+
         self.earlier = Some((at, world));
         Ok(())
     }
@@ -290,23 +313,21 @@ impl<'a> Recorder<'a> {
             if world.workload(counted.remote()).is_some() {
                 continue;
             }
-            let ports = [world, earlier]
+
+            let mut own: Vec<_> = [&*world, earlier]
                 .into_iter()
-                .flat_map(|world| world.ports_beside(counted.key.ifindex));
-            let mut own = Vec::from_iter(ports.flat_map(|(_, port)| port.addresses.clone()));
+                .flat_map(|world| world.ports_beside(counted.key.ifindex))
+                .flat_map(|(_, port)| port.addresses.clone())
+                .collect();
             own.sort_unstable();
             own.dedup();
+
             let server = (counted.remote(), counted.key.port).into();
-            let has_rules = |own: &IpAddr| {
-                world
-                    .workload(*own)
-                    .and_then(|workload| world.name_rules(workload))
-                    .is_some()
-            };
             counted.is_forwarded_query = counted.key.port == PORT
                 && own
                     .iter()
-                    .all(|own| dns.would_forward(*own, server) && !has_rules(own));
+                    .all(|own| dns.would_forward(*own, server) && !has_name_rules(world, *own));
+
             if counted.names.is_empty() {
                 counted.names = dns
                     .lookups()
@@ -321,6 +342,14 @@ impl<'a> Recorder<'a> {
     }
 }
 
+/// Returns whether the container with this address has egress rules for its lookups.
+fn has_name_rules(world: &World, address: IpAddr) -> bool {
+    world
+        .workload(address)
+        .and_then(|workload| world.name_rules(workload))
+        .is_some()
+}
+
 /// Returns the snapshot of a view, with those ended containers that have left counts or queries.
 fn with_ended(
     PolicyView {
@@ -329,19 +358,20 @@ fn with_ended(
     all: &[Counted],
     queries: &[Queries],
 ) -> World {
-    let mut ports = BTreeSet::from_iter(all.iter().map(|counted| counted.key.ifindex));
-    let primaries = Vec::from_iter(
-        ports
-            .iter()
-            .filter_map(|ifindex| ended.get(ifindex)?.secondary.as_ref()?.primary),
-    );
+    let mut ports: BTreeSet<_> = all.iter().map(|counted| counted.key.ifindex).collect();
+    let primaries: Vec<_> = ports
+        .iter()
+        .filter_map(|ifindex| ended.get(ifindex)?.secondary.as_ref()?.primary)
+        .collect();
     ports.extend(primaries);
-    let clients = BTreeSet::from_iter(queries.iter().map(|queries| queries.client));
+
+    let clients: BTreeSet<_> = queries.iter().map(|queries| queries.client).collect();
     for (ifindex, port) in ended.iter().rev() {
         if ports.contains(ifindex) || port.addresses.iter().any(|own| clients.contains(own)) {
             world.add_ended(*ifindex, port);
         }
     }
+
     world
 }
 
@@ -354,6 +384,7 @@ fn behind(service: &Forwarded, counted: &Counted) -> Option<Counted> {
         port: service.target.port(),
         ..counted.key
     };
+
     (is_meant && counted.is_at_client() && !counted.is_denied()).then(|| Counted {
         is_forwarded: true,
         ..Counted::new(key, counted.counts)

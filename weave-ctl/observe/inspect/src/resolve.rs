@@ -31,6 +31,7 @@ impl Container {
         if text.parse::<IpAddr>().is_ok() {
             return Vec::new();
         }
+
         let End {
             name,
             service,
@@ -43,11 +44,16 @@ impl Container {
             service.clone(),
             format!("{service}.{namespace}"),
         ];
+
         own.iter()
             .chain(&self.dns_names)
             .chain(&self.aliases)
             .cloned()
             .collect()
+    }
+
+    fn has_any_address(&self, addresses: &[IpAddr]) -> bool {
+        addresses.iter().any(|address| self.has_address(*address))
     }
 
     fn has_dns_name(&self, name: &str) -> bool {
@@ -66,13 +72,15 @@ impl Container {
 
     fn is_called(&self, name: &str) -> bool {
         let unscoped = name.strip_suffix(&format!(".{}", self.end.namespace));
+        let is_id_prefix = name.len() >= SHORT_ID
+            && name.chars().all(|c| c.is_ascii_hexdigit())
+            && self.id.starts_with(name);
+
         self.end.is_called(name)
             || unscoped.is_some_and(|name| self.end.is_called(name))
             || self.has_dns_name(name)
             || self.aliases.iter().any(|alias| alias == name)
-            || name.len() >= SHORT_ID
-                && name.chars().all(|c| c.is_ascii_hexdigit())
-                && self.id.starts_with(name)
+            || is_id_prefix
             || name.parse().is_ok_and(|address| self.has_address(address))
     }
 }
@@ -99,26 +107,30 @@ impl ClusterView {
     /// those that are paused or cut off, but a test should tell about them.
     #[must_use]
     pub fn containers_behind(&self, text: &str, addresses: &[IpAddr]) -> Vec<Container> {
-        let is_given = |one: &Container| addresses.iter().any(|address| one.has_address(*address));
-        let given = self.containers().filter(|one| is_given(one));
-        let services = BTreeSet::from_iter(given.map(|one| one.end.folded()));
+        let services: BTreeSet<_> = self
+            .containers()
+            .filter(|container| container.has_any_address(addresses))
+            .map(|container| container.end.folded())
+            .collect();
         let name = self.without_domain(text);
+
         // Containers that only share the label `app` with the one of that name are not its replicas.
         let is_own_name = self
             .containers()
-            .any(|one| is_given(one) && one.has_own_name(name));
-        let is_meant = |one: &Container| {
-            if is_own_name {
-                one.has_own_name(name) || one.has_dns_name(name)
-            } else {
-                one.is_called(name)
-            }
-        };
-        let is_replica = |one: &Container| is_meant(one) && services.contains(&one.end.folded());
-        let all = self
-            .containers()
-            .filter(|one| is_given(one) || is_replica(one));
-        all.cloned().collect()
+            .any(|container| container.has_any_address(addresses) && container.has_own_name(name));
+
+        self.containers()
+            .filter(|container| {
+                let is_meant = if is_own_name {
+                    container.has_own_name(name) || container.has_dns_name(name)
+                } else {
+                    container.is_called(name)
+                };
+                container.has_any_address(addresses)
+                    || (is_meant && services.contains(&container.end.folded()))
+            })
+            .cloned()
+            .collect()
     }
 
     /// Finds a host by nickname, peer name or weave address, optionally after `host:`. It is described like a container,
@@ -144,10 +156,12 @@ impl ClusterView {
     /// Tells a name that no host has from one that several have. These are listed as `NICKNAME(PEER)`.
     fn unknown_or_shared(&self, text: &str) -> Unresolved {
         let nickname = text.strip_prefix("host:").unwrap_or(text);
-        let sharing = self
+        let peers: Vec<_> = self
             .names()
-            .filter(|(peer, name)| *name == with_peer(nickname, peer));
-        let peers = Vec::from_iter(sharing.map(|(peer, _)| peer.to_owned()));
+            .filter(|(peer, name)| *name == with_peer(nickname, peer))
+            .map(|(peer, _)| peer.to_owned())
+            .collect();
+
         if peers.is_empty() {
             Unresolved::Unknown
         } else {
@@ -160,13 +174,15 @@ impl ClusterView {
     pub fn select(&self, text: &str) -> Vec<&Container> {
         let name = self.without_domain(text);
         let host = self.host_called(text).map(|found| found.host);
-        let is_selected = |one: &&Container| {
-            one.is_called(name)
-                || one.end.namespace == name
-                || one.is_on(text)
-                || host.as_ref() == Some(&one.host)
-        };
-        self.containers().filter(is_selected).collect()
+
+        self.containers()
+            .filter(|container| {
+                container.is_called(name)
+                    || container.end.namespace == name
+                    || container.is_on(text)
+                    || host.as_ref() == Some(&container.host)
+            })
+            .collect()
     }
 
     /// Returns the containers that have a name, in any namespace.
@@ -174,7 +190,7 @@ impl ClusterView {
     pub fn containers_called(&self, text: &str) -> Vec<&Container> {
         let name = self.without_domain(text);
         self.containers()
-            .filter(|one| one.is_called(name))
+            .filter(|container| container.is_called(name))
             .collect()
     }
 
@@ -189,6 +205,7 @@ impl ClusterView {
         if text.ends_with('.') && self.looks_outside(text) {
             return Err(Unresolved::Unknown);
         }
+
         let name = self.without_domain(text);
         let mut found = self.containers_called(text);
         if found.is_empty() {
@@ -197,21 +214,28 @@ impl ClusterView {
                 .ok_or_else(|| self.unknown_or_shared(name))?;
             return Ok(vec![host]);
         }
+
         let this_host = self.hosts.first().map(|host| &host.name);
-        prefer_namespaces(&mut found, |one| Some(one.end.namespace.as_str()) == near);
-        prefer_namespaces(&mut found, |one| one.has_own_name(name));
-        prefer_namespaces(&mut found, |one| Some(&one.host) == this_host);
-        let namespaces = BTreeSet::from_iter(found.iter().map(|one| &one.end.namespace));
+        prefer_namespaces(&mut found, |container| {
+            Some(container.end.namespace.as_str()) == near
+        });
+        prefer_namespaces(&mut found, |container| container.has_own_name(name));
+        prefer_namespaces(&mut found, |container| Some(&container.host) == this_host);
+
+        let namespaces: BTreeSet<_> = found
+            .iter()
+            .map(|container| &container.end.namespace)
+            .collect();
         if namespaces.len() > 1 {
-            let qualified = found
+            let qualified: BTreeSet<_> = found
                 .iter()
-                .map(|one| format!("{}/{}", one.end.namespace, one.end.service));
-            return Err(Unresolved::Ambiguous(Vec::from_iter(BTreeSet::from_iter(
-                qualified,
-            ))));
+                .map(|container| format!("{}/{}", container.end.namespace, container.end.service))
+                .collect();
+            return Err(Unresolved::Ambiguous(qualified.into_iter().collect()));
         }
-        if found.iter().any(|one| one.has_own_name(name)) {
-            found.retain(|one| one.has_own_name(name) || one.has_dns_name(name));
+
+        if found.iter().any(|container| container.has_own_name(name)) {
+            found.retain(|container| container.has_own_name(name) || container.has_dns_name(name));
         }
         Ok(found.into_iter().cloned().collect())
     }
@@ -219,10 +243,14 @@ impl ClusterView {
 
 /// Keeps only the namespaces that have a preferred container, if any has one.
 fn prefer_namespaces(found: &mut Vec<&Container>, is_preferred: impl Fn(&Container) -> bool) {
-    let preferred = found.iter().copied().filter(|one| is_preferred(one));
-    let namespaces = BTreeSet::from_iter(preferred.map(|one| &one.end.namespace));
+    let namespaces: BTreeSet<_> = found
+        .iter()
+        .copied()
+        .filter(|container| is_preferred(container))
+        .map(|container| &container.end.namespace)
+        .collect();
     if !namespaces.is_empty() {
-        found.retain(|one| namespaces.contains(&one.end.namespace));
+        found.retain(|container| namespaces.contains(&container.end.namespace));
     }
 }
 

@@ -13,9 +13,11 @@ pub(crate) struct HostScope<'a>(&'a [String]);
 impl<'a> HostScope<'a> {
     /// Returns the scopes of the hosts that have one, by peer name.
     pub(crate) fn all(report: &'a Report) -> BTreeMap<&'a str, Self> {
-        let hosts = report.cluster.iter().flat_map(|cluster| &cluster.hosts);
-        let limited = hosts.filter(|host| !host.role.is_excluded() && !host.projects.is_empty());
-        limited
+        report
+            .cluster
+            .iter()
+            .flat_map(|cluster| &cluster.hosts)
+            .filter(|host| !host.role.is_excluded() && !host.projects.is_empty())
             .map(|host| (host.name.as_str(), Self(&host.projects)))
             .collect()
     }
@@ -26,12 +28,16 @@ impl<'a> HostScope<'a> {
             .any(|project| project.eq_ignore_ascii_case(namespace))
     }
 
+    /// Returns whether an end is a container of one of the projects.
+    fn includes(self, end: &End) -> bool {
+        end.kind == Kind::Container && self.has(&end.namespace)
+    }
+
     /// Takes the containers and flows of other projects out of a host's description.
     pub(crate) fn restrict(self, host: &mut Host) {
-        let is_inside = |end: &End| end.kind == Kind::Container && self.has(&end.namespace);
         host.containers
-            .retain(|container| is_inside(&container.end));
+            .retain(|container| self.includes(&container.end));
         host.aggregates
-            .retain(|flow| is_inside(&flow.from) || is_inside(&flow.to));
+            .retain(|flow| self.includes(&flow.from) || self.includes(&flow.to));
     }
 }

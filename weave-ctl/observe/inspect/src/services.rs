@@ -42,6 +42,7 @@ impl ClusterView {
         let Some(service) = self.kubernetes.as_ref()?.resolve(text, near) else {
             return self.in_other_namespace(text, near, port).map(Err);
         };
+
         // A ClusterIP answers no ICMP, so the pods of that name are meant.
         if !has_ports(port.protocol) && self.resolve(text, Some(near)).is_ok() {
             return None;
@@ -53,13 +54,15 @@ impl ClusterView {
     fn in_other_namespace(&self, text: &str, near: &str, port: Port) -> Option<Broken> {
         let mut services = self.kubernetes.as_ref()?.services.iter();
         let Service { namespace, .. } = services.find(|service| service.name == text)?;
+
         let found = self.resolve(text, Some(near)).unwrap_or_default();
         let is_near = found
             .iter()
-            .any(|one| one.end.kind == Kind::Host || one.end.namespace == near);
+            .any(|container| container.end.kind == Kind::Host || container.end.namespace == near);
         if is_near || near.is_empty() || !has_ports(port.protocol) {
             return None;
         }
+
         Some(Broken {
             what: format!(
                 "the namespace {near} has no Service {text}; its pods must write {text}.{namespace}"
@@ -73,17 +76,16 @@ impl ClusterView {
     /// Returns the name for which a Service of the type `ExternalName` stands, and any other text unchanged.
     #[must_use]
     pub fn follow_aliases<'a>(&'a self, text: &'a str, near: &str) -> &'a str {
-        let next = |name: &&str| {
+        std::iter::successors(Some(text), |name| {
             self.kubernetes
                 .as_ref()?
                 .resolve(name, near)?
                 .external_name
                 .as_deref()
-        };
-        std::iter::successors(Some(text), next)
-            .take(MAX_ALIASES)
-            .last()
-            .unwrap_or(text)
+        })
+        .take(MAX_ALIASES)
+        .last()
+        .unwrap_or(text)
     }
 
     /// Returns the backends to which the calls of one pod can go.
@@ -95,6 +97,7 @@ impl ClusterView {
             Some(pod) => Some(&pod.host),
             None => Some(&self.kubernetes.as_ref()?.node(address)?.0.name),
         };
+
         let mut backends = call.backends.clone();
         if call.is_node_local
             && let Some(home) = client.addresses.iter().find_map(|own| node_of(*own))
@@ -112,6 +115,7 @@ impl ClusterView {
                 });
             }
         }
+
         Ok(backends)
     }
 
@@ -123,6 +127,7 @@ impl ClusterView {
         let Some(directory) = &self.kubernetes else {
             return (self.merged(), warnings);
         };
+
         let mut direct = Vec::new();
         let mut translated = BTreeMap::new();
         let merged = self.merged();
@@ -132,6 +137,7 @@ impl ClusterView {
             {
                 aggregate.from = node_or_address(directory, aggregate.from);
             }
+
             let Some(backends) = backends(directory, &aggregate) else {
                 direct.extend(self.passed_on(directory, &aggregate));
                 aggregate.to = node_or_address(directory, aggregate.to);
@@ -144,10 +150,11 @@ impl ClusterView {
                 );
                 warnings.insert((aggregate.from.clone(), warning));
             }
+
             for backend in backends {
-                let one = self.redirected(directory, &aggregate, backend);
-                if is_own_backend(directory, &aggregate, &one.to) {
-                    translated.insert((one.key(), aggregate.key()), one);
+                let redirected = self.redirected(directory, &aggregate, backend);
+                if is_own_backend(directory, &aggregate, &redirected.to) {
+                    translated.insert((redirected.key(), aggregate.key()), redirected);
                 } else {
                     let warning = format!(
                         "{aggregate} leads into another namespace, where only the pods that have answered it are allowed"
@@ -156,17 +163,19 @@ impl ClusterView {
                 }
             }
         }
+
         // A backend has also counted what `weave ping` has sent to its Service.
         let mut probes = BTreeMap::<_, u64>::new();
-        for ((key, _), one) in &translated {
+        for ((key, _), aggregate) in &translated {
             let sum = probes.entry(key).or_default();
-            *sum = sum.saturating_add(one.probes);
+            *sum = sum.saturating_add(aggregate.probes);
         }
-        for one in &mut direct {
-            one.probes = one
+        for aggregate in &mut direct {
+            aggregate.probes = aggregate
                 .probes
-                .saturating_add(probes.get(&one.key()).copied().unwrap_or(0));
+                .saturating_add(probes.get(&aggregate.key()).copied().unwrap_or(0));
         }
+
         direct.extend(translated.into_values());
         (direct, warnings)
     }
@@ -182,24 +191,25 @@ impl ClusterView {
         if aggregate.from.kind != Kind::Host {
             return false;
         }
+
         let is_server = |backend: &SocketAddr| {
             backend.port() == aggregate.port.number
                 && self
                     .holder(backend.ip())
                     .is_some_and(|pod| pod.end == aggregate.to)
         };
-        let leads_there = |one: &NodePort| {
-            !one.is_local
-                && one.port.protocol == aggregate.port.protocol
-                && one.backends.iter().any(is_server)
+        let leads_there = |node_port: &NodePort| {
+            !node_port.is_local
+                && node_port.port.protocol == aggregate.port.protocol
+                && node_port.backends.iter().any(is_server)
         };
         if !directory.node_ports.iter().any(leads_there) {
             return false;
         }
-        let calls = all
+
+        let by_pods = all
             .iter()
-            .filter(|call| call.answered && node_port(directory, call).is_some_and(leads_there));
-        let by_pods = calls
+            .filter(|call| call.answered && node_port(directory, call).is_some_and(leads_there))
             .map(|call| call.connections)
             .fold(0, u64::saturating_add);
         aggregate.connections > by_pods
@@ -208,15 +218,18 @@ impl ClusterView {
     /// Returns the connections that another node opens for a client of its NodePort. A backend on that node counts them as
     /// its host's, but they need a rule.
     fn passed_on(&self, directory: &Directory, aggregate: &FlowAggregate) -> Vec<FlowAggregate> {
-        let Some(node_port) = node_port(directory, aggregate).filter(|one| !one.is_local) else {
+        let Some(node_port) = node_port(directory, aggregate).filter(|port| !port.is_local) else {
             return Vec::new();
         };
-        let onward = |backend: &SocketAddr| FlowAggregate {
-            from: node_or_address(directory, aggregate.to.clone()),
-            ..self.redirected(directory, aggregate, backend)
-        };
-        let all = node_port.backends.iter().map(onward);
-        all.filter(|one| is_own_backend(directory, aggregate, &one.to))
+
+        node_port
+            .backends
+            .iter()
+            .map(|backend| FlowAggregate {
+                from: node_or_address(directory, aggregate.to.clone()),
+                ..self.redirected(directory, aggregate, backend)
+            })
+            .filter(|onward| is_own_backend(directory, aggregate, &onward.to))
             .collect()
     }
 
@@ -248,7 +261,7 @@ impl ClusterView {
     }
 }
 
-/// `address`: the ClusterIP, if the user has chosen one.
+/// Returns where a connection to a port of a Service goes. `address` is the ClusterIP, if the user has chosen one.
 fn call(service: &Service, address: Option<IpAddr>, port: Port) -> Result<Call, Broken> {
     let Service {
         namespace, name, ..
@@ -257,6 +270,7 @@ fn call(service: &Service, address: Option<IpAddr>, port: Port) -> Result<Call, 
         what: format!("the Service {namespace}/{name} {why}"),
         run: format!("kubectl -n {namespace} describe service {name}"),
     };
+
     let frontends = address.map_or_else(|| service.addresses.clone(), |address| vec![address]);
     let mut backends = match service.port(port) {
         Some(own) => own.backends.clone(),
@@ -267,17 +281,23 @@ fn call(service: &Service, address: Option<IpAddr>, port: Port) -> Result<Call, 
             .map(|address| SocketAddr::new(*address, port.number))
             .collect(),
         None => {
-            let ports = Vec::from_iter(service.ports.iter().map(|own| own.port.to_string()));
+            let ports: Vec<_> = service
+                .ports
+                .iter()
+                .map(|own| own.port.to_string())
+                .collect();
             return Err(broken(&format!(
                 "has no port {port}, only {}",
                 ports.join(", ")
             )));
         }
     };
+
     backends.retain(|backend| address.is_none_or(|address| address.is_ipv4() == backend.is_ipv4()));
     if backends.is_empty() {
         return Err(broken("has no ready endpoint"));
     }
+
     Ok(Call {
         service: format!("{namespace}/{name}"),
         frontends,
@@ -317,6 +337,7 @@ fn backends<'a>(directory: &'a Directory, aggregate: &FlowAggregate) -> Option<&
         Kind::Outside => Some(directory.resolve(&to.address?.to_string(), "")?),
         _ => return None,
     };
+
     let port = service.and_then(|service| service.any_port(aggregate.port));
     Some(port.map_or(&[], |port| port.backends.as_slice()))
 }
@@ -327,6 +348,7 @@ fn node_or_address(directory: &Directory, end: End) -> End {
         Some(address) if end.kind != Kind::Container => address,
         _ => return end,
     };
+
     let (end, address) = match directory.node(address) {
         Some((node, lasting)) => (End::named(Kind::Node, &node.name), lasting),
         None => (End::named(Kind::Outside, &address), address),

@@ -1,4 +1,6 @@
 //! Network policies that allow exactly the aggregates that were seen. No I/O.
+//!
+//! `suggest` writes one NetworkPolicy for each service, and a ClusterNetworkPolicy for the domains that it connects to. Traffic that no rule can or should allow gets a warning instead. The documents are then parsed again and checked against the observed traffic; a `Suggestion` holds the result.
 
 mod domains;
 mod workloads;
@@ -58,17 +60,21 @@ pub fn suggest(
         .flat_map(|aggregate| [&aggregate.from, &aggregate.to]);
     let labels = domains::labels(subjects, aggregates);
     let workloads = Workloads::new(ends.chain(subjects.iter().chain(running).copied()));
-    let subjects = Vec::from_iter(subjects.iter().map(|end| workloads.narrowed(end)));
-    let exported = Vec::from_iter(
-        exported
-            .iter()
-            .map(|(end, port)| (workloads.narrowed(end), *port)),
-    );
-    let aggregates = Vec::from_iter(aggregates.iter().map(|aggregate| FlowAggregate {
-        from: workloads.narrowed(&aggregate.from),
-        to: workloads.narrowed(&aggregate.to),
-        ..aggregate.clone()
-    }));
+
+    let subjects: Vec<_> = subjects.iter().map(|end| workloads.narrowed(end)).collect();
+    let exported: Vec<_> = exported
+        .iter()
+        .map(|(end, port)| (workloads.narrowed(end), *port))
+        .collect();
+    let aggregates: Vec<_> = aggregates
+        .iter()
+        .map(|aggregate| FlowAggregate {
+            from: workloads.narrowed(&aggregate.from),
+            to: workloads.narrowed(&aggregate.to),
+            ..aggregate.clone()
+        })
+        .collect();
+
     let written = write(&subjects, &aggregates, &exported, &workloads)?;
     Ok(Suggestion { labels, ..written })
 }
@@ -91,6 +97,7 @@ fn write(
     let mut result = Suggestion::default();
     let mut services = BTreeMap::<_, (&str, [Rules; 2])>::new();
     let mut named = BTreeMap::<_, Rules>::new();
+
     for end in subjects {
         if end.selector.is_empty() {
             let warning = format!("{end} has no labels, so it gets no policy");
@@ -101,13 +108,15 @@ fn write(
                 .or_insert((&end.service, Default::default()));
         }
     }
+
     for (end, number) in exported {
         if let Some((_, [ingress, _])) = services.get_mut(&(&end.namespace, &end.selector)) {
-            let seen = aggregates
+            let mut ports: BTreeSet<_> = aggregates
                 .iter()
                 .filter(|aggregate| aggregate.to == *end)
-                .map(|aggregate| aggregate.port);
-            let mut ports = BTreeSet::from_iter(seen.filter(|port| port.number == *number));
+                .map(|aggregate| aggregate.port)
+                .filter(|port| port.number == *number)
+                .collect();
             ports.insert(Port {
                 protocol: TCP,
                 number: *number,
@@ -122,6 +131,7 @@ fn write(
             ));
         }
     }
+
     let mut covered = Vec::new();
     // Traffic that is no evidence of need. Another replica, or a call through a Service, may still give it a rule.
     let mut unproven = Vec::new();
@@ -140,6 +150,7 @@ fn write(
             let Some((_, rules)) = services.get_mut(&(&own.namespace, &own.selector)) else {
                 continue;
             };
+
             let warning = match other.kind {
                 Kind::Host if direction == 1 && other.address.is_none() => None,
                 Kind::Domain if other.is_service_record() => None,
@@ -147,7 +158,7 @@ fn write(
                     "the DNS server {other} gets no rule, because WeaveDNS asks it for containers with egress rules"
                 )),
                 _ if aggregate.is_only_probed()
-                    || has_ports(aggregate.port.protocol) && !aggregate.answered =>
+                    || (has_ports(aggregate.port.protocol) && !aggregate.answered) =>
                 {
                     unproven.push(aggregate);
                     None
@@ -223,6 +234,7 @@ fn write(
         }
         covered.extend(is_covered.then_some(aggregate));
     }
+
     result.warnings.extend(left_out(&unproven, &covered));
     let peers = covered
         .iter()
@@ -230,6 +242,7 @@ fn write(
     result
         .warnings
         .extend(workloads.overlaps(peers.chain(subjects)));
+
     let mut taken = BTreeSet::new();
     for ((namespace, selector), (service, [ingress, egress])) in services {
         let name = service
@@ -242,6 +255,7 @@ fn write(
         let name = names
             .find(|name| taken.insert((namespace, name.clone())))
             .unwrap_or_default();
+
         result.documents.push(format!(
             "apiVersion: networking.k8s.io/v1\nkind: NetworkPolicy\nmetadata: {{name: {name}, namespace: {}}}\nspec:\n  \
              podSelector: {}\n  policyTypes: [Ingress, Egress]\n{}{}",
@@ -256,6 +270,7 @@ fn write(
                 .extend(domains::documents(&name, namespace, selector, domains));
         }
     }
+
     // A call to a Service is also counted by the pod that got it.
     covered.sort_by_cached_key(|aggregate| aggregate.key());
     covered.dedup_by_key(|aggregate| aggregate.key());
@@ -263,18 +278,27 @@ fn write(
     Ok(result)
 }
 
+/// Returns the client, server and port of an aggregate, with replicas folded.
+fn folded_ends(aggregate: &FlowAggregate) -> (End, End, Port) {
+    (
+        aggregate.from.folded(),
+        aggregate.to.folded(),
+        aggregate.port,
+    )
+}
+
 /// Returns the warnings about `unproven` traffic that no rule for `covered` traffic allows.
 fn left_out(unproven: &[&FlowAggregate], covered: &[&FlowAggregate]) -> Vec<String> {
-    let ends = |one: &FlowAggregate| (one.from.folded(), one.to.folded(), one.port);
-    let allowed = BTreeSet::from_iter(covered.iter().copied().map(ends));
+    let allowed: BTreeSet<_> = covered.iter().copied().map(folded_ends).collect();
     let mut warnings = Vec::new();
     let mut unanswered = BTreeMap::<End, BTreeSet<String>>::new();
     for aggregate in unproven {
-        let (client, server, port) = ends(aggregate);
+        let (client, server, port) = folded_ends(aggregate);
         // `weave ping` sends ICMP of its own accord.
-        if !has_ports(port.protocol) || allowed.contains(&ends(aggregate)) {
+        if !has_ports(port.protocol) || allowed.contains(&folded_ends(aggregate)) {
             continue;
         }
+
         if aggregate.is_only_probed() {
             warnings.push(format!(
                 "{client} -> {server} {port} is not allowed: only 'weave ping' has used it"
@@ -286,18 +310,22 @@ fn left_out(unproven: &[&FlowAggregate], covered: &[&FlowAggregate]) -> Vec<Stri
                 .insert(format!("{server} {port}"));
         }
     }
+
     for (client, servers) in unanswered {
         warnings.push(format!(
             "{client} got no answer from {}, so that is not allowed; traffic in one direction, such as logs over UDP, needs a rule of your own",
             some_of(servers)
         ));
     }
+
     warnings
 }
 
 fn matching(labels: &Labels) -> String {
-    let pair = |(key, value)| format!("{}: {}", json!(key), json!(value));
-    let pairs = Vec::from_iter(labels.iter().map(pair));
+    let pairs: Vec<_> = labels
+        .iter()
+        .map(|(key, value)| format!("{}: {}", json!(key), json!(value)))
+        .collect();
     format!("{{matchLabels: {{{}}}}}", pairs.join(", "))
 }
 
@@ -306,6 +334,7 @@ fn peer(own: &End, other: &End) -> String {
         let length = if address.is_ipv4() { 32 } else { 128 };
         return format!("ipBlock: {{cidr: \"{address}/{length}\"}}");
     }
+
     let pods = format!("podSelector: {}", matching(&other.selector));
     if other.namespace == own.namespace {
         return pods;
@@ -328,26 +357,29 @@ fn namespace_selector(namespace: &str) -> String {
 
 /// Returns one rule for each set of ports.
 fn section(name: &str, field: &str, rules: &Rules) -> String {
+    if rules.is_empty() {
+        return format!("  {name}: []\n");
+    }
+
     let mut peers = BTreeMap::<&BTreeSet<Port>, String>::new();
     for (peer, ports) in rules {
         *peers.entry(ports).or_default() += &format!("    - {peer}\n");
     }
-    let port = |port: &Port| {
-        let protocol = protocol_name(port.protocol).to_uppercase();
-        format!("{{port: {}, protocol: {protocol}}}", port.number)
-    };
-    let rule = |(ports, peers): (&BTreeSet<Port>, String)| {
-        let ports = Vec::from_iter(ports.iter().map(port)).join(", ");
-        format!("  - {field}:\n{peers}    ports: [{ports}]\n")
-    };
-    if rules.is_empty() {
-        format!("  {name}: []\n")
-    } else {
-        format!(
-            "  {name}:\n{}",
-            String::from_iter(peers.into_iter().map(rule))
-        )
-    }
+
+    let items: String = peers
+        .into_iter()
+        .map(|(ports, peers)| {
+            let ports = ports.iter().map(port_item).collect::<Vec<_>>().join(", ");
+            format!("  - {field}:\n{peers}    ports: [{ports}]\n")
+        })
+        .collect();
+    format!("  {name}:\n{items}")
+}
+
+/// Formats a port as an item of a rule's `ports`.
+fn port_item(port: &Port) -> String {
+    let protocol = protocol_name(port.protocol).to_uppercase();
+    format!("{{port: {}, protocol: {protocol}}}", port.number)
 }
 
 /// Reads the documents back, and asks the evaluator of network policy about each aggregate.
@@ -356,13 +388,14 @@ fn check(result: &mut Suggestion, aggregates: &[&FlowAggregate]) -> Result<(), P
     let mut addresses = BTreeMap::<&End, IpAddr>::new();
     let documents = yaml::parse("the suggestion", &result.documents.join("---\n"))?;
     world.documents = documents.into_iter().map(Arc::new).collect();
+
     let ends = aggregates
         .iter()
         .flat_map(|aggregate| [&aggregate.from, &aggregate.to]);
     for end in ends.filter(|end| !end.selector.is_empty()) {
         // Addresses from the block for discarded packets (RFC 6666) stand for the containers.
         let instance = addresses.len() as u64;
-        let next = Ipv6Addr::from(1 << 120 | u128::from(instance));
+        let next = Ipv6Addr::from((1 << 120) | u128::from(instance));
         let address = *addresses.entry(end).or_insert(next.into());
         let workload = Arc::new(Workload {
             namespace: end.namespace.clone(),
@@ -371,6 +404,7 @@ fn check(result: &mut Suggestion, aggregates: &[&FlowAggregate]) -> Result<(), P
         });
         world.set_holder(&[address], Some(&Holder { workload, instance }));
     }
+
     let mut world = world.finish();
     for aggregate in aggregates
         .iter()
@@ -390,6 +424,7 @@ fn check(result: &mut Suggestion, aggregates: &[&FlowAggregate]) -> Result<(), P
             );
         }
     }
+
     for aggregate in aggregates {
         let address = |end: &End| {
             let known = addresses.get(end).copied().or(end.address);
@@ -405,6 +440,7 @@ fn check(result: &mut Suggestion, aggregates: &[&FlowAggregate]) -> Result<(), P
             result.denied.push(aggregate.to_string())
         }
     }
+
     Ok(())
 }
 

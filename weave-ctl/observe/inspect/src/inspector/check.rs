@@ -30,6 +30,7 @@ impl Inspector {
         // Only the source's host knows whether such an address means a container.
         view.world
             .exclude_unjoined(|address| request.to.parse() == Ok(address));
+
         let outcome = match self.question_for_sender(&view, &request) {
             Some(question) => Some(self.run_probe(question).await?),
             None => None,
@@ -45,6 +46,7 @@ impl Inspector {
             }
             warnings.push(format!("only the source's host knows its lookups and its other interfaces, and gave no verdict: {why}"));
         }
+
         let mut verdict = match outcome {
             Some(Outcome::Checked(verdict)) => seen_from_here(*verdict, &view.world),
             _ => self.check_here(view.world, request).await?,
@@ -68,24 +70,26 @@ impl Inspector {
                 test: Test::Check(request.clone()),
             },
         };
+
         if let Some(peer) = &request.from_host {
             return (!self.is_this_host(peer)).then(|| question(peer.clone()));
         }
+
         let peer = view.hosts.get(&address)?.to_string();
         let targets = explain::addresses(world, &request.to).unwrap_or_default();
         let forwarded = (self.0.forwarded)();
-        let is_service = |target: &IpAddr| {
+        let is_service = targets.iter().any(|target| {
             forwarded
                 .iter()
-                .any(|one| one.frontend == (*target, request.port.number).into())
-        };
+                .any(|service| service.frontend == (*target, request.port.number).into())
+        });
         let is_container = targets
             .iter()
             .any(|target| world.holders.contains_key(target));
-        if targets.iter().any(is_service) || is_container && !name_rules(world, address).has_names()
-        {
+        if is_service || (is_container && !name_rules(world, address).has_names()) {
             return None;
         }
+
         Some(question(peer))
     }
 
@@ -105,6 +109,7 @@ impl Inspector {
         let source = *sources
             .first()
             .ok_or_else(|| RequestError::bad(PolicyError::NoContainer(request.from.clone())))?;
+
         let lookup = self.look_up(&world, source, &request).await?;
         let targets = match &lookup.targets {
             Ok(targets) => targets,
@@ -118,6 +123,7 @@ impl Inspector {
         {
             world.assume_resolution(source, resolution);
         }
+
         let networks = with_containers(&self.0.node.networks(), &world);
         let forwarded = (self.0.forwarded)();
         let mut verdicts = Vec::new();
@@ -130,6 +136,7 @@ impl Inspector {
                     .await?,
             ));
         }
+
         // A program may use any address of a name, so one denial decides.
         let denied = verdicts
             .iter()
@@ -140,6 +147,7 @@ impl Inspector {
             .min_by_key(|(_, verdict)| !verdict.denied);
         let (target, mut verdict) =
             worst.ok_or_else(|| RequestError::bad(PolicyError::NoContainer(request.to.clone())))?;
+
         if (1..targets.len()).contains(&denied) {
             verdict.warnings.push(format!(
                 "policy denies {denied} of the {} addresses of {}, so only some connections fail",
@@ -151,6 +159,7 @@ impl Inspector {
             verdict.to = format!("{} ({})", lookup.name, verdict.to);
         }
         lookup.annotate(&mut verdict);
+
         if !verdict.denied
             && let Ok(target) = target.parse()
             && let Some(entry) = self
@@ -160,6 +169,7 @@ impl Inspector {
             self.follow_to_host(&world, entry, target, port, &mut verdict)
                 .await?;
         }
+
         Ok(verdict)
     }
 
@@ -173,25 +183,28 @@ impl Inspector {
         if let Some(peer) = on_weave {
             return Ok((!self.is_this_host(&peer)).then_some((peer, source)));
         }
+
         let is_known = world.host.contains(&target) || world.workload(target).is_some();
         if is_known || self.0.host.config().is_kubernetes || world.policies().next().is_none() {
             return Ok(None);
         }
+
         let report = (self.0.report)(Detail::All).await?;
-        let mut connections = report
+        let found = report
             .router
             .peers
             .iter()
-            .flat_map(|peer| &peer.connections);
-        let found = connections.find(|one| {
-            one.name != report.router.name
-                && one
-                    .address
-                    .parse()
-                    .is_ok_and(|at: SocketAddr| at.ip() == target)
-        });
+            .flat_map(|peer| &peer.connections)
+            .find(|connection| {
+                connection.name != report.router.name
+                    && connection
+                        .address
+                        .parse()
+                        .is_ok_and(|at: SocketAddr| at.ip() == target)
+            });
         let Some(host) = found else { return Ok(None) };
-        // This host masquerades its containers.
+
+        // This host masquerades its containers, so the target sees the host's own address.
         let address = match underlay::path_to(self.0.host.netlink(), target).await {
             Ok(path) if world.port_of(source).is_some() => path.source,
             _ => source,
@@ -216,17 +229,20 @@ impl Inspector {
                 test: Test::Check(request),
             },
         );
+
         let mut answer = self
             .ask(peer.parse().map_err(RequestError::bad)?, &question, TIMEOUT)
             .await
             .unwrap_or_default();
         defuse(&mut answer);
+
         let Ok(Outcome::Checked(there)) = serde_json::from_value(answer) else {
             verdict.warnings.push(format!(
                 "{target} is a host that gave no verdict: if it publishes this port, run the command there"
             ));
             return Ok(());
         };
+
         for side in seen_from_here(*there, world)
             .sides
             .into_iter()
@@ -238,23 +254,26 @@ impl Inspector {
             verdict.denied |= side.denied;
             verdict.sides.push(side);
         }
+
         Ok(())
     }
 }
 
+/// Returns whether a known container has an address on a network.
+fn is_inhabited(entry: &Entry, world: &World) -> bool {
+    let subnet = IpNetwork::from(entry.network.subnet);
+    world
+        .holders
+        .range(subnet.network()..=subnet.broadcast())
+        .next()
+        .is_some()
+}
+
 /// Returns this host's networks, and those of the containers that it knows elsewhere.
 fn with_containers(networks: &Networks, world: &World) -> Networks {
-    let is_inhabited = |entry: &Entry| {
-        let subnet = IpNetwork::from(entry.network.subnet);
-        world
-            .holders
-            .range(subnet.network()..=subnet.broadcast())
-            .next()
-            .is_some()
-    };
     let entries = networks
         .disjoint()
-        .filter(|entry| networks.applies(entry) || is_inhabited(entry));
+        .filter(|entry| networks.applies(entry) || is_inhabited(entry, world));
     Networks::new(networks.pool(), networks.ipv6(), entries.cloned().collect())
 }
 
@@ -290,6 +309,7 @@ fn refused(
         near_miss: refusal.advice.clone(),
         ..Side::default()
     };
+
     ConnectionVerdict {
         denied: true,
         from,

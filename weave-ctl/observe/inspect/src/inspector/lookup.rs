@@ -58,6 +58,7 @@ impl Lookup {
         if let Some(side) = verdict.sides.first_mut().filter(|side| side.denied) {
             side.near_miss = self.hint.clone().or(side.near_miss.take());
         }
+
         verdict.looked_up = self
             .resolutions
             .first()
@@ -77,6 +78,10 @@ pub(super) fn name_rules(world: &World, source: IpAddr) -> NameRules {
         .workload(source)
         .and_then(|workload| world.name_rules(workload))
         .unwrap_or_default()
+}
+
+fn texts(addresses: &[IpAddr]) -> Vec<String> {
+    addresses.iter().map(IpAddr::to_string).collect()
 }
 
 fn outside(address: IpAddr, name: &str) -> Resolution {
@@ -110,20 +115,25 @@ impl Inspector {
         } else {
             None
         };
+
         let in_cluster = |name: &String| {
-            Vec::from_iter(
-                self.0
-                    .dns
-                    .iter()
-                    .flat_map(|dns| dns.resolve_locally(source, &rules, name)),
-            )
+            self.0
+                .dns
+                .iter()
+                .flat_map(|dns| dns.resolve_locally(source, &rules, name))
+                .collect::<Vec<_>>()
         };
         let local = in_cluster(&name);
-        let is_listed =
-            rules.may_resolve(&name) || local.iter().any(|one| rules.may_resolve(&one.name));
+        let is_listed = rules.may_resolve(&name)
+            || local
+                .iter()
+                .any(|resolution| rules.may_resolve(&resolution.name));
         let is_withheld = !is_listed && !local.is_empty();
-        let fixed = Vec::from_iter(resolver.iter().flat_map(|own| own.fixed_addresses(to)));
-        let texts = |addresses: &[IpAddr]| Vec::from_iter(addresses.iter().map(IpAddr::to_string));
+        let fixed: Vec<_> = resolver
+            .iter()
+            .flat_map(|own| own.fixed_addresses(to))
+            .collect();
+
         let mut resolutions = Vec::new();
         let targets = match known {
             Ok(targets) => {
@@ -132,7 +142,7 @@ impl Inspector {
                     .take(MAX_NAMES)
                     .chain([to])
                     .flat_map(in_cluster);
-                resolutions.extend(all.filter(|one| targets.contains(&one.address)));
+                resolutions.extend(all.filter(|resolution| targets.contains(&resolution.address)));
                 Ok(vec![to.clone()])
             }
             Err(error @ PolicyError::Ambiguous(..)) => return Err(RequestError::bad(error)),
@@ -170,6 +180,7 @@ impl Inspector {
                 world.private_address_hint(source, &outside(address, &name), request.port.into())
             });
         }
+
         Ok(Lookup {
             name,
             targets,
@@ -194,6 +205,7 @@ impl Inspector {
             if full_name.is_none() && rules.may_resolve(name) {
                 return None;
             }
+
             let example = full_name
                 .map(|name| format!(", such as {name}"))
                 .unwrap_or_default();
@@ -204,6 +216,7 @@ impl Inspector {
                 ..Refusal::by_label(world, source)
             });
         }
+
         let asks_us = self.is_asked_by(world, resolver);
         if asks_us && let Some(rule) = rules.denial_of(name) {
             return Some(Refusal {
@@ -214,14 +227,20 @@ impl Inspector {
                 ),
             });
         }
+
         // These servers get the queries through the container's own interfaces.
         let servers = if !asks_us {
-            Vec::from_iter(resolver?.servers.iter().map(SocketAddr::ip))
+            resolver?
+                .servers
+                .iter()
+                .map(SocketAddr::ip)
+                .collect::<Vec<_>>()
         } else if rules.limits_lookups() {
             Vec::new()
         } else {
             self.0.dns.as_ref()?.chosen_servers(source)
         };
+
         for server in &servers {
             if self
                 .may_query(world, source, &SocketAddr::new(*server, DNS_PORT))
@@ -230,6 +249,7 @@ impl Inspector {
                 return None;
             }
         }
+
         Some(Refusal {
             reason: blocked_server(*servers.first()?),
             advice: (!asks_us && rules.has(name)).then(|| OTHER_DNS.to_owned()),
@@ -252,12 +272,14 @@ impl Inspector {
                 resolver.servers.push(*server);
             }
         }
+
         if let Some(first) = all.first()
             && resolver.servers.is_empty()
             && resolver.fixed_addresses(name).is_empty()
         {
             return Some(Err(io::Error::other(blocked_server(first.ip()))));
         }
+
         let _dry_run = self.0.dns.as_ref().map(|dns| dns.dry_run());
         Some(resolver.look_up(&ns, name, Mode::DryRun).await)
     }
@@ -278,6 +300,7 @@ impl Inspector {
         if is_ours(world, server) {
             return true;
         }
+
         let [from, to] = [source, server.ip()].map(|address| address.to_string());
         let port = Port {
             protocol: UDP,
@@ -303,9 +326,9 @@ impl Inspector {
 
     /// Returns whether WeaveDNS gets the queries of a container, as far as its settings are known.
     fn is_asked_by(&self, world: &World, resolver: Option<&Resolver>) -> bool {
-        let asks_us =
-            |resolver: &Resolver| resolver.servers.iter().any(|server| is_ours(world, server));
-        self.0.dns.is_some() && resolver.is_none_or(asks_us)
+        self.0.dns.is_some()
+            && resolver
+                .is_none_or(|resolver| resolver.servers.iter().any(|server| is_ours(world, server)))
     }
 
     /// Returns the addresses of a name outside the cluster in ascending order, or the reason why the source gets none.
@@ -320,13 +343,18 @@ impl Inspector {
             Some(Ok(found)) => found.addresses,
             Some(Err(why)) => return Err(format!("the source can't look up {plain}: {why}")),
             None if name.contains('.') && name_rules(world, source).denial_of(&plain).is_none() => {
-                Vec::from_iter(self.resolve_from_host(source, &plain).await)
+                self.resolve_from_host(source, &plain)
+                    .await
+                    .into_iter()
+                    .collect()
             }
             None => Vec::new(),
         };
+
         if addresses.is_empty() {
             return Err("DNS has no address for it either".to_owned());
         }
+
         addresses.sort_unstable();
         addresses.truncate(MAX_ADDRESSES);
         Ok(addresses)

@@ -26,6 +26,7 @@ fn the_recorded_sample_of_queries_is_only_extended() {
         &Message::Question(1, Request::ClusterQuery(Wanted::flows(60))),
     );
     sample.check_json("answer", &Message::Answer(1, "content".into()));
+
     let tests = [
         Test::Resolve(text()),
         Test::DryRunLookup(text()),
@@ -42,6 +43,7 @@ fn the_recorded_sample_of_queries_is_only_extended() {
         "probes",
         &tests.map(|test| Request::Probe(peer.to_owned(), Probe { address, test })),
     );
+
     let outcomes = [
         Outcome::Route {
             source: address,
@@ -66,6 +68,7 @@ fn the_recorded_sample_of_queries_is_only_extended() {
         Outcome::Failed(text()),
     ];
     sample.check_json("outcomes", &outcomes);
+
     let container = Container {
         addresses: vec![address],
         networks: vec![Membership::default()],

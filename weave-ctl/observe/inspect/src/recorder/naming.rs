@@ -54,25 +54,30 @@ impl Naming<'_> {
         if aggregate.to.kind != Kind::Outside || counted.names.is_empty() {
             return vec![aggregate];
         }
-        // The kernel can't tell sites at one address apart.
+
+        // The kernel can't tell sites at one address apart, so the names get equal shares of the counts.
         let shares = counted.names.len() as u64;
         aggregate.connections = aggregate.connections.div_ceil(shares);
         aggregate.bytes /= shares;
+
         let [world, _] = self.worlds;
-        let by_name = |resolution: &Resolution| {
-            let own = aggregate.rule.as_ref().and(self.own_address(counted));
-            let hint =
-                own.and_then(|own| world.private_address_hint(own, resolution, counted.port()));
-            FlowAggregate {
-                to: End {
-                    address: (!world.accepts(resolution)).then_some(resolution.address),
-                    ..End::named(Kind::Domain, &resolution.name)
-                },
-                near_miss: hint.or_else(|| aggregate.near_miss.clone()),
-                ..aggregate.clone()
-            }
-        };
-        counted.names.iter().map(by_name).collect()
+        counted
+            .names
+            .iter()
+            .map(|resolution: &Resolution| {
+                let own = aggregate.rule.as_ref().and(self.own_address(counted));
+                let hint =
+                    own.and_then(|own| world.private_address_hint(own, resolution, counted.port()));
+                FlowAggregate {
+                    to: End {
+                        address: (!world.accepts(resolution)).then_some(resolution.address),
+                        ..End::named(Kind::Domain, &resolution.name)
+                    },
+                    near_miss: hint.or_else(|| aggregate.near_miss.clone()),
+                    ..aggregate.clone()
+                }
+            })
+            .collect()
     }
 
     /// Returns the aggregate of queries that no connection shows.
@@ -83,6 +88,7 @@ impl Naming<'_> {
             .find_map(|world| world.workload(queries.client));
         let denied = queries.fate == Fate::Refused;
         let from = workload.map_or_else(|| End::named(Kind::Container, &queries.client), End::of);
+
         FlowAggregate {
             from,
             to: End::named(Kind::Domain, &queries.name),
@@ -110,15 +116,17 @@ impl Naming<'_> {
         let local = self.local_end(counted, remote.kind);
         let why = self.objection(counted);
         let is_audit = why.as_ref().is_some_and(Ruling::is_audit);
+
         // No port counts what this host drops in front of a published port or behind a service.
         let is_judged_by_host = counted.is_forwarded
             || remote.kind == Kind::Host
-            || counted.is_at_client()
+            || (counted.is_at_client()
                 && world
                     .published_elsewhere
-                    .contains_key(&(counted.remote(), counted.port()));
+                    .contains_key(&(counted.remote(), counted.port())));
         let is_dropped =
             is_judged_by_host && why.is_some() && !is_audit && counted.counts.accepted == 0;
+
         let (rule, near_miss) = match why {
             Some(ruling) => (Some(ruling.reason), ruling.near_miss),
             None if counted.is_denied() && !counted.names.is_empty() => {
@@ -126,12 +134,14 @@ impl Naming<'_> {
             }
             None => (counted.is_denied().then(|| NO_RULE.to_owned()), None),
         };
+
         let (from, mut to) = if counted.is_at_client() {
             (local, remote)
         } else {
             (remote, local)
         };
         let mut port = counted.port();
+
         // The server's port sees nothing of a client that is dropped in front of it.
         if is_dropped
             && !counted.is_denied()
@@ -141,6 +151,7 @@ impl Naming<'_> {
             to = End::of(workload);
             port = target;
         }
+
         FlowAggregate {
             is_counted_by_pods: to.kind == Kind::Service
                 && world.is_service_of_pods(counted.remote(), counted.port()),
@@ -160,7 +171,7 @@ impl Naming<'_> {
         }
     }
 
-    /// The port counts before kube-proxy translates. Denied packets are counted afterwards.
+    /// Returns the Service that a client has called. Its port counts allowed packets before kube-proxy translates them, but denied ones afterwards.
     fn service(&self, counted: &Counted) -> Option<&Frontend> {
         let [world, _] = self.worlds;
         if !counted.is_at_client() || counted.is_denied() {
@@ -170,11 +181,9 @@ impl Naming<'_> {
     }
 
     fn own_address(&self, counted: &Counted) -> Option<IpAddr> {
-        let ports = self
-            .worlds
+        self.worlds
             .iter()
-            .filter_map(|world| world.ports.get(&counted.key.ifindex));
-        ports
+            .filter_map(|world| world.ports.get(&counted.key.ifindex))
             .flat_map(|port| &port.addresses)
             .copied()
             .find(|own| own.is_ipv4() == counted.remote().is_ipv4())
@@ -193,6 +202,7 @@ impl Naming<'_> {
                 ..end
             };
         }
+
         let ifindex = counted.key.ifindex;
         let primary = self.worlds.iter().find_map(|world| {
             let primary = world.ports.get(&ifindex)?.secondary.as_ref()?.primary?;
@@ -203,6 +213,7 @@ impl Naming<'_> {
             Some(_) if other != Kind::Container => primary,
             _ => self.own_address(counted),
         };
+
         let workload = self
             .worlds
             .iter()
@@ -212,6 +223,7 @@ impl Naming<'_> {
             (None, Some(address)) => End::named(Kind::Container, &address),
             (None, None) => End::named(Kind::Container, &"(ended)"),
         };
+
         End {
             address: if end.selector.is_empty() {
                 address
@@ -237,10 +249,11 @@ impl Naming<'_> {
             (None, None) if world.host.contains(&address) => End::named(Kind::Host, &self.host),
             (None, None) => End::named(Kind::Outside, &address),
         };
+
         let needs_no_rule = counted.is_forwarded_query
-            || end.kind == Kind::Host
+            || (end.kind == Kind::Host
                 && counted.is_at_client()
-                && world.is_exempt(address, counted.port());
+                && world.is_exempt(address, counted.port()));
         End {
             address: (end.selector.is_empty() && !needs_no_rule).then_some(address),
             ..end
@@ -254,24 +267,27 @@ impl Naming<'_> {
             .worlds
             .into_iter()
             .find(|world| world.ports.contains_key(&counted.key.ifindex))?;
+
         if let Some(service) = self.service(counted) {
             let mut backends = service.backends.iter();
             return backends.find_map(|(to, port)| {
                 explain::objection(world, Direction::Egress, [own, *to], *port)
             });
         }
+
         let ends = [own, counted.remote()];
         let direction = if counted.is_at_client() {
             Direction::Egress
         } else {
             Direction::Ingress
         };
-        let is_fitting = |ruling: &Ruling| counted.is_denied() != ruling.is_audit();
         let own_objection = if counted.is_forwarded {
             explain::objection_to_target(world, ends, counted.port())
         } else {
-            explain::objection(world, direction, ends, counted.port()).filter(is_fitting)
+            explain::objection(world, direction, ends, counted.port())
+                .filter(|ruling| counted.is_denied() != ruling.is_audit())
         };
+
         match own_objection {
             // The server's objection counts if its host does not tell of the aggregate.
             None if counted.is_at_client() && !counted.is_denied() => {

@@ -47,6 +47,7 @@ pub(super) fn documents(
                 .push(format!("      - \"{domain}\"\n"));
         }
     }
+
     let mut rules = Vec::new();
     for (Port { protocol, number }, domains) in by_port {
         let protocol = protocol_name(protocol);
@@ -57,7 +58,8 @@ pub(super) fn documents(
             )
         }));
     }
-    let document = |(rules, count): (&[String], usize)| {
+
+    rules.chunks(MAX_ITEMS).zip(1_usize..).map(|(rules, count)| {
         let suffix = if count == 1 {
             String::new()
         } else {
@@ -71,40 +73,50 @@ pub(super) fn documents(
             matching(selector),
             rules.concat(),
         )
-    };
-    rules.chunks(MAX_ITEMS).zip(1..).map(document).collect()
+}).collect()
 }
 
 /// Returns a value of the label `weave.egress` for each service among `subjects` that has connected to a domain.
 pub(super) fn labels(subjects: &[&End], aggregates: &[FlowAggregate]) -> BTreeMap<String, String> {
-    let subjects = BTreeSet::from_iter(subjects.iter().map(|end| end.folded()));
+    let subjects: BTreeSet<_> = subjects.iter().map(|end| end.folded()).collect();
     let mut needed = BTreeMap::<End, Vec<&FlowAggregate>>::new();
     for aggregate in aggregates
         .iter()
-        .filter(|one| !one.denied && one.answered && !one.is_only_probed())
+        .filter(|aggregate| !aggregate.denied && aggregate.answered && !aggregate.is_only_probed())
     {
         needed
             .entry(aggregate.from.folded())
             .or_default()
             .push(aggregate);
     }
+
     needed.retain(|client, all| {
-        subjects.contains(client) && all.iter().any(|one| one.to.kind == Kind::Domain)
+        subjects.contains(client)
+            && all
+                .iter()
+                .any(|aggregate| aggregate.to.kind == Kind::Domain)
     });
-    let label = |(client, all): (End, Vec<&FlowAggregate>)| {
-        let entries = BTreeSet::from_iter(all.into_iter().flat_map(entries));
-        (client.to_string(), Vec::from_iter(entries).join(","))
-    };
-    needed.into_iter().map(label).collect()
+
+    needed
+        .into_iter()
+        .map(|(client, all)| {
+            let entries: BTreeSet<_> = all.into_iter().flat_map(entries).collect();
+            (
+                client.to_string(),
+                entries.into_iter().collect::<Vec<_>>().join(","),
+            )
+        })
+        .collect()
 }
 
 /// Returns the entries of the label that allow an aggregate.
 fn entries(FlowAggregate { from, to, port, .. }: &FlowAggregate) -> Vec<String> {
     let mut destinations = Vec::new();
-    // WeaveDNS asks on behalf of a sandbox. Another server would carry any name out.
+    // DNS servers get no entry: WeaveDNS asks on behalf of a sandbox, and another server would let it leak data in any name.
     if port.number == weave_dns_server::server::PORT && !to.is_service_record() {
         return destinations;
     }
+
     if to.kind == Kind::Container {
         let is_compose = to
             .selector
@@ -125,6 +137,7 @@ fn entries(FlowAggregate { from, to, port, .. }: &FlowAggregate) -> Vec<String> 
             }
         }));
     }
+
     let port = match port.protocol {
         TCP => port.number.to_string(),
         protocol if has_ports(protocol) => port.to_string(),

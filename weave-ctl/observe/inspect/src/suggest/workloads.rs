@@ -29,14 +29,16 @@ impl<'a> Workloads<'a> {
     }
 
     fn selected_by(&self, end: &End) -> Vec<(&Labels, &End)> {
-        let is_selected = |labels: &Labels| {
-            end.selector
-                .iter()
-                .all(|(key, value)| labels.get(key) == Some(value))
-        };
-        let all = self.0.get(end.namespace.as_str()).into_iter().flatten();
-        all.filter(|(labels, _)| is_selected(labels))
-            .map(|(labels, one)| (labels, *one))
+        self.0
+            .get(end.namespace.as_str())
+            .into_iter()
+            .flatten()
+            .filter(|(labels, _)| {
+                end.selector
+                    .iter()
+                    .all(|(key, value)| labels.get(key) == Some(value))
+            })
+            .map(|(labels, selected)| (labels, *selected))
             .collect()
     }
 
@@ -46,6 +48,7 @@ impl<'a> Workloads<'a> {
         if end.labels.is_empty() {
             return narrowed;
         }
+
         let selected = self.selected_by(end);
         for (key, value) in &end.labels {
             if selected
@@ -56,21 +59,25 @@ impl<'a> Workloads<'a> {
                 narrowed.service = format!("{}-{value}", narrowed.service);
             }
         }
+
         narrowed
     }
 
     /// Returns a warning for each of `ends` whose selector also selects other workloads, because they have all its labels.
     pub(super) fn overlaps<'e>(&self, ends: impl Iterator<Item = &'e End>) -> BTreeSet<String> {
-        let ends = ends.filter(|end| !end.selector.is_empty());
-        let distinct =
-            BTreeMap::from_iter(ends.map(|end| ((&end.namespace, end.all_labels()), end)));
+        let distinct: BTreeMap<_, _> = ends
+            .filter(|end| !end.selector.is_empty())
+            .map(|end| ((&end.namespace, end.all_labels()), end))
+            .collect();
+
         let mut warnings = BTreeSet::new();
         for ((_, own), end) in distinct {
-            let others = self
+            let names: Vec<_> = self
                 .selected_by(end)
                 .into_iter()
-                .filter(|(labels, _)| **labels != own);
-            let names = Vec::from_iter(others.map(|(_, other)| other.to_string()));
+                .filter(|(labels, _)| **labels != own)
+                .map(|(_, other)| other.to_string())
+                .collect();
             if !names.is_empty() {
                 warnings.insert(format!(
                     "the rules for {} also apply to {}: give it a label that they lack",
@@ -79,6 +86,7 @@ impl<'a> Workloads<'a> {
                 ));
             }
         }
+
         warnings
     }
 }
