@@ -18,14 +18,15 @@ impl<'a> Call<'a> {
         loop {
             let end = body.iter().position(|byte| *byte == 0)?;
             let variable = body.get(..end)?;
-            let rest = body.get(end + 1..)?;
-            body = rest;
+            body = body.get(end + 1..)?;
+
             if variable.is_empty() {
                 return Some(Self {
                     variables,
                     input: body,
                 });
             }
+
             let (name, value) = std::str::from_utf8(variable).ok()?.split_once('=')?;
             variables.insert(name, value);
         }

@@ -51,9 +51,11 @@ pub struct Config {
 impl Config {
     /// Returns `ipam.subnet`.
     pub(crate) fn subnet(&self) -> Result<Option<Cidr>, CniError> {
-        let text = self.ipam.as_ref().and_then(|ipam| ipam.subnet.as_deref());
-        let subnet = text.filter(|text| !text.is_empty()).map(Cidr::parse_subnet);
-        subnet
+        self.ipam
+            .as_ref()
+            .and_then(|ipam| ipam.subnet.as_deref())
+            .filter(|text| !text.is_empty())
+            .map(Cidr::parse_subnet)
             .transpose()
             .map_err(|error| Code::Config.error(format!("ipam.subnet: {error}")))
     }
@@ -112,8 +114,11 @@ impl Config {
             .args
             .as_ref()
             .and_then(|args| args.cni.as_ref()?.labels.clone());
-        let pair = |label: Label| (label.key, label.value);
-        labels.into_iter().flatten().map(pair).collect()
+        labels
+            .into_iter()
+            .flatten()
+            .map(|label| (label.key, label.value))
+            .collect()
     }
 }
 
@@ -176,14 +181,17 @@ impl Config {
         let given = runtime
             .and_then(|runtime| runtime.bandwidth)
             .unwrap_or_default();
+
         // Kubernetes has no setting for bursts. Its runtimes pass a huge placeholder, with which hundreds of megabytes
         // would escape the limit.
-        let is_chosen = |bits: &u64| *bits < i32::MAX as u64;
         [
             (given.ingress_rate, given.ingress_burst),
             (given.egress_rate, given.egress_burst),
         ]
-        .map(|(rate, burst)| (rate.unwrap_or(0), burst.filter(is_chosen).unwrap_or(0) / 8))
+        .map(|(rate, burst)| {
+            let burst = burst.filter(|bits| *bits < i32::MAX as u64);
+            (rate.unwrap_or(0), burst.unwrap_or(0) / 8)
+        })
     }
 }
 

@@ -31,12 +31,12 @@ pub fn missing_portmap() -> bool {
 
 fn lacks_portmap(root: &str) -> bool {
     let config = std::fs::read_to_string(format!("{root}{CONF_DIR}/{CONFIG}")).unwrap_or_default();
-    let plugins = std::fs::read_dir(format!("{root}{BIN_DIR}"))
+    let plugins: Vec<_> = std::fs::read_dir(format!("{root}{BIN_DIR}"))
         .into_iter()
         .flatten()
-        .flatten();
-    let plugins =
-        Vec::from_iter(plugins.map(|entry| entry.file_name().to_string_lossy().into_owned()));
+        .flatten()
+        .map(|entry| entry.file_name().to_string_lossy().into_owned())
+        .collect();
     let has = |name: &str| plugins.iter().any(|plugin| plugin == name);
 
     // Weave Net writes its files unasked, and podman 5 needs only a copy of the program. A runtime that uses the configuration has

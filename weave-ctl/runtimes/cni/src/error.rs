@@ -60,6 +60,7 @@ impl CniError {
         if !self.details.is_empty() {
             object["details"] = self.details.as_str().into();
         }
+
         super::result::to_pretty_json(&object)
     }
 }
@@ -67,12 +68,14 @@ impl CniError {
 impl From<weave_endpoints::Error> for CniError {
     fn from(error: weave_endpoints::Error) -> Self {
         use weave_endpoints::Error::{Address, NoAddress};
+
         let is_temporary = error.is_temporary();
         let code = if is_temporary {
             Code::TryAgain
         } else {
             Code::Other
         };
+
         code.error(match error {
             NoAddress { reason, .. } => format!("no address is available yet: {reason}"),
             Address { source, .. } => format!("unable to allocate IP address: {source}"),

@@ -1,4 +1,6 @@
 //! Executes the calls of runtimes (control.md 5): translates each into a request about an interface, and its result back.
+//!
+//! `Cni` is the daemon's side of the plugin. It handles ADD, DEL, CHECK, GC and STATUS for CNI runtimes, and their equivalents for netavark. Before each call it replays the detach requests that the plugin saved while the daemon was not running.
 
 mod add;
 mod networks;
@@ -50,6 +52,22 @@ pub struct Refusal {
     code: Code,
 }
 
+impl Refusal {
+    fn for_cni(error: &CniError, version: Version) -> Self {
+        Self {
+            json: error.to_json(version),
+            code: error.code,
+        }
+    }
+
+    fn for_netavark(error: CniError) -> Self {
+        Self {
+            json: netavark::error(&error),
+            code: error.code,
+        }
+    }
+}
+
 impl Cni {
     /// Creates the plugin. `saved` is the directory in which the plugin's program saves requests.
     #[must_use]
@@ -80,60 +98,62 @@ impl Cni {
     /// again. A request stays saved if a later attempt may succeed.
     pub async fn detach_pending(self) {
         let directory = self.saved.lock().await;
-        let entries = std::fs::read_dir(&*directory)
+        let files: Vec<_> = std::fs::read_dir(&*directory)
             .into_iter()
             .flatten()
-            .flatten();
-        let files = entries.map(|entry| entry.path());
-        let files = Vec::from_iter(
-            files.filter(|file| file.extension().is_some_and(|end| end == SAVED_EXTENSION)),
-        );
-        let cni = &self;
-        let execute = |file: PathBuf| async move {
-            let Ok(body) = std::fs::read(&file) else {
-                return;
-            };
-            if let Err(Refusal { json, code }) = cni.execute(&body, Path::new("/")).await {
-                let why = json.split_whitespace().collect::<Vec<_>>().join(" ");
-                tracing::warn!(
-                    error = %why,
-                    file = %file.display(),
-                    "cannot release a container that ended while weave was not running"
-                );
-                if code == Code::TryAgain {
-                    return;
-                }
-            }
-            let _ = std::fs::remove_file(file);
-        };
+            .flatten()
+            .map(|entry| entry.path())
+            .filter(|file| file.extension().is_some_and(|end| end == SAVED_EXTENSION))
+            .collect();
+
         futures_util::stream::iter(files)
-            .for_each_concurrent(MAX_CONCURRENT, execute)
+            .for_each_concurrent(MAX_CONCURRENT, |file| self.execute_saved(file))
             .await;
+    }
+
+    /// Executes one saved request, and removes its file unless a later attempt may succeed.
+    async fn execute_saved(&self, file: PathBuf) {
+        let Ok(body) = std::fs::read(&file) else {
+            return;
+        };
+
+        if let Err(Refusal { json, code }) = self.execute(&body, Path::new("/")).await {
+            let why = json.split_whitespace().collect::<Vec<_>>().join(" ");
+            tracing::warn!(
+                error = %why,
+                file = %file.display(),
+                "cannot release a container that ended while weave was not running"
+            );
+            if code == Code::TryAgain {
+                return;
+            }
+        }
+
+        let _ = std::fs::remove_file(file);
     }
 
     /// Executes a CNI or netavark call. `root` is the root directory of the plugin's process.
     async fn execute(&self, body: &[u8], root: &Path) -> Result<String, Refusal> {
-        let for_cni = |error: CniError, version| Refusal {
-            json: error.to_json(version),
-            code: error.code,
-        };
-        let for_netavark = |error: CniError| Refusal {
-            json: netavark::error(&error),
-            code: error.code,
-        };
-        let malformed = || Code::Decode.error("the plugin's request is malformed");
-        let call = Call::parse(body).ok_or_else(|| for_cni(malformed(), Version::default()))?;
+        let call = Call::parse(body).ok_or_else(|| {
+            let error = Code::Decode.error("the plugin's request is malformed");
+            Refusal::for_cni(&error, Version::default())
+        })?;
+
         let of_netavark = netavark::parse(&call, weave_types::VERSION);
-        match of_netavark.transpose().map_err(for_netavark)? {
+        match of_netavark.transpose().map_err(Refusal::for_netavark)? {
             Some(NetavarkCall::Answer(text)) => return Ok(text),
             Some(NetavarkCall::Request(request)) => {
-                let result = self.dispatch(&request, root).await.map_err(for_netavark)?;
+                let result = self
+                    .dispatch(&request, root)
+                    .await
+                    .map_err(Refusal::for_netavark)?;
                 let status =
                     result.map(|result| netavark::status_block(&result, self.nameserver(&result)));
                 return Ok(status.unwrap_or_default());
             }
             None => {}
         }
+
         let request = match Request::parse(&call) {
             Err((error, _))
                 if error.code == Code::Decode && call.variable("CNI_COMMAND") == "DEL" =>
@@ -142,10 +162,11 @@ impl Cni {
                 tracing::warn!(%error, "ignored a CNI request to detach a container");
                 return Ok(String::new());
             }
-            parsed => parsed.map_err(|(error, version)| for_cni(error, version))?,
+            parsed => parsed.map_err(|(error, version)| Refusal::for_cni(&error, version))?,
         };
+
         let result = self.dispatch(&request, root).await;
-        let result = result.map_err(|error| for_cni(error, request.version))?;
+        let result = result.map_err(|error| Refusal::for_cni(&error, request.version))?;
         Ok(result.map_or_else(String::new, |result| result.to_json(request.version)))
     }
 
@@ -166,14 +187,14 @@ impl Cni {
     }
 
     fn open_namespace(&self, root: &Path, path: &str) -> Result<Netns, CniError> {
-        let ns = Netns::open_below(root, path);
-        let ns = ns.map_err(|error| {
+        let ns = Netns::open_below(root, path).map_err(|error| {
             Code::Other.error(format!("error accessing namespace {path:?}: {error}"))
         })?;
         if ns.id() == self.endpoints.netlink().ns().id() {
             let text = "can not specify host network namespace as network namespace to which container should be added";
             return Err(Code::Other.error(text));
         }
+
         Ok(ns)
     }
 
@@ -181,12 +202,14 @@ impl Cni {
     async fn del(&self, request: &Request, root: &Path) -> Result<(), CniError> {
         let container = &request.attachment.container;
         let ifname = &request.attachment.ifname;
+
         let slot = self.endpoints.lock(&request.attachment.to_string()).await;
         let is_known = slot.record().is_some();
         slot.detach(None).await?;
         if is_known {
             return Ok(());
         }
+
         // Weave Net 2 used the container ID alone as the owner. While such an interface exists under another name, its
         // addresses are kept.
         let namespace = match Netns::open_below(root, &request.netns) {
@@ -200,12 +223,14 @@ impl Cni {
                 && record.interface.name == *ifname
                 && (is_inside || record.owner == *container)
         };
+
         let adopted = self.endpoints.records(is_meant).await.pop();
         let key = adopted.as_ref().map_or(container.as_str(), Record::key);
         let slot = self.endpoints.lock(key).await;
         if adopted.is_some() || slot.record().is_none() {
             slot.detach(None).await?;
         }
+
         Ok(())
     }
 
@@ -215,12 +240,14 @@ impl Cni {
             let text = format!("unknown CNI_COMMAND in version {}: CHECK", request.version);
             return Err(Code::Environment.error(text));
         }
+
         let container = &request.attachment.container;
         let ifname = &request.attachment.ifname;
         let owner = request.attachment.to_string();
         let result = request.config.prev_result.as_ref();
         let result = result.ok_or(Code::Config.error("CHECK needs prevResult"))?;
         let expected = Expected::from_result(result, ifname);
+
         let slot = self.endpoints.lock(&owner).await;
         let owned = self.endpoints.control().lookup(&owner).await?;
         let differs = |text: String| Err(Code::Other.error(text));
@@ -232,6 +259,7 @@ impl Cni {
         if request.only_address {
             return Ok(());
         }
+
         let found = match slot.port().await? {
             Some(port) => ps::behind(self.endpoints.netlink(), &port).await?,
             None => None,
@@ -241,6 +269,7 @@ impl Cni {
                 "container {container} has lost its interface {ifname}"
             ));
         };
+
         let subject = format!("{ifname} of container {container}");
         if expected
             .mac
@@ -248,16 +277,18 @@ impl Cni {
         {
             return differs(format!("{subject} has another MAC address"));
         }
+
         let addresses = found.addresses();
         if let Some(lost) = expected
             .addresses
             .iter()
-            .find(|one| !addresses.contains(one))
+            .find(|address| !addresses.contains(address))
         {
             return differs(format!("{subject} has lost its address {lost}"));
         }
+
         let present = routes::list(&self.open_namespace(root, &request.netns)?, None).await?;
-        let present = Vec::from_iter(present.iter().map(|route| route.destination));
+        let present: Vec<_> = present.iter().map(|route| route.destination).collect();
         let mut routes = expected.routes.iter();
         match routes.find(|route| !present.contains(&(route.network(), route.prefix()))) {
             Some(lost) => differs(format!(
@@ -274,10 +305,11 @@ impl Cni {
         let owners = owners
             .iter()
             .filter_map(|(owner, _)| InterfaceId::from_owner(owner));
+
         let release = |id: InterfaceId| async move {
             let slot = self.endpoints.lock(&id.to_string()).await;
             // `cnitool gc` sends no list at all. Only a vanished interface then shows that a container has ended.
-            if valid.is_some() || !request.only_address && slot.port().await?.is_none() {
+            if valid.is_some() || (!request.only_address && slot.port().await?.is_none()) {
                 tracing::info!(
                     interface = %id,
                     "releasing an interface that its container runtime does not know any more"
@@ -286,9 +318,11 @@ impl Cni {
             }
             Ok(())
         };
+
         let left_over = owners
             .filter(|id| id.is_left_over(&request.attachment.network, valid.unwrap_or_default()));
-        let released = join_all(Vec::from_iter(left_over.map(release))).await;
+        let releases: Vec<_> = left_over.map(release).collect();
+        let released = join_all(releases).await;
         released.into_iter().collect()
     }
 
@@ -306,6 +340,7 @@ impl Cni {
                 }
             },
         };
+
         Err(Code::NotAvailable.error(why))
     }
 }

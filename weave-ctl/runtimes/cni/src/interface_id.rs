@@ -41,8 +41,11 @@ impl InterfaceId {
     /// Returns the name of the host end as in Weave Net, with the beginning of the container's ID (wire.md 9.2).
     #[must_use]
     pub(crate) fn port(&self) -> String {
-        let is_valid = |c: &char| c.is_ascii_alphanumeric() || "-_.".contains(*c);
-        let valid = String::from_iter(self.container.chars().filter(is_valid));
+        let valid: String = self
+            .container
+            .chars()
+            .filter(|c| c.is_ascii_alphanumeric() || "-_.".contains(*c))
+            .collect();
         format!("{HOST_END}{valid:.7}")
     }
 
@@ -59,7 +62,8 @@ impl InterfaceId {
         let mut number = digest
             .iter()
             .take(8)
-            .fold(0, |n, byte| n << 8 | u64::from(*byte));
+            .fold(0, |n, byte| (n << 8) | u64::from(*byte));
+
         let mut id = String::new();
         for first in [10_u64, 0, 0, 0, 0, 0, 0] {
             let count = DIGITS.len() as u64 - first;
@@ -67,6 +71,7 @@ impl InterfaceId {
             number /= count;
             id.push(DIGITS.get(index).copied().map_or('a', char::from));
         }
+
         id
     }
 
@@ -74,10 +79,10 @@ impl InterfaceId {
     /// runtime still knows.
     #[must_use]
     pub(crate) fn is_left_over(&self, network: &str, valid: &[ValidAttachment]) -> bool {
-        let is_match = |valid: &ValidAttachment| {
-            valid.container == self.container && valid.ifname == self.ifname
-        };
-        self.network == network && !valid.iter().any(is_match)
+        self.network == network
+            && !valid
+                .iter()
+                .any(|valid| valid.container == self.container && valid.ifname == self.ifname)
     }
 }
 

@@ -12,7 +12,7 @@ use super::config::{Config, Ipam};
 use super::error::{CniError, Code};
 use super::interface_id::InterfaceId;
 use super::request::{ChosenAddress, Command, Request};
-use super::result::{AddResult, Address, to_pretty_json};
+use super::result::{AddResult, to_pretty_json};
 use super::version::Version;
 
 /// Version of the interface between netavark and its plugins.
@@ -82,6 +82,7 @@ pub fn parse(call: &Call<'_>, version: &str) -> Option<Result<NetavarkCall, CniE
         "teardown" => request(call, Command::Del).map(|r| NetavarkCall::Request(Box::new(r))),
         other => Err(Code::Environment.error(format!("unknown command: {other}"))),
     };
+
     Some(parsed)
 }
 
@@ -94,23 +95,27 @@ fn decode_error(error: &serde_json::Error) -> CniError {
 fn create(input: &[u8]) -> Result<String, CniError> {
     let mut network: Map<String, Value> =
         serde_json::from_slice(input).map_err(|e| decode_error(&e))?;
-    let subnets = network.get("subnets").and_then(Value::as_array);
-    let subnets = subnets.map_or(&[][..], Vec::as_slice);
-    let is_ipv6 = |subnet: &Value| {
+    let subnets = network
+        .get("subnets")
+        .and_then(Value::as_array)
+        .map_or(&[][..], Vec::as_slice);
+    let has_ipv6 = subnets.iter().any(|subnet| {
         subnet["subnet"]
             .as_str()
             .is_some_and(|text| text.contains(':'))
-    };
-    if subnets.len() > 1 || subnets.iter().any(is_ipv6) {
+    });
+    if subnets.len() > 1 || has_ipv6 {
         let text = "a network of weave has one subnet at most, of IPv4; containers get IPv6 addresses with it";
         return Err(Code::Config.error(text));
     }
+
     let options = complete_options(serde_json::from_slice(input).map_err(|e| decode_error(&e))?)?;
     network.insert("options".to_owned(), json!(options));
     // Otherwise podman chooses the addresses, and the same ones on every host.
     network.insert("ipam_options".to_owned(), json!({"driver": "none"}));
     // Podman's name server does not serve networks of plugins; `setup` names WeaveDNS instead.
     network.insert("dns_enabled".to_owned(), false.into());
+
     Ok(to_pretty_json(&network.into()))
 }
 
@@ -124,17 +129,20 @@ fn complete_options(network: Network) -> Result<BTreeMap<String, String>, CniErr
     } else {
         network.name
     };
+
     let name = options.entry(NETWORK.to_owned()).or_insert(implied);
     if name.as_str() != DEFAULT {
         name.parse::<NetworkName>()
             .map_err(|error| Code::Config.error(error))?;
     }
+
     Ok(options)
 }
 
 fn request(call: &Call<'_>, command: Command) -> Result<Request, CniError> {
     let input: Input = serde_json::from_slice(call.input).map_err(|e| decode_error(&e))?;
     let is_internal = input.network.internal == Some(true);
+
     // Netavark passes the ports to all networks of a container. Internal ones ignore them.
     if command == Command::Add
         && !is_internal
@@ -144,6 +152,7 @@ fn request(call: &Call<'_>, command: Command) -> Result<Request, CniError> {
                     --internal, and connect the container to a network of podman as well";
         return Err(Code::Unsupported.error(text));
     }
+
     let subnet = input.network.subnets.into_iter().flatten().next();
     let ipam = Ipam {
         subnet: subnet.map(|subnet| subnet.subnet),
@@ -151,6 +160,7 @@ fn request(call: &Call<'_>, command: Command) -> Result<Request, CniError> {
         routes: is_internal.then(Vec::new),
         ..Ipam::default()
     };
+
     let options = input.network.options.unwrap_or_default();
     let network = options
         .get(NETWORK)
@@ -159,8 +169,8 @@ fn request(call: &Call<'_>, command: Command) -> Result<Request, CniError> {
     let labels = options
         .into_iter()
         .filter_map(|(key, value)| Some((key.strip_prefix(LABEL)?.to_owned(), value)));
-    let chosen = |ip| ChosenAddress { ip, prefix: None };
     let addresses = input.network_options.static_ips.into_iter().flatten();
+
     Ok(Request {
         command,
         attachment: InterfaceId {
@@ -170,7 +180,9 @@ fn request(call: &Call<'_>, command: Command) -> Result<Request, CniError> {
         },
         netns: call.variable("NETAVARK_NETNS").to_owned(),
         only_address: false,
-        addresses: addresses.map(chosen).collect(),
+        addresses: addresses
+            .map(|ip| ChosenAddress { ip, prefix: None })
+            .collect(),
         mac: input.network_options.static_mac,
         pod: [String::new(), input.container_name, String::new()],
         aliases: input.network_options.aliases.unwrap_or_default(),
@@ -189,12 +201,15 @@ fn request(call: &Call<'_>, command: Command) -> Result<Request, CniError> {
 pub fn status_block(result: &AddResult, dns: Option<(IpAddr, &str)>) -> String {
     let mut interfaces = Map::new();
     if let Some(interface) = &result.interface {
-        let subnet =
-            |found: &Address| json!({"ipnet": found.address.to_string(), "gateway": found.gateway});
-        let subnets: Vec<Value> = result.addresses.iter().map(subnet).collect();
+        let subnets: Vec<Value> = result
+            .addresses
+            .iter()
+            .map(|found| json!({"ipnet": found.address.to_string(), "gateway": found.gateway}))
+            .collect();
         let status = json!({"mac_address": interface.mac, "subnets": subnets});
         interfaces.insert(interface.name.clone(), status);
     }
+
     let (servers, domains): (Vec<_>, Vec<_>) = dns.into_iter().unzip();
     to_pretty_json(
         &json!({"dns_search_domains": domains, "dns_server_ips": servers, "interfaces": interfaces}),

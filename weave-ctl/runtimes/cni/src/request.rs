@@ -33,7 +33,7 @@ pub struct ChosenAddress {
 #[derive(Debug, Clone, PartialEq)]
 pub struct Request {
     pub command: Command,
-    /// InterfaceId to change; without container and interface for GC and STATUS.
+    /// Interface to change; without container and interface for GC and STATUS.
     pub attachment: InterfaceId,
     /// Path of the container's network namespace; may be empty for DEL.
     pub netns: String,
@@ -69,10 +69,12 @@ impl Request {
             let text = format!("failed to load netconf: {error}");
             (Code::Decode.error(text), Version::default())
         })?;
+
         let text = config.cni_version.clone().unwrap_or_default();
         let Some(version) = Version::parse(&text) else {
             return Err((incompatible_version_error(&text), Version::default()));
         };
+
         Self::new(call, command, config, version).map_err(|error| (error, version))
     }
 
@@ -87,11 +89,13 @@ impl Request {
         if !only_address {
             check_options(&config)?;
         }
+
         let network = config.name.clone().unwrap_or_default();
         if network.contains([':', '/']) {
             let text = format!("invalid network name {network:?}: ':' and '/' are not allowed");
             return Err(Code::Config.error(text));
         }
+
         let attachment = InterfaceId {
             network,
             container: call.variable("CNI_CONTAINERID").to_owned(),
@@ -101,6 +105,7 @@ impl Request {
             let text = "CNI_CONTAINERID and CNI_IFNAME must not contain ':' or '/'";
             return Err(Code::Environment.error(text));
         }
+
         let args = match command {
             Command::Del => "",
             _ => call.variable("CNI_ARGS"),
@@ -148,11 +153,13 @@ fn command(call: &Call<'_>) -> Result<Command, CniError> {
         "STATUS" => (Command::Status, &[]),
         other => return Err(Code::Environment.error(format!("unknown CNI_COMMAND: {other}"))),
     };
+
     let mut missing = needed.to_vec();
     missing.retain(|name| call.variable(name).is_empty());
     if missing.is_empty() {
         return Ok(command);
     }
+
     let text = format!("required env variables missing: {}", missing.join(", "));
     Err(Code::Environment.error(text))
 }
@@ -177,6 +184,7 @@ fn check_options(config: &Config) -> Result<(), CniError> {
     if config.ip_masq == Some(true) {
         return unsupported("IP Masquerading functionality not supported");
     }
+
     let ipam = config.ipam.as_ref().and_then(|ipam| ipam.kind.as_deref());
     match ipam {
         None | Some("" | "weave-ipam") => Ok(()),
@@ -198,12 +206,14 @@ fn argument<'a>(args: &'a str, name: &str) -> Option<&'a str> {
 
 /// Returns the chosen addresses from the first place that has some: capability `ips`, `CNI_ARGS`, `args`.
 fn chosen_addresses(config: &Config, args: &str) -> Result<Vec<ChosenAddress>, CniError> {
-    let runtime = config.runtime_config.as_ref();
-    let capability = runtime.and_then(|runtime| runtime.ips.clone());
-    let from_args = || argument(args, "IP").map(split);
-    let from_config = || config.args.as_ref()?.cni.as_ref()?.ips.clone();
-    let capability = capability.filter(|ips| !ips.is_empty());
-    let texts = capability.or_else(from_args).or_else(from_config);
+    let texts = config
+        .runtime_config
+        .as_ref()
+        .and_then(|runtime| runtime.ips.clone())
+        .filter(|ips| !ips.is_empty())
+        .or_else(|| argument(args, "IP").map(split))
+        .or_else(|| config.args.as_ref()?.cni.as_ref()?.ips.clone());
+
     parse_addresses(&texts.unwrap_or_default())
 }
 
@@ -217,26 +227,30 @@ fn parse_addresses(texts: &[String]) -> Result<Vec<ChosenAddress>, CniError> {
 }
 
 fn chosen_address(text: &str) -> Result<ChosenAddress, CniError> {
+    parse_chosen_address(text)
+        .ok_or_else(|| Code::Config.error(format!("invalid IP address {text:?}")))
+}
+
+/// Parses `ADDRESS` or `ADDRESS/LENGTH`.
+fn parse_chosen_address(text: &str) -> Option<ChosenAddress> {
     let (ip, prefix) = text.split_once('/').unzip();
-    let parsed = || {
-        let ip: IpAddr = ip.unwrap_or(text).parse().ok()?;
-        let prefix: Option<u8> = prefix.map(str::parse).transpose().ok()?;
-        let longest = if ip.is_ipv4() { 32 } else { 128 };
-        let is_valid = prefix.is_none_or(|prefix| prefix <= longest);
-        is_valid.then_some(ChosenAddress { ip, prefix })
-    };
-    parsed().ok_or_else(|| Code::Config.error(format!("invalid IP address {text:?}")))
+    let ip: IpAddr = ip.unwrap_or(text).parse().ok()?;
+    let prefix: Option<u8> = prefix.map(str::parse).transpose().ok()?;
+
+    let longest = if ip.is_ipv4() { 32 } else { 128 };
+    let is_valid = prefix.is_none_or(|prefix| prefix <= longest);
+    is_valid.then_some(ChosenAddress { ip, prefix })
 }
 
 fn chosen_mac(config: &Config, args: &str) -> Option<String> {
-    let runtime = config.runtime_config.as_ref();
-    let capability = runtime.and_then(|runtime| runtime.mac.clone());
-    let from_config = || config.args.as_ref()?.cni.as_ref()?.mac.clone();
-    let mac = capability
+    config
+        .runtime_config
+        .as_ref()
+        .and_then(|runtime| runtime.mac.clone())
         .filter(|mac| !mac.is_empty())
         .or_else(|| argument(args, "MAC").map(str::to_owned))
-        .or_else(from_config);
-    mac.filter(|mac| !mac.is_empty())
+        .or_else(|| config.args.as_ref()?.cni.as_ref()?.mac.clone())
+        .filter(|mac| !mac.is_empty())
 }
 
 #[cfg(test)]

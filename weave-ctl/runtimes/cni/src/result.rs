@@ -51,12 +51,14 @@ impl AddResult {
             Some(previous) if self.dns.is_empty() => previous,
             _ => &self.dns,
         };
+
         let mut object = json!({"cniVersion": version.text(), "dns": dns});
         if version < Version::V0_3_0 {
             self.add_by_family(&mut object);
         } else {
             self.add_lists(&mut object, version);
         }
+
         to_pretty_json(&object)
     }
 
@@ -67,12 +69,14 @@ impl AddResult {
             let Some(found) = addresses.find(|found| found.address.is_ipv4() == is_ipv4) else {
                 continue;
             };
+
             object[key] = address("ip", found);
-            let routes = self
+            let routes: Vec<Value> = self
                 .routes
                 .iter()
-                .filter(|route| route.dst.is_ipv4() == is_ipv4);
-            let routes: Vec<Value> = routes.map(route).collect();
+                .filter(|route| route.dst.is_ipv4() == is_ipv4)
+                .map(route)
+                .collect();
             if !routes.is_empty() {
                 object[key]["routes"] = routes.into();
             }
@@ -86,6 +90,7 @@ impl AddResult {
         } else {
             None
         };
+
         let [mut interfaces, mut ips, mut routes] =
             ["interfaces", "ips", "routes"].map(|key| list(&self.previous, key));
         if let Some(interface) = interface {
@@ -94,7 +99,8 @@ impl AddResult {
                 json!({"name": interface.name, "mac": interface.mac, "sandbox": interface.netns}),
             ]);
         }
-        let ip = |found: &Address| {
+
+        for found in &self.addresses {
             let mut ip = address("address", found);
             if version < Version::V1_0_0 {
                 ip["version"] = if found.address.is_ipv4() { "4" } else { "6" }.into();
@@ -103,10 +109,10 @@ impl AddResult {
                 // Position of the container's interface in `interfaces`.
                 ip["interface"] = (interfaces.len() - 1).into();
             }
-            ip
-        };
-        ips.extend(self.addresses.iter().map(ip));
+            ips.push(ip);
+        }
         routes.extend(self.routes.iter().map(route));
+
         for (key, list) in [("interfaces", interfaces), ("ips", ips), ("routes", routes)] {
             if !list.is_empty() {
                 object[key] = list.into();
@@ -118,6 +124,14 @@ impl AddResult {
 /// Returns a list in a result; an empty one if it is missing.
 fn list(result: &Value, key: &str) -> Vec<Value> {
     result[key].as_array().cloned().unwrap_or_default()
+}
+
+/// Returns the networks under `key` in a list of objects, skipping those that are missing or invalid.
+fn networks(objects: &[Value], key: &str) -> Vec<IpNetwork> {
+    objects
+        .iter()
+        .filter_map(|object| object[key].as_str()?.parse().ok())
+        .collect()
 }
 
 /// Returns an object with the address under `key`, and its gateway.
@@ -161,24 +175,23 @@ impl Expected {
     #[must_use]
     pub fn from_result(result: &Value, ifname: &str) -> Self {
         let interfaces = list(result, "interfaces");
-        let is_inside =
-            |interface: &Value| interface["sandbox"].as_str().is_some_and(|s| !s.is_empty());
-        let own = interfaces
-            .iter()
-            .position(|one| one["name"] == ifname && is_inside(one));
+        let own = interfaces.iter().position(|interface| {
+            interface["name"] == ifname
+                && interface["sandbox"]
+                    .as_str()
+                    .is_some_and(|path| !path.is_empty())
+        });
+
         let mut ips = list(result, "ips");
         ips.retain(|ip| {
             ip["interface"]
                 .as_u64()
                 .is_none_or(|index| usize::try_from(index).ok() == own)
         });
-        let networks = |all: Vec<Value>, key: &str| {
-            let parse = |one: &Value| one[key].as_str()?.parse().ok();
-            all.iter().filter_map(parse).collect()
-        };
+
         Self {
-            addresses: networks(ips, "address"),
-            routes: networks(list(result, "routes"), "dst"),
+            addresses: networks(&ips, "address"),
+            routes: networks(&list(result, "routes"), "dst"),
             mac: own.and_then(|own| interfaces.get(own)?["mac"].as_str().map(str::to_owned)),
         }
     }

@@ -9,12 +9,7 @@ use super::config::{Ipam, Route};
 /// Returns whether the bridge must be the gateway, because the configuration has neither a gateway nor any routes.
 #[must_use]
 pub fn needs_gateway(ipam: Option<&Ipam>) -> bool {
-    let lists_routes = |ipam: &Ipam| {
-        ipam.routes
-            .as_ref()
-            .is_some_and(|routes| !routes.is_empty())
-    };
-    ipam.is_none_or(|ipam| ipam.gateway.is_none() && !lists_routes(ipam))
+    ipam.is_none_or(|ipam| ipam.gateway.is_none() && ipam.routes.as_ref().is_none_or(Vec::is_empty))
 }
 
 /// Returns the routes for a container with this address: the configured ones of the same address family, or, if the
@@ -30,6 +25,7 @@ pub fn plan(ipam: Option<&Ipam>, address: IpNetwork, gateway: Option<IpAddr>) ->
         }
         return routes;
     }
+
     let Some(gateway) = gateway else {
         return Vec::new();
     };
@@ -41,6 +37,7 @@ pub fn plan(ipam: Option<&Ipam>, address: IpNetwork, gateway: Option<IpAddr>) ->
         dst: default_destination(address),
         gw: Some(gateway),
     };
+
     direct.into_iter().chain([default]).collect()
 }
 

@@ -58,6 +58,7 @@ fn check_values(
         .iter()
         .copied()
         .try_for_each(usable::interface_address)?;
+
     let routes = ipam.iter().flat_map(|ipam| ipam.routes.iter().flatten());
     // To the kernel, the unspecified address means a route without a gateway.
     let gateway = ipam.and_then(|ipam| ipam.gateway);
@@ -70,13 +71,16 @@ impl Cni {
     pub(super) async fn add(&self, request: &Request, root: &Path) -> Result<AddResult, CniError> {
         let _keeps_gateways = self.adding.read().await;
         let network = self.hold_network(request).await?;
+
         let mut request = request.clone();
         if let Some(network) = &network {
             request.config.adapt_to(network);
         }
+
         let name = network.as_ref().map(|network| &network.name);
         let mut result = self.attach(&request, name, root).await?;
-        // The author of the configuration cannot know the address of the gateway.
+
+        // Add WeaveDNS to the result, because the author of the configuration cannot know the address of the gateway.
         if request.config.dns.is_none()
             && !request.only_address
             && routes::needs_gateway(request.config.ipam.as_ref())
@@ -85,6 +89,7 @@ impl Cni {
             result.dns.insert("nameservers".to_owned(), json!([server]));
             result.dns.insert("search".to_owned(), json!([domain]));
         }
+
         Ok(result)
     }
 
@@ -106,13 +111,15 @@ impl Cni {
         let networks = self.endpoints.control().node.networks();
         // A subnet that spans the pool is served from the default subnet.
         let spanned = self.pool_within(subnet);
-        let mut all = Vec::from_iter(chosen.iter().map(IpNetwork::ip));
+        let mut all: Vec<_> = chosen.iter().map(IpNetwork::ip).collect();
         if spanned.is_none() {
             all.push(subnet.ip());
         }
+
         for ip in all {
             check_network(&networks, ip, network).map_err(|why| invalid(why.to_string()))?;
         }
+
         Ok(())
     }
 
@@ -125,35 +132,40 @@ impl Cni {
     ) -> Result<AddResult, CniError> {
         let settings = self.endpoints.settings();
         let ipam = request.config.ipam.as_ref();
-        let disabled =
-            || Code::Other.error("address allocation is disabled (launch --ipalloc-range=\"\")");
-        let default = settings.default_subnet.ok_or_else(disabled)?;
+        let default = settings.default_subnet.ok_or_else(|| {
+            Code::Other.error("address allocation is disabled (launch --ipalloc-range=\"\")")
+        })?;
         let subnet = request.config.subnet()?.unwrap_or(default);
         let chosen = self.chosen_addresses(request, subnet)?;
         check_values(ipam, Some(subnet).filter(|own| *own != default), &chosen)
             .map_err(|why| invalid(why.to_string()))?;
         self.check_membership(subnet, &chosen, network)?;
+
         let mtu = request.config.mtu.unwrap_or(0);
         let range = if ipv6::is_mtu_sufficient(mtu) {
             settings.ipv6
         } else {
             None
         };
+
         let slot = self.endpoints.lock(&request.attachment.to_string()).await;
-        let mut gateways = Vec::from_iter(ipam.and_then(|ipam| ipam.gateway));
+        let mut gateways: Vec<_> = ipam.and_then(|ipam| ipam.gateway).into_iter().collect();
         if request.only_address {
             let addresses = self.take_addresses(slot, request, chosen, subnet).await?;
             let addresses = ipv6::complete(range, &addresses);
             return Ok(result(request, &addresses, &gateways, None));
         }
+
         if slot.port().await?.is_some() {
             let container = &request.attachment.container;
             let ifname = &request.attachment.ifname;
             let text = format!("container {container} already has the interface {ifname}");
             return Err(Code::Other.error(text));
         }
+
         let ns = self.open_namespace(root, &request.netns)?;
         let mut record = self.describe(request, &ns).await?;
+
         // The name may belong to another interface of the container, or to a container with a similar ID. The lock keeps
         // concurrent calls from choosing it too.
         let name_lock = self.endpoints.try_lock(&record.port);
@@ -170,25 +182,28 @@ impl Cni {
         {
             record.port = request.attachment.other_port();
         }
+
         // The bridge gets its address before the container does, so that the gateway is the same on every start.
         if routes::needs_gateway(ipam) {
             gateways = self.bridge_addresses(subnet, network).await?;
         }
-        let mut wanted = Vec::from_iter(chosen.into_iter().map(Wanted::Exact));
+
+        let mut wanted: Vec<_> = chosen.into_iter().map(Wanted::Exact).collect();
         if wanted.is_empty() {
             wanted.push(Wanted::Any(Some(subnet)));
         }
         let ipam = ipam.cloned();
         let through = gateways.clone();
         let plan = move |addresses: &[IpNetwork]| {
-            let routes =
-                plan_routes(ipam.as_ref(), &ipv6::complete(range, addresses), &through).into_iter();
-            let for_kernel = |route: Route| weave_linux::routes::Route {
-                destination: (route.dst.network(), route.dst.prefix()),
-                gateway: route.gw,
-            };
-            routes.map(for_kernel).collect()
+            plan_routes(ipam.as_ref(), &ipv6::complete(range, addresses), &through)
+                .into_iter()
+                .map(|route| weave_linux::routes::Route {
+                    destination: (route.dst.network(), route.dst.prefix()),
+                    gateway: route.gw,
+                })
+                .collect()
         };
+
         let attaching = slot.attach(weave_endpoints::Request {
             wanted,
             ns: Some(ns),
@@ -197,6 +212,7 @@ impl Cni {
             ..record.into()
         });
         let record = attaching.await?.log();
+
         if request.addresses.is_empty()
             && request.annotated().is_some()
             && !settings.allows_ip_annotation
@@ -208,6 +224,7 @@ impl Cni {
                 )),
             );
         }
+
         let interface = Interface {
             host_end: record.port.clone(),
             name: record.interface.name.clone(),
@@ -225,13 +242,8 @@ impl Cni {
         request: &Request,
         subnet: Cidr,
     ) -> Result<Vec<IpNetwork>, CniError> {
-        let complete = |all: &[ChosenAddress]| {
-            all.iter()
-                .map(|one| self.with_prefix(*one, subnet))
-                .collect()
-        };
         if !request.addresses.is_empty() {
-            return complete(&request.addresses);
+            return self.with_prefixes(&request.addresses, subnet);
         }
         let Some(annotated) = request.annotated() else {
             return Ok(Vec::new());
@@ -239,12 +251,14 @@ impl Cni {
         if !self.endpoints.settings().allows_ip_annotation {
             return Ok(Vec::new());
         }
-        let chosen: Vec<IpNetwork> = complete(&annotated?)?;
+
+        let chosen: Vec<IpNetwork> = self.with_prefixes(&annotated?, subnet)?;
         // A named network may later be created around an address of the pool.
         let subnet = match self.pool_within(subnet) {
             Some(_) => self.endpoints.settings().default_subnet.unwrap_or(subnet),
             None => subnet,
         };
+
         let is_inside =
             |ip: &IpAddr| matches!(*ip, IpAddr::V4(ip) if subnet.range().contains(ip.into()));
         match chosen.iter().map(IpNetwork::ip).find(|ip| !is_inside(ip)) {
@@ -262,6 +276,7 @@ impl Cni {
         let config = &request.config;
         let id = &request.attachment.container;
         let [namespace, name, uid] = &request.pod;
+
         let [ingress, egress] = config.bandwidth().map(|(rate, burst)| {
             Limit::new(rate, burst).map_err(|why| invalid(format!("bandwidth: {why}")))
         });
@@ -269,6 +284,7 @@ impl Cni {
             |text| parse_mac(text).ok_or_else(|| invalid(format!("invalid MAC address {text:?}")));
         // podman adds the short ID to the aliases; users did not ask for that name.
         let is_chosen = |alias: &&String| alias.len() != 12 || !id.starts_with(*alias);
+
         let mut container = Container {
             id: id.clone(),
             name: match name.as_str() {
@@ -283,6 +299,7 @@ impl Cni {
             }),
             ..Container::default()
         };
+
         if settings.is_kubernetes && !namespace.is_empty() && !name.is_empty() {
             check_name(namespace).map_err(Error::Labels)?;
             check_name(name).map_err(Error::Labels)?;
@@ -290,6 +307,7 @@ impl Cni {
         } else {
             container.set_labels(config.labels(), &BTreeSet::new())?;
         }
+
         let is_podman = uid.is_empty() && (namespace.is_empty() || namespace == name);
         // The author of a pod can pass labels to the plugin.
         if is_podman
@@ -298,6 +316,7 @@ impl Cni {
         {
             container.sources = sources.parse().map_err(Error::from)?;
         }
+
         if !name.is_empty() && !is_podman {
             container.name = format!("{namespace}/{name}");
         } else if let Some(domain) = &settings.domain
@@ -306,6 +325,7 @@ impl Cni {
             let names = container.aliases.iter().chain([name]);
             container.dns_names = names.map(|name| qualify(name, domain)).collect();
         }
+
         Ok(Record {
             owner: request.attachment.to_string(),
             runtime: Runtime::Cni,
@@ -342,6 +362,7 @@ impl Cni {
     ) -> Result<Vec<IpNetwork>, Error> {
         let control = self.endpoints.control();
         let owner = request.attachment.to_string();
+
         let take = async {
             if chosen.is_empty() {
                 let allocated = control
@@ -354,16 +375,30 @@ impl Cni {
                     .await?;
                 return allocated.saved.await.map(|()| vec![allocated.cidr.into()]);
             }
-            for cidr in Vec::from_iter(ipv4(&chosen)) {
+
+            let claimed: Vec<_> = ipv4(&chosen).collect();
+            for cidr in claimed {
                 control.claim(&owner, cidr, Lifetime::UntilReleased).await?;
             }
             Ok(chosen)
         };
+
         let taken = self.endpoints.within(ADDRESS_TIMEOUT, take).await;
         if taken.is_err() {
             slot.detach(None).await?;
         }
         taken
+    }
+
+    fn with_prefixes(
+        &self,
+        chosen: &[ChosenAddress],
+        subnet: Cidr,
+    ) -> Result<Vec<IpNetwork>, CniError> {
+        chosen
+            .iter()
+            .map(|address| self.with_prefix(*address, subnet))
+            .collect()
     }
 
     /// Adds the prefix length to a chosen address. An IPv6 address that is derived from an IPv4 address is replaced by
@@ -390,14 +425,16 @@ impl Cni {
         let control = self.endpoints.control();
         let _exposing = self.exposing.lock().await;
         let networks = control.node.networks();
+
         let on_network = |purpose| {
-            let mut all = Vec::from_iter(ipv4(&control.host.addresses(purpose)));
+            let mut all: Vec<_> = ipv4(&control.host.addresses(purpose)).collect();
             all.retain(|cidr| check_network(&networks, cidr.ip(), network).is_ok());
             all.into_iter()
         };
         let inside = on_network(Use::Service).find(|cidr| subnet.range().contains(cidr.addr));
         let around = on_network(Use::Gateway).find(|cidr| cidr.range().contains(subnet.addr));
         let existing = inside.or(around).map(|found| Wanted::Exact(found.into()));
+
         let adding = self.endpoints.add_host_addresses(
             AddHostAddresses {
                 wanted: vec![existing.unwrap_or(Wanted::Any(Some(subnet)))],
@@ -408,6 +445,7 @@ impl Cni {
             },
             ADDRESS_TIMEOUT,
         );
+
         let all = ipv6::complete(self.endpoints.settings().ipv6, &adding.await?.addresses);
         Ok(all.iter().map(IpNetwork::ip).collect())
     }
@@ -416,8 +454,12 @@ impl Cni {
     /// address, WeaveDNS answers at the gateway.
     pub(super) fn nameserver(&self, result: &AddResult) -> Option<(IpAddr, &str)> {
         let settings = self.endpoints.settings();
-        let server = self.endpoints.control().dns_address();
-        let server = server.filter(|server| server.port() == DNS_PORT)?;
+        let server = self
+            .endpoints
+            .control()
+            .dns_address()
+            .filter(|server| server.port() == DNS_PORT)?;
+
         let address = if settings.is_dns_address_chosen && !server.ip().is_unspecified() {
             Some(IpAddr::V4(*server.ip())).filter(|address| !address.is_loopback())
         } else {
@@ -453,18 +495,21 @@ fn result(
     let ipam = request.config.ipam.as_ref();
     // Weave Net did not report the default route that it added itself.
     let shows_routes = ipam.is_some_and(|ipam| ipam.routes.is_some())
-        || interface.is_some() && request.version > Version::V0_3_0;
-    let with_gateway = |address: &IpNetwork| Address {
-        address: *address,
-        gateway: gateway_of(gateways, *address),
-    };
+        || (interface.is_some() && request.version > Version::V0_3_0);
     let previous = if request.only_address {
         None
     } else {
         config.prev_result.clone()
     };
+
     AddResult {
-        addresses: addresses.iter().map(with_gateway).collect(),
+        addresses: addresses
+            .iter()
+            .map(|address| Address {
+                address: *address,
+                gateway: gateway_of(gateways, *address),
+            })
+            .collect(),
         routes: plan_routes(ipam, if shows_routes { addresses } else { &[] }, gateways),
         previous: previous.unwrap_or_default(),
         interface,

@@ -27,6 +27,7 @@ impl Cni {
     ) -> Result<Option<Network>, CniError> {
         let node = &self.endpoints.control().node;
         node.started().await?;
+
         // `weave-ipam` receives the options of another plugin.
         if request.only_address {
             return Ok(None);
@@ -34,12 +35,14 @@ impl Cni {
         let Some(mut spec) = request.config.network_spec()? else {
             return Ok(None);
         };
+
         // Without a subnet, a host that still uses a superseded network would get that one again.
         let active = node
             .networks()
             .named(spec.name.as_str())
             .map(|entry| entry.network.subnet);
         spec.subnet = spec.subnet.or(active);
+
         match node.hold_network(spec, Holder::Addresses).await {
             Err(weave_node::RequestError::BadRequest(why)) => Err(Code::Config.error(why)),
             held => Ok(Some(held?)),
@@ -73,16 +76,19 @@ impl Cni {
         let Ok(_no_add_runs) = self.adding.try_write() else {
             return Ok(earlier.clone());
         };
+
         let records = self
             .endpoints
             .records(|record| record.runtime == Runtime::Cni)
             .await;
-        let clients = Vec::from_iter(records.iter().flat_map(Record::networks));
+        let clients: Vec<_> = records.iter().flat_map(Record::networks).collect();
+
         for cidr in control.lookup(OWNER).await? {
             let has_clients = clients.iter().any(|client| client.contains(cidr.ip()));
             if has_clients || networks.at(cidr.ip()).is_none() {
                 continue;
             }
+
             let since = earlier.get(&cidr).copied().unwrap_or_else(Instant::now);
             let limit = if self.is_on_bridge(cidr) {
                 INTERVAL
@@ -95,6 +101,7 @@ impl Cni {
                 self.remove_gateway(cidr).await?;
             }
         }
+
         Ok(unused)
     }
 
@@ -110,6 +117,7 @@ impl Cni {
             .host
             .hide(&[IpNetwork::from(cidr)], Some(Use::Gateway))
             .await?;
+
         if !self.is_on_bridge(cidr) {
             control.remove_names(OWNER, Some(cidr.ip()), None).await?;
             control.release(OWNER, Some(cidr.addr)).await?;
