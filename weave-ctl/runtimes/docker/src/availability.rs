@@ -7,7 +7,7 @@ use std::time::Duration;
 use crate::DockerError;
 use crate::http::TransportError;
 
-/// Time for which the API of an engine is waited for, unless that sends events.
+/// Timeout for the API of an engine that does not send events yet.
 const SILENCE_LIMIT: Duration = Duration::from_secs(3);
 
 /// Whether the engine sends events. The daemon follows only one engine.
@@ -33,7 +33,9 @@ pub(crate) async fn during_call<T>(
             Ok(result) => return result,
             Err(_) if is_serving() => {}
             Err(_) => {
-                return Err(TransportError::Request("Docker does not answer yet".to_owned()).into());
+                return Err(
+                    TransportError::Request("Docker does not answer yet".to_owned()).into(),
+                );
             }
         }
     }

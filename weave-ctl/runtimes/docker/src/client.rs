@@ -36,8 +36,9 @@ struct ErrorMessage {
 
 /// Returns `DOCKER_HOST`, or the default socket.
 pub(super) fn default_host() -> String {
-    let set = std::env::var("DOCKER_HOST").ok();
-    set.filter(|host| !host.is_empty())
+    std::env::var("DOCKER_HOST")
+        .ok()
+        .filter(|host| !host.is_empty())
         .unwrap_or_else(|| DEFAULT_HOST.to_owned())
 }
 
@@ -160,6 +161,7 @@ pub async fn copy_into(
     content: &[u8],
 ) -> Result<(), DockerError> {
     const BLOCK: usize = 512;
+
     // Header of a tar archive: name, mode, owner, group, size, time, checksum, type. Blanks stand for the checksum while
     // it is computed.
     let mode = 0o600;
@@ -169,9 +171,11 @@ pub async fn copy_into(
         format!("{name:\0<100}{mode:07o}\0{zero:07o}\0{zero:07o}\0{size:011o}\0{zero:011o}\0");
     let sum: u32 = start.bytes().chain(*b"        0").map(u32::from).sum();
     let mut archive = format!("{start}{sum:06o}\0 0").into_bytes();
+
     archive.resize(BLOCK, 0);
     archive.extend(content);
     archive.resize(archive.len().next_multiple_of(BLOCK) + 2 * BLOCK, 0);
+
     let path = format!("/containers/{container}/archive?path={directory}");
     in_time(request(host, Method::PUT, &path, None, Some(archive))).await?;
     Ok(())
@@ -185,12 +189,15 @@ async fn request(
     body: Option<&serde_json::Value>,
     archive: Option<Vec<u8>>,
 ) -> Result<(Response<Incoming>, ConnectionTask), DockerError> {
-    let invalid =
-        || TransportError::Connect("the address must begin with unix:// or tcp://".to_owned());
-    let engine = Engine::parse(host).ok_or_else(invalid)?;
-    let stream = engine.connect().await;
-    let stream = stream.map_err(|e| TransportError::Connect(e.to_string()))?;
+    let engine = Engine::parse(host).ok_or_else(|| {
+        TransportError::Connect("the address must begin with unix:// or tcp://".to_owned())
+    })?;
+    let stream = engine
+        .connect()
+        .await
+        .map_err(|e| TransportError::Connect(e.to_string()))?;
     let (mut sender, connection) = handshake(&Builder::new(), stream).await?;
+
     let ping = exchange(&mut sender, json_request(Method::GET, "/_ping", None)?).await?;
     let path = format!("/v{}{path}", read_version(ping).await?);
     let mut request = json_request(method, &path, body)?;
@@ -199,6 +206,7 @@ async fn request(
         request.headers_mut().insert(CONTENT_TYPE, kind);
         *request.body_mut() = archive.into();
     }
+
     let response = exchange(&mut sender, request).await?;
     Ok((check_status(response).await?, connection))
 }
@@ -209,15 +217,15 @@ pub(crate) fn json_request(
     path: &str,
     body: Option<&serde_json::Value>,
 ) -> Result<Request<Full<Bytes>>, TransportError> {
-    let request = Request::builder()
+    Request::builder()
         .method(method)
         .uri(path)
         .header(HOST, HeaderValue::from_static("docker"))
-        .header(CONTENT_TYPE, HeaderValue::from_static("application/json"));
-    let request = request.body(Full::from(
-        body.map(ToString::to_string).unwrap_or_default(),
-    ));
-    request.map_err(|e| TransportError::Request(e.to_string()))
+        .header(CONTENT_TYPE, HeaderValue::from_static("application/json"))
+        .body(Full::from(
+            body.map(ToString::to_string).unwrap_or_default(),
+        ))
+        .map_err(|e| TransportError::Request(e.to_string()))
 }
 
 /// Reads the API version from the response to `/_ping`.
@@ -225,9 +233,11 @@ async fn read_version(ping: Response<Incoming>) -> Result<String, TransportError
     let version = ping
         .headers()
         .get("Api-Version")
-        .and_then(|v| v.to_str().ok());
-    let version = version.filter(|v| v.bytes().all(|b| b.is_ascii_digit() || b == b'.'));
-    let version = version.unwrap_or(OLDEST_VERSION).to_owned();
+        .and_then(|v| v.to_str().ok())
+        .filter(|v| v.bytes().all(|b| b.is_ascii_digit() || b == b'.'))
+        .unwrap_or(OLDEST_VERSION)
+        .to_owned();
+
     read_body(ping.into_body(), MAX_RESPONSE).await?;
     Ok(version)
 }
@@ -243,9 +253,10 @@ pub(crate) async fn check_status(
     if status.is_success() {
         return Ok(response);
     }
+
     let body = read_body(response.into_body(), MAX_RESPONSE).await?;
-    let message = serde_json::from_slice::<ErrorMessage>(&body);
-    let message = message.map_or_else(|_| status.to_string(), |error| error.message);
+    let message = serde_json::from_slice::<ErrorMessage>(&body)
+        .map_or_else(|_| status.to_string(), |error| error.message);
     Err(match status {
         StatusCode::NOT_FOUND => DockerError::NotFound(message),
         _ => DockerError::Refused(message),

@@ -22,6 +22,7 @@ pub fn is_part_of_host(source: &str) -> bool {
         "/etc/localtime",
         "/etc/timezone",
     ];
+
     let path = std::path::Path::new(source);
     source == "/"
         || path.ends_with("docker.sock")
@@ -46,6 +47,7 @@ fn links(texts: &[String]) -> Vec<containers::Link> {
             is_service: texts.contains(&service_link(target)),
         });
     }
+
     links
 }
 
@@ -101,34 +103,12 @@ impl DockerContainer {
         let mut described = Record::default();
         // A container with invalid labels is not attached, and has no project.
         let _ = self.label(&mut described.container);
-        let addresses = |one: &NetworkEndpoint| {
-            let texts = [&one.address, &one.ipv6_address].into_iter().flatten();
-            Vec::from_iter(texts.filter_map(|text| text.parse().ok()))
-        };
-        let membership = |one: &NetworkEndpoint| {
-            let mut names = Vec::new();
-            // Docker resolves no names on its default bridge.
-            if one.network != "bridge" {
-                names.push(self.name.clone());
-                names.extend(one.aliases.iter().chain(&one.dns_names).flatten().cloned());
-            }
-            containers::Membership {
-                network: one.network.clone(),
-                names,
-                addresses: addresses(one),
-                links: links(one.links.as_deref().unwrap_or_default()),
-                is_weave: is_ours(one),
-                has_gateway: one
-                    .gateway
-                    .as_ref()
-                    .is_some_and(|gateway| !gateway.is_empty()),
-                priority: one.gw_priority.unwrap_or_default(),
-            }
-        };
+
         let resolver = self
             .resolv_conf
             .as_ref()
             .and_then(|path| resolv_conf::read(path.as_ref()).ok());
+
         containers::Container {
             id: self.id.clone(),
             nameservers: self.dns.iter().flat_map(|text| text.parse()).collect(),
@@ -142,7 +122,45 @@ impl DockerContainer {
                 .map(|placement| placement.names)
                 .unwrap_or_default(),
             attached: Vec::new(),
-            networks: self.endpoints.iter().map(membership).collect(),
+            networks: self
+                .endpoints
+                .iter()
+                .map(|endpoint| self.membership(endpoint, is_ours(endpoint)))
+                .collect(),
+        }
+    }
+
+    /// Describes the container's endpoint on one network to WeaveDNS.
+    fn membership(&self, endpoint: &NetworkEndpoint, is_weave: bool) -> containers::Membership {
+        let mut names = Vec::new();
+        // Docker resolves no names on its default bridge.
+        if endpoint.network != "bridge" {
+            names.push(self.name.clone());
+            names.extend(
+                endpoint
+                    .aliases
+                    .iter()
+                    .chain(&endpoint.dns_names)
+                    .flatten()
+                    .cloned(),
+            );
+        }
+
+        containers::Membership {
+            network: endpoint.network.clone(),
+            names,
+            addresses: [&endpoint.address, &endpoint.ipv6_address]
+                .into_iter()
+                .flatten()
+                .filter_map(|text| text.parse().ok())
+                .collect(),
+            links: links(endpoint.links.as_deref().unwrap_or_default()),
+            is_weave,
+            has_gateway: endpoint
+                .gateway
+                .as_ref()
+                .is_some_and(|gateway| !gateway.is_empty()),
+            priority: endpoint.gw_priority.unwrap_or_default(),
         }
     }
 
@@ -156,8 +174,13 @@ impl DockerContainer {
         let container = &mut record.container;
         container.name.clone_from(&self.name);
         let service = self.labels.get(COMPOSE_SERVICE);
-        container.aliases = Vec::from_iter(service.filter(|name| self.is_service(name)).cloned());
+        container.aliases = service
+            .filter(|name| self.is_service(name))
+            .cloned()
+            .into_iter()
+            .collect();
         self.label(container)?;
+
         let hostname = self
             .hostname
             .as_deref()
@@ -172,6 +195,7 @@ impl DockerContainer {
             nameservers: self.dns.clone(),
         };
         record.runtime = Runtime::Docker;
+
         Ok(record)
     }
 }

@@ -83,6 +83,7 @@ pub async fn watch<F: Future<Output = ()>>(
     let mut first = true;
     let mut pause = first_pause;
     let mut logged = false;
+
     loop {
         let start = Instant::now();
         let Ended { connected, reason } = follow_once(host, first, &mut handle).await;
@@ -91,6 +92,7 @@ pub async fn watch<F: Future<Output = ()>>(
             first = false;
             logged = false;
         }
+
         if !logged {
             tracing::info!(
                 error = %reason,
@@ -99,6 +101,7 @@ pub async fn watch<F: Future<Output = ()>>(
             );
             logged = true;
         }
+
         if connected && start.elapsed() > LONGEST_PAUSE {
             pause = first_pause;
         }
@@ -129,12 +132,14 @@ async fn follow_once<F: Future<Output = ()>>(
         connected: true,
         reason,
     };
+
     let filters =
         serde_json::json!({"type": ["container", "network"], "event": ACTIONS}).to_string();
     let path = format!(
         "/events?filters={}",
         crate::http::percent_encode(&filters, b"")
     );
+
     // Subscribe before listing, so that changes during the listing arrive as events.
     let (mut body, _connection) = match follow(host, &path).await {
         Ok(followed) => followed,
@@ -144,6 +149,7 @@ async fn follow_once<F: Future<Output = ()>>(
         Ok(ids) => ids,
         Err(error) => return failed(error.to_string()),
     };
+
     tracing::info!(
         count = ids.len(),
         docker = host,
@@ -154,6 +160,7 @@ async fn follow_once<F: Future<Output = ()>>(
         is_first: first,
     })
     .await;
+
     let mut line = Vec::new();
     loop {
         let data = match body.frame().await {

@@ -53,11 +53,13 @@ where
 {
     let handshake = http.handshake(TokioIo::new(stream)).await;
     let (sender, connection) = handshake.map_err(|e| TransportError::Connect(e.to_string()))?;
+
     let task = tokio::spawn(async move {
         if let Err(error) = connection.with_upgrades().await {
             tracing::debug!(%error, "HTTP connection failed");
         }
     });
+
     Ok((sender, ConnectionTask(task)))
 }
 
@@ -77,14 +79,15 @@ pub async fn exchange(
 /// Percent-encodes all bytes of a text but letters, digits and those in `kept`.
 #[must_use]
 pub fn percent_encode(text: &str, kept: &[u8]) -> String {
-    let encode = |byte: u8| {
-        if byte.is_ascii_alphanumeric() || kept.contains(&byte) {
-            char::from(byte).to_string()
-        } else {
-            format!("%{byte:02X}")
-        }
-    };
-    text.bytes().map(encode).collect()
+    text.bytes()
+        .map(|byte| {
+            if byte.is_ascii_alphanumeric() || kept.contains(&byte) {
+                char::from(byte).to_string()
+            } else {
+                format!("%{byte:02X}")
+            }
+        })
+        .collect()
 }
 
 /// Reads a whole body of at most `limit` bytes.

@@ -88,13 +88,18 @@ impl DockerContainer {
         if self.own_label(TRUST).is_some_and(|value| value == "true") {
             return BTreeSet::new();
         }
-        let is_own = |name: &&str| self.own_label(&format!("{COMPOSE_PREFIX}{name}")).is_some();
-        let is_of_compose = STARTED_BY_COMPOSE.iter().any(is_own);
-        let is_inherited = |key: &&String| match key.strip_prefix(COMPOSE_PREFIX) {
-            Some(name) if is_of_compose && SET_BY_COMPOSE.contains(&name) => false,
-            _ => self.own_label(key).is_none(),
-        };
-        self.labels.keys().filter(is_inherited).cloned().collect()
+
+        let is_of_compose = STARTED_BY_COMPOSE
+            .iter()
+            .any(|name| self.own_label(&format!("{COMPOSE_PREFIX}{name}")).is_some());
+        self.labels
+            .keys()
+            .filter(|key| match key.strip_prefix(COMPOSE_PREFIX) {
+                Some(name) if is_of_compose && SET_BY_COMPOSE.contains(&name) => false,
+                _ => self.own_label(key).is_none(),
+            })
+            .cloned()
+            .collect()
     }
 
     /// Returns the source addresses of the label `weave.allow-source`. That of an image never counts, not even if the
@@ -126,6 +131,7 @@ impl DockerContainer {
         let Some(rate) = self.labels.get(RATE) else {
             return Ok(None);
         };
+
         let inherited = self.inherited_labels();
         let mut limits = Limits::parse(rate, self.labels.get(BURST).map(String::as_str));
         if inherited.contains(BURST)
@@ -133,6 +139,7 @@ impl DockerContainer {
         {
             limits = Limits::parse(rate, None);
         }
+
         if inherited.contains(RATE) {
             return Ok(limits.ok().filter(|limits| limits.is_set()));
         }

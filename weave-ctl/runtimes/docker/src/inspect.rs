@@ -163,7 +163,7 @@ impl DockerContainer {
     /// name like `db` may match another container's ID by chance.
     #[must_use]
     pub fn has_name_or_id(&self, text: &str) -> bool {
-        self.name == text || text.len() >= 12 && self.id.starts_with(text)
+        self.name == text || (text.len() >= 12 && self.id.starts_with(text))
     }
 
     /// Host name with its domain, or `None` without a domain (cli.md 4.8).
@@ -175,6 +175,7 @@ impl DockerContainer {
             // Docker does not split a full name given with --hostname.
             None => host.to_owned(),
         };
+
         let name = whole.trim_end_matches('.');
         let (host, domain) = name.split_once('.')?;
         (!host.is_empty() && !domain.is_empty()).then(|| name.to_owned())
@@ -308,6 +309,7 @@ struct PortBinding {
 impl PortMap {
     fn published(&self) -> Vec<PublishedPort> {
         let mut all = Vec::new();
+
         for (target, bindings) in &self.0 {
             for binding in bindings.iter().flatten() {
                 let Ok(target) = target.parse() else { continue };
@@ -322,6 +324,7 @@ impl PortMap {
                 }));
             }
         }
+
         all
     }
 }
@@ -339,28 +342,37 @@ struct Mount {
 fn signal_number(signal: &Value) -> Option<i32> {
     /// Docker's number for `SIGRTMIN`, whatever the C library.
     const RTMIN: i32 = 34;
+
     let Some(text) = signal.as_str() else {
         return signal.as_i64()?.try_into().ok();
     };
+
     let text = text.to_ascii_uppercase();
     let name = text.trim_start_matches("SIG");
     if let Some(offset) = name.strip_prefix("RTMIN") {
         return RTMIN.checked_add(offset.parse().unwrap_or(0));
     }
+
     match format!("SIG{name}").parse::<Signal>() {
         Ok(signal) => Some(signal as i32),
         Err(_) => name.parse().ok(),
     }
 }
 
+fn non_empty(text: String) -> Option<String> {
+    Some(text).filter(|text| !text.is_empty())
+}
+
+fn absolute_path(text: String) -> Option<PathBuf> {
+    Some(PathBuf::from(text)).filter(|path| path.is_absolute())
+}
+
 impl From<InspectResponse> for DockerContainer {
     fn from(wire: InspectResponse) -> Self {
-        let text = |t: String| Some(t).filter(|t| !t.is_empty());
-        let path = |t: String| Some(PathBuf::from(t)).filter(|p| p.is_absolute());
-        let mut mounts = wire.mounts.iter().flatten();
-        let mounted = mounts.any(|mount| {
+        let mounted = wire.mounts.iter().flatten().any(|mount| {
             mount.destination == WAIT_MOUNT && !(mount.r#type == "volume" && mount.is_writable)
         });
+
         let networks = wire.network_settings.networks.into_iter().flatten();
         let endpoints: Vec<NetworkEndpoint> = networks
             .filter_map(|(network, endpoint)| {
@@ -370,12 +382,14 @@ impl From<InspectResponse> for DockerContainer {
                 })
             })
             .collect();
+
         let desired_macs = endpoints
             .iter()
             .map(|endpoint| &endpoint.desired_mac_address);
         let has_chosen_mac = desired_macs
             .chain([&wire.config.mac_address])
             .any(|mac| mac.as_ref().is_some_and(|mac| !mac.is_empty()));
+
         // The rules of a starting container must be ready before its ports are bound.
         let ports = if wire.state.running && !wire.state.restarting {
             wire.network_settings.ports.unwrap_or_default()
@@ -389,8 +403,10 @@ impl From<InspectResponse> for DockerContainer {
             }
             ports
         };
+
         let health = wire.state.health.unwrap_or_default().status;
         let stop_signal = wire.config.stop_signal.as_ref().and_then(signal_number);
+
         Self {
             id: wire.id,
             name: wire.name.trim_start_matches('/').to_owned(),
@@ -405,10 +421,10 @@ impl From<InspectResponse> for DockerContainer {
             // A negative timeout means no limit.
             stop_timeout: u64::try_from(wire.config.stop_timeout.unwrap_or(0)).unwrap_or(u64::MAX),
             pid: u32::try_from(wire.state.pid).ok().filter(|pid| *pid != 0),
-            hostname: text(wire.config.hostname),
-            domain: text(wire.config.domainname),
-            hosts_file: path(wire.hosts_path),
-            resolv_conf: path(wire.resolv_conf_path),
+            hostname: non_empty(wire.config.hostname),
+            domain: non_empty(wire.config.domainname),
+            hosts_file: absolute_path(wire.hosts_path),
+            resolv_conf: absolute_path(wire.resolv_conf_path),
             directory: None,
             extra_hosts: wire.host_config.extra_hosts.unwrap_or_default(),
             dns: wire.host_config.dns.unwrap_or_default(),

@@ -31,11 +31,13 @@ pub use lookup::{
     delete_from_default_host, get_from_default_host, has_ended, post_to_default_host,
 };
 
-/// Returns the text of an error that Docker's client will print as it is. An image chooses parts of some.
+/// Sanitizes the text of an error. Docker's client prints it verbatim, and parts of it may come from an untrusted image.
 fn printable(error: &impl std::fmt::Display) -> String {
     let text = error.to_string();
-    let lines = text
+    let lines: Vec<_> = text
         .split('\n')
-        .map(|line| weave_mesh::sanitize::printable(line.as_bytes()));
-    Vec::from_iter(lines).join("\n")
+        .map(|line| weave_mesh::sanitize::printable(line.as_bytes()))
+        .collect();
+
+    lines.join("\n")
 }

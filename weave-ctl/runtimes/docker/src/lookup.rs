@@ -1,4 +1,6 @@
 //! Queries to the Docker engine: state and description of containers.
+//!
+//! Most functions take the address of the engine; the others use `DOCKER_HOST` or the default socket. This module also has the few requests that change a container, such as killing it.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -91,10 +93,12 @@ pub async fn ids_matching(host: &str, key: &str, value: &str) -> Result<Vec<Stri
     struct Listed {
         id: String,
     }
+
     let filters = crate::http::percent_encode(&serde_json::json!({key: [value]}).to_string(), b"");
     let listed: Vec<Listed> =
         client::get(host, &format!("/containers/json?filters={filters}")).await?;
-    Ok(listed.into_iter().map(|one| one.id).collect())
+
+    Ok(listed.into_iter().map(|container| container.id).collect())
 }
 
 /// True if the engine at `host` says that the container does not exist or does not run; false if the engine does not
@@ -170,6 +174,7 @@ pub(crate) async fn with_image(
             Err(failure) => return Err(failure),
         }
     }
+
     Ok(container)
 }
 
@@ -178,10 +183,13 @@ pub(crate) async fn inspect_alone(
     host: &str,
     name_or_id: &str,
 ) -> Result<DockerContainer, DockerError> {
-    let plain = |b: u8| b.is_ascii_alphanumeric() || b"-_.".contains(&b);
-    if name_or_id.bytes().all(|b| b == b'.') || !name_or_id.bytes().all(plain) {
+    let is_plain = name_or_id
+        .bytes()
+        .all(|b| b.is_ascii_alphanumeric() || b"-_.".contains(&b));
+    if name_or_id.bytes().all(|b| b == b'.') || !is_plain {
         return Err(DockerError::NotFound("no such container".to_owned()));
     }
+
     client::get(host, &format!("/containers/{name_or_id}/json")).await
 }
 
@@ -227,7 +235,7 @@ pub(crate) async fn list(host: &str, selection: Selection) -> Result<Vec<String>
     let all = matches!(selection, Selection::All);
     let found: Vec<ContainerSummary> =
         client::get(host, &format!("/containers/json?all={all}")).await?;
-    Ok(found.into_iter().map(|one| one.id).collect())
+    Ok(found.into_iter().map(|container| container.id).collect())
 }
 
 /// Returns all containers of the engine at `host`.
@@ -257,22 +265,28 @@ pub(crate) async fn list_stopped_on(
     is_wanted: impl Fn(&Value) -> bool,
 ) -> Result<Vec<DockerContainer>, DockerError> {
     let mut all: Vec<ContainerSummary> = client::get(host, "/containers/json?all=true").await?;
-    all.retain(|one| is_wanted(&one.network_settings["Networks"]));
+    all.retain(|container| is_wanted(&container.network_settings["Networks"]));
     all.retain(|container| !container.is_running());
-    let describe = |one: ContainerSummary| {
-        // The names of links have a second slash.
-        let names = one.names.unwrap_or_default();
-        let mut names = names.iter().map(|name| name.trim_start_matches('/'));
-        let name = names.find(|name| !name.contains('/'));
-        DockerContainer {
-            name: name.unwrap_or_default().to_owned(),
-            id: one.id,
-            labels: one.labels.unwrap_or_default(),
-            image_id: one.image_id.unwrap_or_default(),
-            ..DockerContainer::default()
-        }
-    };
-    Ok(all.into_iter().map(describe).collect())
+
+    Ok(all.into_iter().map(describe_summary).collect())
+}
+
+/// Describes a container by the few fields that the engine's list has.
+fn describe_summary(summary: ContainerSummary) -> DockerContainer {
+    // The names of links have a second slash.
+    let names = summary.names.unwrap_or_default();
+    let name = names
+        .iter()
+        .map(|name| name.trim_start_matches('/'))
+        .find(|name| !name.contains('/'));
+
+    DockerContainer {
+        name: name.unwrap_or_default().to_owned(),
+        id: summary.id,
+        labels: summary.labels.unwrap_or_default(),
+        image_id: summary.image_id.unwrap_or_default(),
+        ..DockerContainer::default()
+    }
 }
 
 #[cfg(test)]

@@ -43,9 +43,11 @@ pub fn root() -> PathBuf {
 /// Returns a project's directory below [`root`]; `None` if Compose allows no such name.
 #[must_use]
 pub fn directory_of(project: &str) -> Option<PathBuf> {
-    let is_allowed = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || "-_".contains(c);
+    let is_allowed = project
+        .chars()
+        .all(|c| c.is_ascii_lowercase() || c.is_ascii_digit() || "-_".contains(c));
 
-    (!project.is_empty() && project.chars().all(is_allowed)).then(|| root().join(project))
+    (!project.is_empty() && is_allowed).then(|| root().join(project))
 }
 
 impl SavedPlacement {

@@ -59,56 +59,62 @@ pub struct TlsError(String);
 /// Fails if a file is missing or damaged, or the key does not belong to the certificate.
 pub fn acceptor(options: &TlsOptions) -> Result<TlsAcceptor, TlsError> {
     let provider = Arc::new(provider());
-    let failed = |error: &dyn std::fmt::Display| TlsError(error.to_string());
     let builder = ServerConfig::builder_with_provider(provider.clone())
         .with_protocol_versions(&VERSIONS)
-        .map_err(|e| failed(&e))?;
+        .map_err(|e| TlsError(e.to_string()))?;
     let builder = if options.verify {
         let roots = Arc::new(load_ca(&options.ca)?);
         let verifier = WebPkiClientVerifier::builder_with_provider(roots, provider.clone()).build();
-        builder.with_client_cert_verifier(verifier.map_err(|e| failed(&e))?)
+        builder.with_client_cert_verifier(verifier.map_err(|e| TlsError(e.to_string()))?)
     } else {
         builder.with_no_client_auth()
     };
+
     let (chain, key) = load_key_pair(&options.cert, &options.key)?;
     let certified = CertifiedKey::from_der(chain, key, &provider)
         .map_err(|e| key_mismatch(&options.key, &e))?;
+
     let mut config = builder.with_cert_resolver(Arc::new(SingleCertAndKey::from(certified)));
     config.alpn_protocols = vec![PROTOCOL.to_vec()];
     Ok(TlsAcceptor::from(Arc::new(config)))
 }
 
 fn load_ca(path: &Path) -> Result<RootCertStore, TlsError> {
-    let unreadable = |error: &dyn std::fmt::Display| {
-        let path = path.display();
-        TlsError(format!(
-            "Couldn't read CA certificate: open {path}: {error}"
-        ))
-    };
-    let pem = fs::read(path).map_err(|e| unreadable(&e))?;
+    let pem = fs::read(path).map_err(|e| ca_error(path, &e))?;
+
     let mut roots = RootCertStore::empty();
     for certificate in CertificateDer::pem_slice_iter(&pem) {
-        let certificate = certificate.map_err(|e| unreadable(&e))?;
-        roots.add(certificate).map_err(|e| unreadable(&e))?;
+        let certificate = certificate.map_err(|e| ca_error(path, &e))?;
+        roots.add(certificate).map_err(|e| ca_error(path, &e))?;
     }
+
     if roots.is_empty() {
-        return Err(unreadable(&"no certificate in it"));
+        return Err(ca_error(path, &"no certificate in it"));
     }
+
     Ok(roots)
+}
+
+fn ca_error(path: &Path, error: &dyn std::fmt::Display) -> TlsError {
+    let path = path.display();
+    TlsError(format!(
+        "Couldn't read CA certificate: open {path}: {error}"
+    ))
 }
 
 type KeyPair = (Vec<CertificateDer<'static>>, PrivateKeyDer<'static>);
 
 /// Reads a certificate chain and its private key.
 fn load_key_pair(cert: &Path, key: &Path) -> Result<KeyPair, TlsError> {
-    let read = |path: &Path| fs::read(path).map_err(|e| file_error(path, &e));
-    let chain = read(cert)?;
-    let secret = read(key)?;
+    let chain = fs::read(cert).map_err(|e| file_error(cert, &e))?;
+    let secret = fs::read(key).map_err(|e| file_error(key, &e))?;
+
     let chain: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&chain).collect();
     let chain = chain.map_err(|e| file_error(cert, &e))?;
     if chain.is_empty() {
         return Err(file_error(cert, &"no certificate in it"));
     }
+
     let secret = PrivateKeyDer::from_pem_slice(&secret).map_err(|e| file_error(key, &e))?;
     Ok((chain, secret))
 }
@@ -128,16 +134,21 @@ pub const CERT_PATH_VARIABLE: &str = "DOCKER_CERT_PATH";
 
 /// Returns the directory of the client certificates: `DOCKER_CERT_PATH`, or `~/.docker`.
 pub fn client_directory(lookup: impl Fn(&str) -> Option<String>) -> PathBuf {
-    let set = |name| lookup(name).filter(|value| !value.is_empty());
-    let home = || PathBuf::from(set("HOME").unwrap_or_else(|| "/".to_owned())).join(".docker");
-    set(CERT_PATH_VARIABLE).map_or_else(home, PathBuf::from)
+    if let Some(directory) = lookup(CERT_PATH_VARIABLE).filter(|value| !value.is_empty()) {
+        return PathBuf::from(directory);
+    }
+
+    let home = lookup("HOME").filter(|value| !value.is_empty());
+    PathBuf::from(home.unwrap_or_else(|| "/".to_owned())).join(".docker")
 }
 
 /// Returns the directory of the client certificates if `DOCKER_TLS_VERIFY` asks for TLS, else `None`.
 pub(super) fn client_directory_if_enabled() -> Option<PathBuf> {
-    let lookup = |name: &str| std::env::var(name).ok();
-    lookup("DOCKER_TLS_VERIFY").filter(|value| !value.is_empty())?;
-    Some(client_directory(lookup))
+    std::env::var("DOCKER_TLS_VERIFY")
+        .ok()
+        .filter(|value| !value.is_empty())?;
+
+    Some(client_directory(|name| std::env::var(name).ok()))
 }
 
 /// Checks the TLS configuration for the engine at `address`, if `DOCKER_TLS_VERIFY` asks for TLS.
@@ -159,31 +170,36 @@ pub(super) async fn connect(
     Ok(Box::new(connector.connect(name, stream).await?))
 }
 
+fn client_error(error: &dyn std::fmt::Display) -> TlsError {
+    TlsError(format!("TLS, for DOCKER_TLS_VERIFY: {error}"))
+}
+
 fn connector(
     directory: &Path,
     address: &str,
 ) -> Result<(TlsConnector, ServerName<'static>), TlsError> {
-    let failed =
-        |error: &dyn std::fmt::Display| TlsError(format!("TLS, for DOCKER_TLS_VERIFY: {error}"));
-    let roots = load_ca(&directory.join(CA)).map_err(|e| failed(&e.0))?;
+    let roots = load_ca(&directory.join(CA)).map_err(|e| client_error(&e.0))?;
     let builder = ClientConfig::builder_with_provider(Arc::new(provider()))
         .with_protocol_versions(&VERSIONS)
-        .map_err(|e| failed(&e))?
+        .map_err(|e| client_error(&e))?
         .with_root_certificates(roots);
+
     let cert = directory.join(CERT);
     let key = directory.join(KEY);
     // Without a client certificate the engine may still accept the connection, as with Docker's own client.
     let mut config = if cert.exists() || key.exists() {
-        let (chain, secret) = load_key_pair(&cert, &key).map_err(|e| failed(&e.0))?;
+        let (chain, secret) = load_key_pair(&cert, &key).map_err(|e| client_error(&e.0))?;
         let config = builder.with_client_auth_cert(chain, secret);
-        config.map_err(|e| failed(&key_mismatch(&key, &e).0))?
+        config.map_err(|e| client_error(&key_mismatch(&key, &e).0))?
     } else {
         builder.with_no_client_auth()
     };
     config.alpn_protocols = vec![PROTOCOL.to_vec()];
+
     let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
-    let name =
-        ServerName::try_from(host.trim_matches(['[', ']']).to_owned()).map_err(|e| failed(&e))?;
+    let name = ServerName::try_from(host.trim_matches(['[', ']']).to_owned())
+        .map_err(|e| client_error(&e))?;
+
     Ok((TlsConnector::from(Arc::new(config)), name))
 }
 

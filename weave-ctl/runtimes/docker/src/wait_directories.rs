@@ -34,11 +34,12 @@ impl WaitDirectories {
     /// Returns the paths of the directories, which may not exist yet.
     #[must_use]
     pub(crate) fn paths(data_dir: &Path) -> Self {
-        let directory = |name| data_dir.join(DIRECTORY).join(name);
+        let root = Self::root(data_dir);
+
         Self {
-            wait: directory("w"),
-            wait_nomcast: directory("w-nomcast"),
-            noop: directory("w-noop"),
+            wait: root.join("w"),
+            wait_nomcast: root.join("w-nomcast"),
+            noop: root.join("w-noop"),
         }
     }
 
@@ -62,6 +63,7 @@ impl WaitDirectories {
             (&directories.wait_nomcast, Some(NO_MULTICAST)),
             (&directories.noop, Some("noop")),
         ];
+
         for (directory, mode_file) in modes {
             let created = DirBuilder::new()
                 .recursive(true)
@@ -70,6 +72,7 @@ impl WaitDirectories {
             // The umask does not apply to an explicit chmod.
             let opened = created.and_then(|()| set_mode(directory, 0o755));
             opened.map_err(|e| with_path(directory, &e))?;
+
             match mode_file {
                 Some(mode_file) => {
                     replace(&directory.join(MODE_FILE), mode_file.as_bytes(), 0o444)?
@@ -78,12 +81,14 @@ impl WaitDirectories {
             }
             replace(&directory.join(PROGRAM), program, 0o555)?;
         }
+
         // A container in a user namespace has to traverse the parent directories as "others", who may not list them.
         for directory in [data_dir.to_owned(), data_dir.join(DIRECTORY)] {
             let opened = fs::metadata(&directory)
                 .and_then(|meta| set_mode(&directory, meta.permissions().mode() | 0o011));
             opened.map_err(|e| with_path(&directory, &e))?;
         }
+
         Ok(directories)
     }
 
@@ -109,10 +114,12 @@ fn replace(path: &Path, content: &[u8], mode: u32) -> io::Result<()> {
     if same && fs::metadata(path).is_ok_and(|meta| meta.permissions().mode() & 0o777 == mode) {
         return Ok(());
     }
+
     let new = path.with_extension("new");
     let written = fs::write(&new, content)
         .and_then(|()| fs::set_permissions(&new, fs::Permissions::from_mode(mode)))
         .and_then(|()| fs::rename(&new, path));
+
     match written {
         Err(error) if path.exists() && error.kind() != io::ErrorKind::PermissionDenied => {
             tracing::warn!(%error, path = %path.display(), "a file of the wait helper stays as it was");

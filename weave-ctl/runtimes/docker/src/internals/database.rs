@@ -56,9 +56,10 @@ struct SavedEndpoint {
 
 /// Returns the engine's data directory: the one among `known` whose database was written last, or else what the engine says.
 pub(crate) async fn current_data_root(known: BTreeSet<PathBuf>, docker: &str) -> Result<PathBuf> {
-    let with_write_time =
-        |root: PathBuf| Some((root.join(DATABASE).metadata().ok()?.modified().ok()?, root));
-    let latest = known.into_iter().filter_map(with_write_time).max();
+    let latest = known
+        .into_iter()
+        .filter_map(|root| Some((root.join(DATABASE).metadata().ok()?.modified().ok()?, root)))
+        .max();
 
     // A database that has not been written for a while may have been left behind by a move of the directory.
     match latest {
@@ -107,18 +108,18 @@ pub(crate) async fn container_with(
 
 /// Returns the ID of the container with this endpoint, and the path of its namespace.
 fn owner_of_endpoint(database: &[u8], address: Cidr, mac: Mac) -> Option<(String, String)> {
-    let has_addresses = |saved: &SavedInterface| {
-        network(&saved.addr) == Some(address.into()) && parse_mac(&saved.mac) == Some(mac)
-    };
     let mut matching = endpoints(database);
-    matching.retain(|endpoint| has_addresses(&endpoint.ep_iface));
+    matching.retain(|endpoint| {
+        let saved = &endpoint.ep_iface;
+        network(&saved.addr) == Some(address.into()) && parse_mac(&saved.mac) == Some(mac)
+    });
 
     // If the user has chosen both addresses, the database may still have copies of earlier runs.
     let sandboxes: BTreeSet<String> = matching
         .into_iter()
         .map(|endpoint| endpoint.sandbox)
         .collect();
-    let [sandbox] = <[String; 1]>::try_from(Vec::from_iter(sandboxes)).ok()?;
+    let [sandbox] = <[String; 1]>::try_from(sandboxes.into_iter().collect::<Vec<_>>()).ok()?;
 
     let path = super::starting::namespace_path(&sandbox);
     Some((owner(database, &path)?.to_owned(), path))
@@ -129,22 +130,23 @@ pub(super) fn sandbox_owners(root: &Path) -> Option<BTreeMap<String, String>> {
     const BEGINNING: &str = r#"{"ID":""#;
 
     let database = database(root)?;
-    let entry_at = |start: usize| {
-        let (key, rest) = split_digits(database.get(start + BEGINNING.len()..)?, 12)?;
-        let (_, rest) = split_digits(rest, 52)?;
-        let (id, _) = split_digits(rest.strip_prefix(br#"","Cid":""#)?, 64)?;
+    let owners = memmem::find_iter(&database, BEGINNING)
+        .filter_map(|start| parse_sandbox_entry(database.get(start + BEGINNING.len()..)?))
+        .collect();
 
-        Some((
-            String::from_utf8_lossy(key).into_owned(),
-            String::from_utf8_lossy(id).into_owned(),
-        ))
-    };
+    Some(owners)
+}
 
-    Some(
-        memmem::find_iter(&database, BEGINNING)
-            .filter_map(entry_at)
-            .collect(),
-    )
+/// Parses a sandbox's entry, starting at its ID. Returns the file name of the namespace and the ID of the container.
+fn parse_sandbox_entry(entry: &[u8]) -> Option<(String, String)> {
+    let (key, rest) = split_digits(entry, 12)?;
+    let (_, rest) = split_digits(rest, 52)?;
+    let (id, _) = split_digits(rest.strip_prefix(br#"","Cid":""#)?, 64)?;
+
+    Some((
+        String::from_utf8_lossy(key).into_owned(),
+        String::from_utf8_lossy(id).into_owned(),
+    ))
 }
 
 /// Returns the interfaces that Docker has made for a starting container, besides the one behind `port`.
@@ -188,8 +190,10 @@ pub(crate) async fn container(
 /// Returns `None` if the database below `root` doesn't have the sandbox.
 async fn container_below(root: PathBuf, sandbox: &str) -> Result<Option<DockerContainer>> {
     let sandbox = sandbox.to_owned();
-    let find_owner = move |database: &[u8]| owner(database, &sandbox).map(str::to_owned);
-    let Some(id) = search(root.clone(), find_owner).await? else {
+    let found = search(root.clone(), move |database| {
+        owner(database, &sandbox).map(str::to_owned)
+    });
+    let Some(id) = found.await? else {
         return Ok(None);
     };
 
@@ -240,23 +244,25 @@ fn interfaces_beside(database: &[u8], own: &str) -> Option<Vec<PendingInterface>
         .find(|endpoint| endpoint.ep_iface.src_name == own)?
         .sandbox
         .clone();
-    let others = all
+
+    let pending = all
         .into_iter()
-        .filter(|endpoint| endpoint.sandbox == sandbox && endpoint.ep_iface.src_name != own);
-    let pending = others.filter_map(
-        |SavedEndpoint {
-             ep_iface: saved, ..
-         }| {
-            let addresses = [&saved.addr, &saved.addrv6]
-                .into_iter()
-                .filter_map(|text| Some(network(text)?.ip()));
-            Some(PendingInterface {
-                identity: Identity::new(parse_mac(&saved.mac)?, addresses),
-                name: saved.src_name,
-            })
-        },
-    );
-    Some(pending.collect())
+        .filter(|endpoint| endpoint.sandbox == sandbox && endpoint.ep_iface.src_name != own)
+        .filter_map(|endpoint| pending_interface(endpoint.ep_iface))
+        .collect();
+
+    Some(pending)
+}
+
+fn pending_interface(saved: SavedInterface) -> Option<PendingInterface> {
+    let addresses = [&saved.addr, &saved.addrv6]
+        .into_iter()
+        .filter_map(|text| Some(network(text)?.ip()));
+
+    Some(PendingInterface {
+        identity: Identity::new(parse_mac(&saved.mac)?, addresses),
+        name: saved.src_name,
+    })
 }
 
 /// Splits this number of hexadecimal digits off a text.
@@ -275,16 +281,18 @@ fn split_digits(text: &[u8], count: usize) -> Option<(&[u8], &[u8])> {
 fn owner<'a>(database: &'a [u8], sandbox: &str) -> Option<&'a str> {
     let prefix = sandbox.rsplit('/').next()?;
     let beginning = format!(r#"{{"ID":"{prefix}"#);
-    let container_at = |start: usize| {
-        let (_, rest) = split_digits(database.get(start + beginning.len()..)?, 52)?;
-        let (id, rest) = split_digits(rest.strip_prefix(br#"","Cid":""#)?, 64)?;
-        rest.starts_with(b"\"").then_some(id)
-    };
-    let mut ids =
-        BTreeSet::from_iter(memmem::find_iter(database, &beginning).filter_map(container_at));
+
+    let mut ids: BTreeSet<_> = memmem::find_iter(database, &beginning)
+        .filter_map(|start| {
+            let (_, rest) = split_digits(database.get(start + beginning.len()..)?, 52)?;
+            let (id, rest) = split_digits(rest.strip_prefix(br#"","Cid":""#)?, 64)?;
+            rest.starts_with(b"\"").then_some(id)
+        })
+        .collect();
     if ids.len() > 1 {
         return None;
     }
+
     std::str::from_utf8(ids.pop_first()?).ok()
 }
 

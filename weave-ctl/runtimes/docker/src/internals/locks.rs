@@ -16,19 +16,18 @@ const MAX_CONCURRENT: usize = 16;
 
 /// Returns those of these containers that Docker is starting. If in doubt, a container counts.
 pub(crate) async fn locked_among(docker: &str, mut ids: BTreeSet<String>) -> BTreeSet<String> {
-    // This request takes as long as an overloaded engine needs for any.
+    // Time a request that needs no lock, so that the timeout grows with the load of the engine.
     let began = Instant::now();
     let _ = lookup::list(docker, lookup::Selection::Running).await;
     let patience = SILENCE * 3 + began.elapsed() * 10;
 
-    let probe = |id: String| async move {
-        let is_answered = timeout(patience, lookup::container_state(docker, &id))
-            .await
-            .is_ok();
-        is_answered.then_some(id)
-    };
     let answers = stream::iter(ids.clone())
-        .map(probe)
+        .map(|id: String| async move {
+            let is_answered = timeout(patience, lookup::container_state(docker, &id))
+                .await
+                .is_ok();
+            is_answered.then_some(id)
+        })
         .buffer_unordered(MAX_CONCURRENT);
 
     for id in answers.collect::<Vec<_>>().await.into_iter().flatten() {
@@ -44,22 +43,31 @@ pub(crate) async fn locked_container(
     names: &BTreeSet<String>,
 ) -> Option<DockerContainer> {
     let mut silent = lookup::list_stopped(docker).await.ok()?;
-    let ids = Vec::from_iter(silent.iter().map(|one| one.id.clone()));
-    let probe = |id: String| async move {
-        lookup::container_state(docker, &id).await;
-        id
-    };
+    let ids: Vec<_> = silent
+        .iter()
+        .map(|container| container.id.clone())
+        .collect();
     let mut answers = stream::iter(ids)
-        .map(probe)
+        .map(|id: String| async move {
+            lookup::container_state(docker, &id).await;
+            id
+        })
         .buffer_unordered(MAX_CONCURRENT);
-    while silent.iter().any(|one| names.contains(&one.name)) {
+
+    while silent
+        .iter()
+        .any(|container| names.contains(&container.name))
+    {
         match timeout(SILENCE, answers.next()).await {
-            Ok(answered) => silent.retain(|one| answered.as_ref().is_some_and(|id| *id != one.id)),
+            Ok(answered) => {
+                silent.retain(|container| answered.as_ref().is_some_and(|id| *id != container.id))
+            }
             Err(_) if silent.len() == 1 => {
                 return lookup::with_image(docker, silent.pop()?).await.ok();
             }
             Err(_) => break,
         }
     }
+
     None
 }

@@ -28,7 +28,7 @@ use crate::DockerContainer;
 const CONFIG: &str = "config.v2.json";
 const HOST_CONFIG: &str = "hostconfig.json";
 
-/// Function of knowing a container before it runs.
+/// The feature that identifies a container before it runs, so that network policy applies to its first packet.
 pub(crate) const EARLY_RULES: Feature = Feature {
     effect: "network policy applies only after the start, and no sandbox can start on this host",
     advice: "let the daemon read Docker's data directory; if it can, this version of Docker needs a newer weave",
@@ -41,10 +41,12 @@ pub(crate) fn directory(container: &DockerContainer) -> Option<PathBuf> {
     }
 
     // The user may have mounted other files in place of these.
-    let files = container.hosts_file.iter().chain(&container.resolv_conf);
-    let mut directories = files.filter_map(|file| file.parent());
-    directories
-        .find(|one| one.ends_with(&container.id))
+    container
+        .hosts_file
+        .iter()
+        .chain(&container.resolv_conf)
+        .filter_map(|file| file.parent())
+        .find(|parent| parent.ends_with(&container.id))
         .map(Path::to_owned)
 }
 
@@ -65,12 +67,14 @@ fn description(directory: &Path) -> Option<DockerContainer> {
     if let Some(Value::Object(mounts)) = config.remove("MountPoints") {
         config.insert("Mounts".to_owned(), mounts.values().cloned().collect());
     }
+
     let mut found: DockerContainer = serde_json::from_value(config.into()).ok()?;
     // The engine saves this path only after the first start.
     found
         .hosts_file
         .get_or_insert_with(|| directory.join("hosts"));
     found.directory = Some(directory.to_owned());
+
     Some(found)
 }
 
@@ -136,6 +140,7 @@ pub(crate) async fn verify(
         found.id == running.id && found.labels == running.labels,
         "Docker's files and its API disagree"
     );
+
     Ok(())
 }
 

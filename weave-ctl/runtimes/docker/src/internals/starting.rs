@@ -98,8 +98,9 @@ fn waiting(directory: &Path, network: &NetworkFilter) -> Option<DockerContainer>
     // Most containers are on other networks, and need not be parsed. A user may have named the network by a short ID.
     let text = fs::read(directory.join(CONFIG)).ok()?;
     let quoted_id = format!("\"{:.4}", network.id);
-    let mentions = |word: &str| memmem::find(&text, word.as_bytes()).is_some();
-    if !mentions(&network.name) && !mentions(&quoted_id) {
+    if memmem::find(&text, network.name.as_bytes()).is_none()
+        && memmem::find(&text, quoted_id.as_bytes()).is_none()
+    {
         return None;
     }
 

@@ -1,4 +1,6 @@
 //! Executes the steps that only a start on a named network has.
+//!
+//! On a named network, Docker creates the veth itself and attaches it to its own bridge. An `Adoption` finds that veth and the container that gets it, and then moves the veth to the weave bridge.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -29,7 +31,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(2);
 /// Time within which Docker makes the veth and gives it to a container. After that, the container's first update adopts it.
 const VETH_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// What the steps of one start on a named network share.
+/// State that is shared by the steps of one start on a named network.
 #[derive(Clone)]
 pub(super) struct Adoption {
     host: Arc<DockerHost>,
@@ -49,7 +51,7 @@ pub(super) struct Adoption {
     veth: Option<Link>,
 }
 
-/// Container that may be the one that asks.
+/// Starting container that the address request may be for.
 #[derive(Clone)]
 struct Candidate {
     container: DockerContainer,
@@ -149,11 +151,14 @@ impl Adoption {
 
     async fn filter(&self) -> NetworkFilter {
         let subnet = self.request.address.network().range();
-        let is_member = |record: &Record| {
-            weave_types::address::ipv4(&record.networks()).any(|own| subnet.contains(own.addr))
-                && veth::is_adopted(&record.port)
-        };
-        let records = self.host.endpoints.records(is_member).await;
+        let records = self
+            .host
+            .endpoints
+            .records(|record: &Record| {
+                weave_types::address::ipv4(&record.networks()).any(|own| subnet.contains(own.addr))
+                    && veth::is_adopted(&record.port)
+            })
+            .await;
 
         // A record outlives its port if the release of its address was missed.
         let ports = self
@@ -193,7 +198,11 @@ impl Adoption {
             }
         }
 
-        Ok(self.starting.iter().map(|one| one.facts.clone()).collect())
+        Ok(self
+            .starting
+            .iter()
+            .map(|candidate| candidate.facts.clone())
+            .collect())
     }
 
     /// Finds the containers without a namespace that Docker is starting, as far as they could be refused.
@@ -207,7 +216,7 @@ impl Adoption {
             let is_visible = self
                 .starting
                 .iter()
-                .any(|one| one.container.id == container.id);
+                .any(|candidate| candidate.container.id == container.id);
             let could_be_refused = facts.needs_guard() || facts.objection.is_some();
 
             // An engine that is starting restarts only the containers with a policy for that.
@@ -237,6 +246,7 @@ impl Adoption {
             .labels
             .as_ref()
             .map(|labels| labels.workload.as_ref());
+
         let policy = self.host.policy();
         let is_limited = workload
             .zip(policy.as_ref())
@@ -250,13 +260,13 @@ impl Adoption {
             gets_namespace_first: container
                 .endpoints
                 .iter()
-                .any(|one| one.gw_priority.is_some()),
+                .any(|endpoint| endpoint.gw_priority.is_some()),
             limits_lookups: container.is_sandbox() || is_limited,
             is_restricted: container.is_sandbox() || is_restricted,
             has_other_networks: container
                 .endpoints
                 .iter()
-                .any(|one| !self.host.is_weave_network(one)),
+                .any(|endpoint| !self.host.is_weave_network(endpoint)),
             objection: self.objection_to(container),
         }
     }
@@ -276,7 +286,11 @@ impl Adoption {
 
     /// Closes each container with rules. Network policy opens its interfaces once their ports have their filters.
     pub(super) async fn guard_starting(&self) -> Result<()> {
-        for candidate in self.starting.iter().filter(|one| one.facts.is_restricted) {
+        for candidate in self
+            .starting
+            .iter()
+            .filter(|candidate| candidate.facts.is_restricted)
+        {
             let guard = Guard {
                 interfaces: BTreeSet::new(),
                 is_sandbox: candidate.container.is_sandbox(),
@@ -312,8 +326,10 @@ impl Adoption {
             let waiting = veth::waiting(self.netlink(), self.bridge).await?;
 
             // Docker's last step with the host end is to set it up.
-            let is_new = |veth: &Link| veth.up && !self.earlier_veths.contains(&veth.index);
-            if let Some(veth) = waiting.into_iter().find(is_new) {
+            let new_veth = waiting
+                .into_iter()
+                .find(|veth| veth.up && !self.earlier_veths.contains(&veth.index));
+            if let Some(veth) = new_veth {
                 return Ok(veth);
             }
 

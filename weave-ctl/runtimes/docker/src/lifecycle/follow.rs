@@ -70,7 +70,7 @@ impl Follower {
     async fn on_connected(&self, ids: Vec<String>, first: bool) {
         let running = ids.iter().map(ContainerId::new).collect();
 
-        // The node releases what it has for all other containers. Only a stopping daemon refuses.
+        // The node releases the resources of all containers that are not listed. The call fails only if the daemon is stopping.
         let control = self.host.endpoints.control();
         let _ = control.tell(ContainerLife::Running { ids, first }).await;
 

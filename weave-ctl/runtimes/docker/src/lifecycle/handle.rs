@@ -1,4 +1,4 @@
-//! The way from other tasks to the one that owns the tracker.
+//! Channel through which other tasks send events and calls to the task that owns the tracker.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};

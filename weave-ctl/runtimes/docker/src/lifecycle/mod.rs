@@ -176,8 +176,7 @@ impl Lifecycle {
         let store = &host.endpoints.control().store;
         let saved = store
             .load_prefixed::<SavedContainer>(STORE_PREFIX)
-            .unwrap_or_default();
-        let saved = saved
+            .unwrap_or_default()
             .into_iter()
             .map(|(id, saved)| (ContainerId::new(id), saved));
 
@@ -236,7 +235,7 @@ impl Lifecycle {
         message.event
     }
 
-    /// Turns the result of a task into an event. A step of a job that has been ended has none.
+    /// Turns the result of a task into an event. Returns `None` for a step whose job has been ended in the meantime.
     fn collect(&mut self, task: tokio::task::Id, finished: Finished) -> Option<Event> {
         match finished {
             Finished::StartStep { job, outcome } => {
@@ -409,6 +408,7 @@ fn scan_files(directories: BTreeMap<ContainerId, PathBuf>, earlier: &WriteTimes)
         {
             running.push(id.clone());
         }
+
         write_times.insert(id, time);
     }
 

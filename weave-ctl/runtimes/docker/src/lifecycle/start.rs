@@ -1,4 +1,6 @@
 //! Executes each [`StartStep`]. The tracker chooses the steps and their order.
+//!
+//! A start lasts from Docker's request for an endpoint until the container's network is complete. A `StartJob` carries what earlier steps have found, such as the container and its network namespace, to the later ones.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -30,7 +32,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// Time after which the interfaces of a container are left to its first update.
 const POLL_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// What the steps of one start share.
+/// State that is shared by the steps of one start.
 #[derive(Clone)]
 pub(super) struct StartJob {
     host: Arc<DockerHost>,
@@ -223,6 +225,7 @@ impl StartJob {
             .as_deref()
             .context("the container is unknown")?
             .clone();
+
         match saved {
             Some(saved) => found.image = saved.image,
             None => {
@@ -277,7 +280,7 @@ impl StartJob {
         Ok(StartOutcome::Labelled(restriction))
     }
 
-    /// Gives the container its first guard. Network policy keeps it from the moment at which the port leads there.
+    /// Gives the container its first guard. Network policy takes over the guard as soon as the port leads into the container's namespace.
     async fn guard(&mut self) -> Result<()> {
         let namespaces = self.namespaces().await;
         ensure!(
@@ -342,7 +345,7 @@ impl StartJob {
             return;
         };
 
-        // The removal of an endpoint ends its server after its record, so a server that needs the record is never left.
+        // Removing an endpoint deletes its record before it stops its DNS server. Start a server only while the record exists, so that none is leaked.
         let slot = self.host.endpoints.lock(&self.port).await;
         if slot.record().is_none() {
             return;
@@ -399,7 +402,7 @@ impl StartJob {
             .admit_secondary_ports(&self.port, Vec::new())
             .await?;
 
-        // If the rules have gone before network policy could see the namespace, it doesn't know of the guard.
+        // If the rules were removed before network policy could see the namespace, it doesn't know about the guard, so remove the guard here.
         if self.has_guard && !self.is_restricted().await? {
             for ns in self.namespaces().await {
                 container_guard::remove(&ns).await?;

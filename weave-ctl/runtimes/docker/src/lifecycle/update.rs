@@ -1,4 +1,6 @@
 //! Executes each [`UpdateStep`]. The tracker chooses the steps and their order.
+//!
+//! An update inspects one container and brings its attachment, DNS server and filters in line with what Docker reports. An `UpdateJob` carries the result of the inspection to the later steps.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -82,7 +84,7 @@ impl StepError {
     }
 }
 
-/// What the steps of one update share.
+/// State that is shared by the steps of one update.
 #[derive(Clone)]
 pub(super) struct UpdateJob {
     host: Arc<DockerHost>,
@@ -309,9 +311,14 @@ impl UpdateJob {
         // The address may have passed to another container since the inspection.
         let id = veth::endpoint_id(endpoint.ipv4_address()?);
         let port = plugin_pair::port(&id);
-        let is_it = |record: &Record| record.port == port && record.interface.mac == endpoint.mac();
+        let records = self
+            .endpoints()
+            .records(|record: &Record| {
+                record.port == port && record.interface.mac == endpoint.mac()
+            })
+            .await;
 
-        (!self.endpoints().records(is_it).await.is_empty()).then(|| EndpointId::new(id))
+        (!records.is_empty()).then(|| EndpointId::new(id))
     }
 
     async fn inspect_network(
@@ -435,7 +442,7 @@ impl UpdateJob {
     }
 
     async fn serve_endpoint_dns(&self, endpoint: &EndpointId) -> Result<(), NetError> {
-        // The removal of an endpoint ends its server after its record, so a server that needs the record is never left.
+        // Removing an endpoint deletes its record before it stops its DNS server. Start a server only while the record exists, so that none is leaked.
         let port = plugin_pair::port(endpoint.as_str());
         let slot = self.endpoints().lock(&port).await;
         if slot.record().is_none() {
@@ -665,7 +672,7 @@ impl UpdateJob {
         Ok(())
     }
 
-    /// Completes the record of an interface of the plugin, which Docker has not told whose it is.
+    /// Adds the container's details to the record of a plugin interface. Docker doesn't tell the plugin which container an endpoint is for.
     async fn describe_endpoint(&self, id: &EndpointId) -> Result<(), Error> {
         let found = self.found()?;
         let port = plugin_pair::port(id.as_str());

@@ -1,4 +1,6 @@
 //! Addresses and interfaces for the plugins: from the daemon, or from the standby process.
+//!
+//! The drivers are generic over `Backend`. The daemon implements it with `Endpoints`. The default methods are those of the standby process, which refuses everything that needs the daemon.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr};
@@ -97,11 +99,13 @@ pub(crate) trait Backend: Clone + Send + Sync + 'static {
 
 /// Returns the addresses of the plugin's interfaces.
 pub(super) async fn plugin_addresses(endpoints: &Endpoints) -> Vec<IpAddr> {
-    let is_attached =
-        |record: &Record| record.runtime == Runtime::Plugin && !record.port.is_empty();
-    let records = endpoints.records(is_attached).await.into_iter();
-    let addresses = records.flat_map(|record| [record.networks(), record.inherited].concat());
-    addresses.map(|address| address.ip()).collect()
+    endpoints
+        .records(|record: &Record| record.runtime == Runtime::Plugin && !record.port.is_empty())
+        .await
+        .into_iter()
+        .flat_map(|record| [record.networks(), record.inherited].concat())
+        .map(|address| address.ip())
+        .collect()
 }
 
 /// Completes once containers have all addresses of a range. The allocator would go on asking other hosts for one.
@@ -176,6 +180,7 @@ impl Backend for Endpoints {
             .report(Detail::All)
             .await
             .map_err(Error::from)?;
+
         let subnet = IpNetwork::from(subnet);
         Ok(report
             .holders
@@ -188,6 +193,7 @@ impl Backend for Endpoints {
         if plugin_addresses(self).await.contains(&ip) {
             return Ok(true);
         }
+
         // An anonymous address without an interface is left over from a crash of Docker.
         let anonymous = ip.to_string();
         let owners = self.control().owners().await.map_err(Error::from)?;
@@ -242,8 +248,10 @@ impl Backend for Endpoints {
             port,
             ..Record::default()
         });
+
         request.record.interface.mac = mac;
         request.wanted = addresses.iter().copied().map(Wanted::Exact).collect();
+
         let attached = self
             .lock(request.record.key())
             .await

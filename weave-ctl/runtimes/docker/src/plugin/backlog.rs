@@ -53,6 +53,7 @@ impl Backlog {
 
     fn append(&self, name: &str, text: String) -> tokio::task::JoinHandle<()> {
         let path = self.0.join(name);
+
         tokio::task::spawn_blocking(move || {
             let file = std::fs::File::options()
                 .create(true)
@@ -66,12 +67,14 @@ impl Backlog {
 
     /// Returns the recorded removals. Each is returned at most once, because its address may have a new owner later.
     pub(crate) async fn take_removals(&self) -> Vec<Removal> {
-        let parse = |line: &str| match line.strip_prefix("endpoint ") {
-            Some(id) => Some(Removal::Endpoint(id.to_owned())),
-            None => line.parse().ok().map(Removal::Address),
-        };
         let text = self.take(REMOVALS).await.unwrap_or_default();
-        text.lines().filter_map(parse).collect()
+
+        text.lines()
+            .filter_map(|line| match line.strip_prefix("endpoint ") {
+                Some(id) => Some(Removal::Endpoint(id.to_owned())),
+                None => line.parse().ok().map(Removal::Address),
+            })
+            .collect()
     }
 
     /// Returns whether a refusal has been recorded since the last call.
@@ -81,16 +84,17 @@ impl Backlog {
 
     async fn take(&self, name: &str) -> io::Result<String> {
         let path = self.0.join(name);
-        // This is the usual case, for which the kernel needs no disk.
+        // The file is usually absent, and the kernel can tell so without reading the disk.
         if !path.exists() {
             return Err(io::ErrorKind::NotFound.into());
         }
-        let read = move || {
+
+        tokio::task::spawn_blocking(move || {
             let file = std::fs::File::open(&path)?;
             std::fs::remove_file(&path)?;
             io::read_to_string(file)
-        };
-        tokio::task::spawn_blocking(read).await?
+        })
+        .await?
     }
 }
 
@@ -125,6 +129,7 @@ impl Restarter {
         let mut failed = list_failed(host).await?;
         // A sidecar can start only after its parent.
         failed.sort_by_key(|container| container.parent.is_some());
+
         let mut is_done = true;
         for Failed {
             id,
@@ -134,14 +139,14 @@ impl Restarter {
             parent,
         } in failed
         {
-            let is_known = |id: &String| self.attempts.contains_key(id);
-            if !(was_refused
-                || was_interrupted
-                || is_known(&id)
-                || parent.as_ref().is_some_and(is_known))
-            {
+            let was_tried = self.attempts.contains_key(&id);
+            let was_parent_tried = parent
+                .as_ref()
+                .is_some_and(|parent| self.attempts.contains_key(parent));
+            if !(was_refused || was_interrupted || was_tried || was_parent_tried) {
                 continue;
             }
+
             let path = format!("/containers/{id}/start");
             let attempts = self.attempts.entry(id).or_default();
             if *attempts == MAX_ATTEMPTS {
@@ -149,6 +154,7 @@ impl Restarter {
             }
             *attempts += u32::from(!was_refused);
             is_done = false;
+
             match client::send(host, Method::POST, &path, None).await {
                 Ok(()) => {
                     tracing::info!(
@@ -159,29 +165,27 @@ impl Restarter {
                 Err(error) => tracing::warn!(%error, container = %name, "cannot start container"),
             }
         }
+
         if is_done {
             self.attempts.clear();
         }
+
         Ok(is_done)
     }
 }
 
 async fn list_failed(host: &str) -> Result<Vec<Failed>, DockerError> {
     let mut failed = Vec::new();
+
     for container in lookup::list_stopped(host).await? {
         let details: Value =
             match client::get(host, &format!("/containers/{}/json", container.id)).await {
                 Err(DockerError::NotFound(_) | DockerError::Refused(_)) => continue,
                 details => details?,
             };
-        let field = |pointer| {
-            details
-                .pointer(pointer)
-                .and_then(Value::as_str)
-                .unwrap_or_default()
-        };
-        let error = field("/State/Error");
-        let has_failed = field("/State/Status") == "exited" && !error.is_empty();
+
+        let error = text_at(&details, "/State/Error");
+        let has_failed = text_at(&details, "/State/Status") == "exited" && !error.is_empty();
         if has_failed && docker_would_start(&details).await {
             failed.push(Failed {
                 id: container.id,
@@ -189,13 +193,22 @@ async fn list_failed(host: &str) -> Result<Vec<Failed>, DockerError> {
                 // Docker's calls don't name the container, and it keeps nothing of a refusal but the text.
                 was_refused: error.contains(UNAVAILABLE_CODE),
                 was_interrupted: error.contains(weave_linux::plugin_pair::GUEST_END),
-                parent: field("/HostConfig/NetworkMode")
+                parent: text_at(&details, "/HostConfig/NetworkMode")
                     .strip_prefix("container:")
                     .map(str::to_owned),
             });
         }
     }
+
     Ok(failed)
+}
+
+/// Returns the string at a JSON pointer, or an empty string if there is none.
+fn text_at<'a>(details: &'a Value, pointer: &str) -> &'a str {
+    details
+        .pointer(pointer)
+        .and_then(Value::as_str)
+        .unwrap_or_default()
 }
 
 /// Returns whether Docker, at its own next start, would start a failed container. `details`: as from `docker inspect`.
@@ -230,9 +243,11 @@ async fn was_stopped_by_user(details: &Value) -> io::Result<bool> {
     // A sidecar has the hostname file of its parent, so only the directory of all containers is taken from the path.
     let hostname = Path::new(details["HostnamePath"].as_str().unwrap_or_default());
     let containers = hostname.ancestors().nth(2).ok_or(io::ErrorKind::NotFound)?;
+
     let id = details["Id"].as_str().unwrap_or_default();
     let bytes = tokio::fs::read(containers.join(id).join("config.v2.json")).await?;
     let record: Value = serde_json::from_slice(&bytes)?;
+
     let flag = record["HasBeenManuallyStopped"].as_bool();
     flag.ok_or_else(|| io::Error::other("Docker's record of the container has an unknown format"))
 }

@@ -217,6 +217,7 @@ impl<B: Backend> Plugin<B> {
             mac,
             host_has_rules: host.may_have_rules(),
         };
+
         let refusal = match lifecycle.request_address(request).await {
             Some(Ok(_)) => {
                 let addr = address.addr;
@@ -240,10 +241,12 @@ impl<B: Backend> Plugin<B> {
             self.look_up().await?;
         }
 
-        let mut networks = self.networks.with_pool(pool).into_iter();
-        let bridge = networks.find(|(_, known)| known.kind == Kind::Bridge);
-
-        bridge.map(|(id, _)| id).ok_or(Refusal::NotBridge)
+        self.networks
+            .with_pool(pool)
+            .into_iter()
+            .find(|(_, known)| known.kind == Kind::Bridge)
+            .map(|(id, _)| id)
+            .ok_or(Refusal::NotBridge)
     }
 
     async fn release_bridge_address(&self, request: &Request) -> Result<(), Refusal> {

@@ -45,7 +45,7 @@ pub(crate) const RESOLVER: Feature = Feature {
 pub struct ContainerDns {
     /// `None` if WeaveDNS is off.
     dns: Option<Handle>,
-    /// Whether updates tell whose each network namespace is.
+    /// Whether the daemon follows a Docker engine, and so learns which container each network namespace belongs to.
     follows_docker: bool,
     state: Arc<Mutex<State>>,
 }
@@ -89,10 +89,12 @@ impl RedirectedServer {
             weave_sockets::release(
                 |key, _| matches!(key, Key::Container(inode, _) if *inode == netns.ino),
             );
+
             // Docker need not wait for the last copy to close, which takes the kernel about 25 ms.
             let _ = end.send(());
             drop(redirect);
         });
+
         let _ = ended.await;
     }
 }
@@ -144,6 +146,7 @@ impl ContainerDns {
         if self.state().unsupported {
             return Err(UNSUPPORTED.to_owned());
         }
+
         let mut outcome = self.add(endpoint, ns, asker, dns);
         // The sender is gone if the endpoint has left.
         let _ = outcome.wait_for(Option::is_some).await;
@@ -160,6 +163,7 @@ impl ContainerDns {
     ) -> watch::Receiver<Option<Result<(), String>>> {
         let mut state = self.state();
         let id = ns.id();
+
         if let Some(container) = state.containers.get_mut(&id) {
             container.endpoints.insert(endpoint.to_owned());
             if asker != Asker::Unknown {
@@ -167,6 +171,7 @@ impl ContainerDns {
             }
             return container.outcome.subscribe();
         }
+
         let (asker, told) = watch::channel(asker);
         let (outcome, awaited) = watch::channel(None);
         let container = Container {
@@ -177,22 +182,26 @@ impl ContainerDns {
         };
         state.containers.insert(id, container);
         drop(state);
+
         let this = self.clone();
         tokio::spawn(async move {
             let started = start_server(&ns, &dns, told).await;
             this.server_started(id, started);
         });
+
         awaited
     }
 
     /// Stores a started server, unless the container's last endpoint has left meanwhile.
     fn server_started(&self, id: NetnsId, started: io::Result<RedirectedServer>) {
         let mut state = self.state();
+
         // A container that left and joined again has started two servers.
         let container = state.containers.get_mut(&id);
         let Some(container) = container.filter(|container| container.server.is_none()) else {
             return;
         };
+
         let error = match started {
             Ok(server) => {
                 container.server = Some(server);
@@ -201,12 +210,14 @@ impl ContainerDns {
             }
             Err(error) => error,
         };
+
         let is_unsupported = error.raw_os_error() == Some(libc::EOPNOTSUPP);
         let reason = if is_unsupported {
             UNSUPPORTED.to_owned()
         } else {
             format!("cannot start WeaveDNS inside the container: {error}")
         };
+
         container.outcome.send_replace(Some(Err(reason)));
         state.containers.remove(&id);
         state.unsupported |= is_unsupported;
@@ -244,6 +255,7 @@ impl ContainerDns {
         {
             container.endpoints.remove(endpoint);
         }
+
         self.end_servers(|container| container.endpoints.is_empty())
             .await;
     }
@@ -259,11 +271,12 @@ impl ContainerDns {
     }
 
     async fn end_servers(&self, is_selected: impl Fn(&Container) -> bool) {
-        let selected = Vec::from_iter(
-            self.state()
-                .containers
-                .extract_if(.., |_, container| is_selected(container)),
-        );
+        let selected: Vec<_> = self
+            .state()
+            .containers
+            .extract_if(.., |_, container| is_selected(container))
+            .collect();
+
         for (netns, container) in selected {
             if let Some(server) = container.server {
                 server.end(netns).await;
@@ -275,24 +288,28 @@ impl ContainerDns {
     /// ran. Never returns.
     pub(crate) async fn release_abandoned(self, endpoints: Endpoints) {
         let will_serve = self.dns.is_some() && self.follows_docker;
+
         loop {
             let records = endpoints
                 .records(|record| will_serve && record.runtime == Runtime::Plugin)
                 .await;
-            let namespaces = records
+            let mut wanted: BTreeSet<_> = records
                 .into_iter()
-                .filter_map(|record| record.container.namespace);
-            let mut wanted = BTreeSet::from_iter(namespaces.map(|namespace| namespace.inode));
+                .filter_map(|record| record.container.namespace)
+                .map(|namespace| namespace.inode)
+                .collect();
             wanted.extend(self.state().containers.keys().map(|netns| netns.ino));
+
             // The previous daemon may have ended before it recorded the namespace; updates claim those soon.
-            let is_abandoned = |key: &Key, unclaimed| {
+            let abandoned = weave_sockets::release(|key: &Key, unclaimed| {
                 matches!(key, Key::Container(inode, _) if !wanted.contains(inode))
                     && (!will_serve || unclaimed >= CLEANUP_INTERVAL)
-            };
-            for (key, entry) in weave_sockets::release(is_abandoned) {
+            });
+            for (key, entry) in abandoned {
                 let _ =
                     tokio::task::spawn_blocking(move || end_redirect(&key, &entry.socket)).await;
             }
+
             tokio::time::sleep(CLEANUP_INTERVAL).await;
         }
     }
@@ -307,12 +324,14 @@ async fn start_server(
     let netns = ns.id().ino;
     let opened = ns.run(move || {
         let sockets = Sockets::in_container(netns).map_err(io::Error::other)?;
-        let begin = || Redirect::begin(DOCKER_DNS, sockets.address(), IN_CONTAINER_ADDRESS);
         let (redirect, claim) =
-            weave_sockets::open(Key::Container(netns, DnsPart::Redirect), begin)?;
+            weave_sockets::open(Key::Container(netns, DnsPart::Redirect), || {
+                Redirect::begin(DOCKER_DNS, sockets.address(), IN_CONTAINER_ADDRESS)
+            })?;
         redirect.remove_guard();
         io::Result::Ok((redirect, claim, sockets))
     });
+
     let (redirect, claim, sockets) = opened.await.map_err(io::Error::other)??;
     Ok(RedirectedServer {
         redirect,

@@ -1,4 +1,6 @@
 //! Docker network driver: creates networks and endpoints, and connects containers to them (control.md 4.9, 4.10).
+//!
+//! `Plugin` holds the state that all drivers share, and has one method for each call of the driver protocol. A `Driver` describes one of the sockets at which Docker finds the plugin.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt as _;
@@ -87,24 +89,31 @@ impl DriverScope {
 /// True if the Docker engine of this host uses a cluster store (possible up to release 20.10). Looks at files and
 /// processes, because the engine may still be starting and cannot be asked.
 fn has_cluster_store(root: &Path) -> bool {
-    const OPTION: &str = "cluster-store";
-    let has = |path: PathBuf| fs::read_to_string(path).is_ok_and(|text| text.contains(OPTION));
     let processes = fs::read_dir(root.join("proc"))
         .into_iter()
         .flatten()
         .flatten();
-    let is_docker = |process: &Path| {
-        let name = fs::read_to_string(process.join("comm"));
-        // Any user can give a process this name.
-        let is_trusted = process
-            .metadata()
-            .is_ok_and(|owner| owner.uid() == nix::unistd::geteuid().as_raw());
-        is_trusted && name.is_ok_and(|name| matches!(name.trim_end(), "dockerd" | "docker"))
-    };
-    has(root.join("etc/docker/daemon.json"))
-        || processes
-            .map(|entry| entry.path())
-            .any(|process| is_docker(&process) && has(process.join("cmdline")))
+
+    mentions_cluster_store(root.join("etc/docker/daemon.json"))
+        || processes.map(|entry| entry.path()).any(|process| {
+            is_docker_process(&process) && mentions_cluster_store(process.join("cmdline"))
+        })
+}
+
+fn mentions_cluster_store(file: PathBuf) -> bool {
+    fs::read_to_string(file).is_ok_and(|text| text.contains("cluster-store"))
+}
+
+/// Returns whether a directory in `/proc` is that of the Docker engine.
+fn is_docker_process(process: &Path) -> bool {
+    let name = fs::read_to_string(process.join("comm"));
+
+    // Any user can give a process this name, so check the owner too.
+    let is_trusted = process
+        .metadata()
+        .is_ok_and(|owner| owner.uid() == nix::unistd::geteuid().as_raw());
+
+    is_trusted && name.is_ok_and(|name| matches!(name.trim_end(), "dockerd" | "docker"))
 }
 
 /// Network plugin for all drivers.
@@ -129,7 +138,7 @@ pub struct Plugin<B> {
     pub(crate) latest: LatestAddresses,
 }
 
-/// The daemon's care of the containers behind the endpoints.
+/// The parts of the daemon that manage the containers behind the endpoints.
 pub(crate) struct Containers {
     pub(crate) host: Arc<DockerHost>,
     pub(crate) lifecycle: LifecycleHandle,
@@ -141,6 +150,7 @@ impl<B: Backend> Plugin<B> {
         if B::STANDBY {
             return;
         }
+
         for removal in self.backlog.take_removals().await {
             match removal {
                 Removal::Endpoint(id) => self.delete_endpoint(&id).await,
@@ -166,10 +176,15 @@ impl<B: Backend> Plugin<B> {
             None => options::multicast_of_request(request.options.as_ref())?,
         };
 
-        let subnets = request.ipv4_data.iter().chain(&request.ipv6_data).flatten();
         // Docker's IPAM driver `null` gives no addresses, and calls that 0.0.0.0/0.
-        let subnets = subnets.filter(|subnet| subnet.address_space != "null");
-        let subnets = Vec::from_iter(subnets.filter_map(|subnet| network(&subnet.pool)));
+        let subnets: Vec<_> = request
+            .ipv4_data
+            .iter()
+            .chain(&request.ipv6_data)
+            .flatten()
+            .filter(|subnet| subnet.address_space != "null")
+            .filter_map(|subnet| network(&subnet.pool))
+            .collect();
         subnets.iter().copied().try_for_each(usable::subnet)?;
 
         let mut known = Known {
@@ -211,27 +226,31 @@ impl<B: Backend> Plugin<B> {
             "" => None,
             text => Some(parse_mac(text).ok_or_else(|| Refusal::Address("MAC", text.to_owned()))?),
         };
+
         let given_addrs = [&interface.address, &interface.address_ipv6];
         let addrs: Vec<IpNetwork> = given_addrs
             .into_iter()
             .filter_map(|text| network(text))
             .collect();
-        let cidrs = Vec::from_iter(ipv4(&addrs));
+        let cidrs: Vec<_> = ipv4(&addrs).collect();
         self.check_endpoint(&request.network_id, &cidrs).await?;
+
         let range = if interface.address_ipv6.is_empty() {
             self.backend.ipv6_range()
         } else {
             None
         };
-        let implied = ipv4(&addrs).find_map(|cidr| range?.implied(cidr));
-        let implied = implied
+        let implied = ipv4(&addrs)
+            .find_map(|cidr| range?.implied(cidr))
             .map(|address| address.to_string())
             .unwrap_or_default();
+
         let port = plugin_pair::port(&request.endpoint_id);
         let mac = self.backend.create_port(port, given, &addrs).await?;
         for address in &addrs {
             self.promised.remove(address.ip());
         }
+
         let mac = given.map_or_else(|| mac_text(mac), |_| String::new());
         Ok(
             json!({"Err": "", "Interface": {"Address": "", "AddressIPv6": implied, "MacAddress": mac}}),
@@ -290,6 +309,7 @@ impl<B: Backend> Plugin<B> {
         let routes = json!([{"Destination": "224.0.0.0/4", "RouteType": 1, "NextHop": ""}]);
         let routes = admission.has_multicast_route.then_some(routes);
         let name = plugin_pair::guest_end(&plugin_pair::port(&request.endpoint_id));
+
         Ok(json!({
             "Err": "",
             "InterfaceName": {"SrcName": name, "DstName": "", "DstPrefix": plugin_pair::GUEST_PREFIX},
@@ -324,12 +344,14 @@ impl<B: Backend> Plugin<B> {
         if let Some(multicast) = self.v2_multicast {
             return Ok(multicast);
         }
+
         if self.networks.get(network).is_none() {
             match self.look_up().await {
                 Ok(()) | Err(Refusal::Undescribed) => {}
                 Err(refusal) => return Err(refusal),
             }
         }
+
         // Docker is silent while it starts. A needless route does less harm than a container that stays down.
         let known = self.networks.get(network);
         Ok(known.is_none_or(|known| known.multicast.unwrap_or(known.held.is_some())))

@@ -126,7 +126,10 @@ fn correct_hosts(container: &DockerContainer, interfaces: &[Interface], occasion
     }
 
     let edited = edit_hosts(container.hosts_file.as_deref(), &container.id, |lines| {
-        for address in interfaces.iter().filter_map(|one| one.addresses.first()) {
+        for address in interfaces
+            .iter()
+            .filter_map(|interface| interface.addresses.first())
+        {
             lines.unmap(address.ip());
         }
     });

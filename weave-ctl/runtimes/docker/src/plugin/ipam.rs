@@ -81,32 +81,36 @@ impl Pool {
         default: Cidr,
         default6: Option<Ipv6Range>,
     ) -> Result<Self, Refusal> {
-        let parse = |text: &str, default| match text {
-            "" => Ok(default),
-            text => Cidr::parse_subnet(text),
-        };
         let pool = request.pool.as_str();
         if !request.v6 {
-            let subnet = parse(pool, default)?;
-            let range = match parse(&request.sub_pool, subnet) {
+            let subnet = parse_subnet_or(pool, default)?;
+            let range = match parse_subnet_or(&request.sub_pool, subnet) {
                 Err(CidrError::TooSmall(range)) => range.network(),
                 range => range?,
             };
             return Ok(Self::V4(subnet, range));
         }
+
         if !request.sub_pool.is_empty() {
             return Err(Refusal::Ipv6Range);
         }
         if pool.is_empty() {
             return default6.map(Self::V6).ok_or(Refusal::NoIpv6Subnet);
         }
+
         let range = default6.map_or(default, |all| all.range());
         Ok(Self::V6(Ipv6Range::new(range, pool)?))
     }
 
     /// Parses the ID of a pool.
     pub(super) fn from_id(id: &str, default: Cidr) -> Result<Self, Refusal> {
-        let parse = || match Vec::from_iter(id.split('-'))[..] {
+        Self::parse_id(id, default).ok_or_else(|| Refusal::Pool(id.to_owned()))
+    }
+
+    fn parse_id(id: &str, default: Cidr) -> Option<Self> {
+        let parts: Vec<_> = id.split('-').collect();
+
+        match parts[..] {
             // The only pool before Weave Net 1.2.
             ["weavepool"] => Some(Self::V4(default, default)),
             ["weave", subnet, range] => Some(Self::V4(subnet.parse().ok()?, range.parse().ok()?)),
@@ -114,8 +118,7 @@ impl Pool {
                 .ok()
                 .map(Self::V6),
             _ => None,
-        };
-        parse().ok_or_else(|| Refusal::Pool(id.to_owned()))
+        }
     }
 
     /// Returns the subnet that Docker shows.
@@ -139,10 +142,14 @@ impl Pool {
 
     /// Returns the address of the pool for which an address of the allocator stands.
     fn to_docker(self, addr: Address) -> Option<IpNetwork> {
-        let within = |subnet| Cidr { addr, ..subnet };
         match self {
-            Self::V4(subnet, _) => Some(within(subnet).into()),
-            Self::V6(range) => range.implied(within(range.range())).map(IpNetwork::V6),
+            Self::V4(subnet, _) => Some(Cidr { addr, ..subnet }.into()),
+            Self::V6(range) => range
+                .implied(Cidr {
+                    addr,
+                    ..range.range()
+                })
+                .map(IpNetwork::V6),
         }
     }
 
@@ -157,6 +164,7 @@ impl Pool {
             Self::V4(subnet, range) => (subnet, range, docker),
             Self::V6(range) => (range.range(), range.range(), ""),
         };
+
         let addr = match wanted {
             Choice::Exact(ip) => {
                 let last = self
@@ -177,6 +185,7 @@ impl Pool {
                     .addr
             }
         };
+
         self.to_docker(addr)
             .ok_or_else(|| Refusal::Pool(self.to_string()))
     }
@@ -199,6 +208,7 @@ impl<B: Backend> Plugin<B> {
         if B::STANDBY {
             return Err(Refusal::NotRunning);
         }
+
         let wanted = parse_address(wanted)?;
         // Each host asks for the same gateway and auxiliary addresses, so they are avoided instead of claimed.
         if let Some(IpAddr::V4(ip)) = wanted
@@ -206,6 +216,7 @@ impl<B: Backend> Plugin<B> {
         {
             return pool.to_docker(ip.into()).ok_or(Refusal::Outside(ip.into()));
         }
+
         self.hold_pool(pool).await?;
         let Some(ip) = wanted else {
             let networks = self.networks.with_pool(pool).into_values();
@@ -214,6 +225,7 @@ impl<B: Backend> Plugin<B> {
 
             return self.take_any(pool, &excluded).await;
         };
+
         if self.is_reserved(pool, ip) {
             return Err(Refusal::InUse(ip));
         }
@@ -275,10 +287,12 @@ impl<B: Backend> Plugin<B> {
         if !self.promised.add(ip) {
             return Err(Refusal::InUse(ip));
         }
+
         let claimed = self.claim(pool, ip).await;
         if claimed.is_err() {
             self.promised.remove(ip);
         }
+
         claimed
     }
 
@@ -348,16 +362,28 @@ impl<B: Backend> Plugin<B> {
         if ip == pool.subnet().ip() || self.is_creating(pool) || self.is_reserved(pool, ip) {
             return Ok(());
         }
+
         self.promised.remove(ip);
         pool.release(&self.backend, ip).await
     }
 }
 
+/// Parses a subnet, or returns `default` if the text is empty.
+fn parse_subnet_or(text: &str, default: Cidr) -> Result<Cidr, CidrError> {
+    match text {
+        "" => Ok(default),
+        text => Cidr::parse_subnet(text),
+    }
+}
+
 /// Parses an address, to which Docker may append a prefix length.
 pub(super) fn parse_address(text: &str) -> Result<Option<IpAddr>, Refusal> {
-    let invalid = |_| Refusal::Address("IP", text.to_owned());
-    let bare = text.split('/').next().filter(|bare| !bare.is_empty());
-    bare.map(str::parse).transpose().map_err(invalid)
+    text.split('/')
+        .next()
+        .filter(|bare| !bare.is_empty())
+        .map(str::parse)
+        .transpose()
+        .map_err(|_| Refusal::Address("IP", text.to_owned()))
 }
 
 #[cfg(test)]

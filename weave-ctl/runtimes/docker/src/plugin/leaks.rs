@@ -17,7 +17,7 @@ use super::driver::Plugin;
 use super::ipam::parse_address;
 use crate::client;
 
-/// Time for which nothing must use an address. Docker lists that of a starting container only after a while.
+/// Time for which an address must be unused before it is released. Docker lists the address of a starting container only after a while.
 const GRACE: Duration = Duration::from_secs(30);
 
 /// Addresses that nothing seems to use, with the time since which that is so.

@@ -46,15 +46,19 @@ pub(super) fn local_bridges(
     drivers: &[String],
     is_named: impl Fn(&str) -> bool,
 ) -> Option<Notice> {
-    let bridges = listed.iter().filter(|one| {
-        one.driver == BRIDGE
-            && !one.is_of(drivers)
-            && (is_named(&one.name) || one.is_new_in_project())
-    });
-    let mut names = Vec::from_iter(bridges.map(|one| one.name.as_str()));
+    let mut names: Vec<_> = listed
+        .iter()
+        .filter(|network| {
+            network.driver == BRIDGE
+                && !network.is_of(drivers)
+                && (is_named(&network.name) || network.is_new_in_project())
+        })
+        .map(|network| network.name.as_str())
+        .collect();
     if names.is_empty() {
         return None;
     }
+
     names.sort_unstable();
     Some(Notice::LocalBridges(format!(
         "these networks belong on weave, but are bridges in this host's Docker: {}",
@@ -77,17 +81,20 @@ pub fn is_automatic(config: &Value, info: &Value) -> bool {
     if gateway != subnet.addr.checked_add(1) || cidr(&config["IPRange"]).is_some() {
         return false;
     }
-    let is_from = |base: Option<Cidr>, size: Option<u64>| {
-        size == Some(u64::from(subnet.prefix_len)) && base.is_some_and(|base| base.includes(subnet))
-    };
+
     match info["DefaultAddressPools"].as_array() {
         Some(pools) if !pools.is_empty() => pools
             .iter()
-            .any(|pool| is_from(cidr(&pool["Base"]), pool["Size"].as_u64())),
+            .any(|pool| is_from_pool(subnet, cidr(&pool["Base"]), pool["Size"].as_u64())),
         _ => BUILT_IN_POOLS
             .iter()
-            .any(|(base, size)| is_from(base.parse().ok(), Some(*size))),
+            .any(|(base, size)| is_from_pool(subnet, base.parse().ok(), Some(*size))),
     }
+}
+
+/// Returns whether a subnet is from one of Docker's address pools, which divides `base` into subnets with the prefix length `size`.
+fn is_from_pool(subnet: Cidr, base: Option<Cidr>, size: Option<u64>) -> bool {
+    size == Some(u64::from(subnet.prefix_len)) && base.is_some_and(|base| base.includes(subnet))
 }
 
 impl Listed {
@@ -131,6 +138,7 @@ impl Listed {
     ) -> Result<Known, DockerError> {
         let mut known = self.properties();
         let allocator = self.ipam["Driver"].as_str().unwrap_or_default();
+
         if self.is_bridge_of(drivers) {
             known.kind = Kind::Bridge;
         } else if matches!(allocator, "" | "default") {
@@ -146,6 +154,7 @@ impl Listed {
         } else if drivers.iter().any(|driver| driver == allocator) {
             known.kind = known.kind_in(table);
         }
+
         Ok(known)
     }
 
@@ -158,30 +167,34 @@ impl Listed {
         let multicast = options::multicast_of_options(
             given.map(|(name, value)| (name.as_str(), value.clone())),
         );
+
         let mut known = Known {
             name: Some(self.name.clone()),
             internal: self.internal,
             multicast: multicast.unwrap_or_default(),
             ..Known::with_options(|name| self.options.as_ref()?.get(name).map(String::as_str))
         };
+
         for config in self.configs() {
-            let text = |key: &str| config[key].as_str().unwrap_or_default();
             known.add_subnet(
-                text("Subnet"),
-                text("Gateway"),
+                config["Subnet"].as_str().unwrap_or_default(),
+                config["Gateway"].as_str().unwrap_or_default(),
                 &config["AuxiliaryAddresses"],
             );
         }
+
         known
     }
 
     /// Returns a warning if this is a gateway bridge that connects its containers. The one that Docker creates doesn't.
     pub(super) fn open_gateway(&self) -> Option<Notice> {
         const ICC: &str = "com.docker.network.bridge.enable_icc";
+
         let connects = self
             .options
             .as_ref()
             .and_then(|options| weave_types::boolean(options.get(ICC)?));
+
         (self.name == GATEWAY_BRIDGE && connects != Some(false)).then(|| {
             Notice::FaultyNetwork(format!(
                 "containers of different networks reach each other through {GATEWAY_BRIDGE}, which lacks the option {ICC}=false"

@@ -56,8 +56,11 @@ impl Changes {
 
 /// Returns a named network whose subnet overlaps `subnet`.
 fn overlapping(table: &Networks, subnet: Cidr) -> Option<&Network> {
-    let mut all = table.all().iter().map(|entry| &entry.network);
-    all.find(|network| network.subnet.range().overlaps(subnet.range()))
+    table
+        .all()
+        .iter()
+        .map(|entry| &entry.network)
+        .find(|network| network.subnet.range().overlaps(subnet.range()))
 }
 
 /// Checks that none of the subnets has an address of a named network.
@@ -124,18 +127,22 @@ impl<B: Backend> Plugin<B> {
         if matches!(known.kind, Kind::Unchecked | Kind::Foreign) {
             check_disjoint(&self.backend.networks(), &known.subnets)?;
         }
+
         let mut offers = self.changes.offers();
         if let Some(position) = offers.iter().rposition(|offer| known.has_pool(offer.pool)) {
             offers.remove(position);
         }
+
         let notice = self.not_isolated(&known);
         if let Some(Notice::NotIsolated(text)) = &notice {
             tracing::warn!(error = %text, "new Docker network");
         }
         problems::set_notice(id, notice);
+
         known.created = Some(Instant::now());
         self.networks.add(id, known);
         self.networks.list_changed.notify_one();
+
         Ok(())
     }
 
@@ -158,6 +165,7 @@ impl<B: Backend> Plugin<B> {
         if self.networks.has_named(name) {
             return;
         }
+
         if let Err(error) = self.backend.release_network(name).await {
             tracing::info!(%error, network = name, "cannot release a network yet");
         }
@@ -173,6 +181,7 @@ impl<B: Backend> Plugin<B> {
         {
             self.look_up().await?;
         }
+
         let Some(known) = self.networks.get(id) else {
             return Ok(None);
         };
@@ -192,13 +201,11 @@ impl<B: Backend> Plugin<B> {
         };
 
         let table = self.backend.networks();
-        let is_own = |entry: &Entry| {
+        let is_own_subnet = table.all().iter().any(|entry: &Entry| {
             entry.network.subnet == subnet
                 && known.name.as_deref() == Some(entry.network.name.as_str())
-        };
-        if !table.all().iter().any(is_own)
-            && let Some(other) = overlapping(&table, subnet)
-        {
+        });
+        if !is_own_subnet && let Some(other) = overlapping(&table, subnet) {
             return Err(Refusal::SubnetOf(other.subnet, other.name.to_string()));
         }
 
@@ -223,14 +230,17 @@ impl<B: Backend> Plugin<B> {
             internal: Some(known.internal),
             gateway,
         };
+
         let table = self.backend.networks();
         let holder = Holder::Docker(name.clone());
-        let is_held = |entry: &Entry| {
-            Some(entry.network.subnet) == known.held && entry.local.contains(&holder)
-        };
-        if table.all().iter().any(is_held) {
+        let is_held = table
+            .all()
+            .iter()
+            .any(|entry| Some(entry.network.subnet) == known.held && entry.local.contains(&holder));
+        if is_held {
             return Ok(known.held);
         }
+
         // As with Weave Net, a Docker network may share its subnet with containers that have `WEAVE_CIDR`.
         if let Some(subnet) = subnet
             && known.kind == Kind::Named
@@ -241,14 +251,18 @@ impl<B: Backend> Plugin<B> {
         {
             return Ok(None);
         }
+
         let _holding = self.changes.holding.lock().await;
         if self.networks.get(id).is_none() {
             return Err(Refusal::Undescribed);
         }
+
         let subnet = self.backend.hold(spec).await?.subnet;
         self.networks.change(id, |known| known.held = Some(subnet));
+
         // An earlier refusal no longer applies.
         problems::set_notice(id, self.not_isolated(known));
+
         Ok(Some(subnet))
     }
 
@@ -260,6 +274,7 @@ impl<B: Backend> Plugin<B> {
         if may_be_named && self.can_look_up() && self.networks.get(id).is_none() {
             self.look_up().await?;
         }
+
         let expected = self.settle(id).await?;
         let table = self.backend.networks();
         for address in addresses {
@@ -271,10 +286,11 @@ impl<B: Backend> Plugin<B> {
                 _ => {}
             }
         }
+
         Ok(())
     }
 
-    /// Returns whether Docker's API is at the plugin's disposal.
+    /// Returns whether the plugin can query Docker's API.
     pub(crate) fn can_look_up(&self) -> bool {
         !self.docker.is_empty() && self.v2_multicast.is_none()
     }
@@ -284,6 +300,7 @@ impl<B: Backend> Plugin<B> {
         if !self.can_look_up() {
             return Err(DockerError::Refused("Docker cannot be asked".to_owned()).into());
         }
+
         match availability::during_call(self.learn()).await {
             Err(DockerError::Unreachable(_)) => Err(Refusal::Undescribed),
             learnt => Ok(learnt.map(drop)?),
@@ -296,33 +313,42 @@ impl<B: Backend> Plugin<B> {
         let table = self.backend.networks();
         let pool = table.pool();
         let listed = listing::list(&self.docker).await?;
+
         let open_gateway = listed.iter().find_map(listing::Listed::open_gateway);
         problems::set_notice(listing::GATEWAY_BRIDGE, pool.and(open_gateway));
         let bridges =
             listing::local_bridges(&listed, &self.drivers, |name| table.named(name).is_some());
         problems::set_notice("local bridges", bridges);
-        for one in &listed {
-            let saved = self.networks.get(&one.id);
-            if !one.is_of(&self.drivers) || saved.as_ref().is_some_and(|known| known.name.is_some())
+
+        for network in &listed {
+            let saved = self.networks.get(&network.id);
+            if !network.is_of(&self.drivers)
+                || saved.as_ref().is_some_and(|known| known.name.is_some())
             {
                 continue;
             }
-            let mut described = one.describe(&self.docker, &self.drivers, &table).await?;
+
+            let mut described = network
+                .describe(&self.docker, &self.drivers, &table)
+                .await?;
             if saved.is_some() {
                 self.networks
-                    .change(&one.id, |known| known.complete(described));
+                    .change(&network.id, |known| known.complete(described));
                 continue;
             }
+
             // Once Docker has restarted, a given subnet looks like one that it has chosen.
             if described.kind == Kind::Duplicating {
                 described.kind = Kind::Foreign;
             }
-            // Otherwise the network may be unknown because Docker has just deleted it.
+
+            // If a network was removed in the meantime, it may be this one, which must not be added again.
             if self.networks.removals() == removals {
-                self.networks.add(&one.id, described);
+                self.networks.add(&network.id, described);
             }
         }
-        Ok(listed.into_iter().map(|one| one.id).collect())
+
+        Ok(listed.into_iter().map(|network| network.id).collect())
     }
 
     /// Compares the saved networks with Docker's list. Returns false if Docker doesn't answer.
@@ -347,14 +373,20 @@ impl<B: Backend> Plugin<B> {
     pub(crate) async fn follow_networks(&self) {
         loop {
             let asked = Instant::now();
+
             // This comes first, as it must not wait for Docker.
             let mut has_refusal = self.settle_all().await;
             if self.forget_removed().await {
                 has_refusal = self.settle_all().await;
                 self.release_all_unused().await;
             }
-            let is_awaited = |known: &Known| known.name.is_none() && is_new(known, asked);
-            if !self.networks.all().values().any(is_awaited) {
+
+            let awaits_name = self
+                .networks
+                .all()
+                .values()
+                .any(|known| known.name.is_none() && is_new(known, asked));
+            if !awaits_name {
                 let interval = if has_refusal {
                     REFUSED_INTERVAL
                 } else {
@@ -362,6 +394,7 @@ impl<B: Backend> Plugin<B> {
                 };
                 let _ = tokio::time::timeout(interval, self.networks.list_changed.notified()).await;
             }
+
             tokio::time::sleep(SOON).await;
         }
     }
@@ -369,6 +402,7 @@ impl<B: Backend> Plugin<B> {
     /// Holds the networks whose names are known, and tells `doctor` which ones are at fault. Returns whether any is refused.
     async fn settle_all(&self) -> bool {
         let mut has_refusal = false;
+
         for (id, known) in self.networks.all() {
             let Some(name) = &known.name else { continue };
             let checked = match known.kind {
@@ -378,6 +412,7 @@ impl<B: Backend> Plugin<B> {
                 _ => self.settle(&id).await,
             };
             has_refusal |= checked.is_err();
+
             let notice = match checked {
                 _ if self.networks.get(&id).is_none() => None,
                 // Only a new network of this kind is refused. Weave Net may have created this one.
@@ -391,6 +426,7 @@ impl<B: Backend> Plugin<B> {
             };
             problems::set_notice(&id, notice);
         }
+
         has_refusal
     }
 
@@ -420,6 +456,7 @@ impl<B: Backend> Plugin<B> {
                 .iter()
                 .find_map(|subnet| usable::not_isolated(*subnet, default))?,
         };
+
         Some(Notice::NotIsolated(text))
     }
 }

@@ -61,11 +61,19 @@ pub struct Attached {
 
 impl Network {
     fn running(&self) -> Vec<Attached> {
-        let attached = |(id, endpoint): (&String, &Value)| Attached {
-            id: id.clone(),
-            name: endpoint["Name"].as_str().unwrap_or(id).to_owned(),
-        };
-        self.containers.iter().flatten().map(attached).collect()
+        self.containers
+            .iter()
+            .flatten()
+            .map(|(id, endpoint)| Attached {
+                id: id.clone(),
+                name: endpoint["Name"].as_str().unwrap_or(id).to_owned(),
+            })
+            .collect()
+    }
+
+    /// Returns whether a container's `endpoint`, which is listed under `key`, refers to this network by a prefix of its ID.
+    fn has_id(&self, key: &str, endpoint: &Value) -> bool {
+        self.id.starts_with(key) && network_id(endpoint).is_none_or(|id| id == self.id)
     }
 }
 
@@ -82,22 +90,21 @@ struct Container {
 impl Container {
     /// Returns the name of a listed container. Its other names are those of links, which have a further slash.
     fn name(&self) -> &str {
-        let mut names = self.names.iter().map(|name| name.trim_start_matches('/'));
-
-        names.find(|name| !name.contains('/')).unwrap_or(&self.id)
+        self.names
+            .iter()
+            .map(|name| name.trim_start_matches('/'))
+            .find(|name| !name.contains('/'))
+            .unwrap_or(&self.id)
     }
 
     /// Returns the settings for `network`, or for an earlier one with its name. Until its first start, a container has them
     /// under the name or the part of the ID that its user has given.
     fn endpoint(&self, network: &Network) -> Option<&Value> {
         let all = self.network_settings["Networks"].as_object()?;
-        let is_by_id = |key: &str, endpoint: &Value| {
-            network.id.starts_with(key) && network_id(endpoint).is_none_or(|id| id == network.id)
-        };
-        let found = all
-            .iter()
-            .find(|(key, endpoint)| **key == network.name || is_by_id(key, endpoint));
-        found.map(|(_, endpoint)| endpoint)
+
+        all.iter()
+            .find(|(key, endpoint)| **key == network.name || network.has_id(key, endpoint))
+            .map(|(_, endpoint)| endpoint)
     }
 
     /// Returns the address that was given with `--ip`.
@@ -170,6 +177,7 @@ impl NetworkLock {
             .append(true)
             .mode(0o600)
             .open(run_dir.join(LOCK_FILE))?;
+
         match file.try_lock() {
             Ok(()) => Ok(Some(Self(file))),
             Err(TryLockError::WouldBlock) => Ok(None),
@@ -228,6 +236,7 @@ impl Keeper {
         if matches!(lock, Ok(None)) {
             return Ok(());
         }
+
         let network = match find(&self.host).await? {
             Some(found) if found.driver != self.driver => {
                 return Err(Problem::Driver(found.driver));
@@ -239,10 +248,12 @@ impl Keeper {
             Some(found) => found,
             None => self.create().await?,
         };
+
         if self.known.as_ref() != Some(&network.id) {
             self.reconnect_all(&network).await?;
             self.known = Some(network.id.clone());
         }
+
         self.former_subnet(&network)
             .map_or(Ok(()), |subnet| Err(Problem::Subnet(subnet)))
     }
@@ -253,11 +264,13 @@ impl Keeper {
         let [config] = network.ipam["Config"].as_array()?.as_slice() else {
             return None;
         };
+
         let is_standard = network.ipam["Driver"] == self.driver
             && network.options[MULTICAST] == "true"
             && config["IPRange"].as_str().is_none_or(str::is_empty)
             && !network.internal;
         let subnet = config["Subnet"].as_str()?;
+
         (is_standard && subnet != self.subnet.to_string()).then(|| subnet.to_owned())
     }
 
@@ -269,9 +282,12 @@ impl Keeper {
         {
             return Ok(false);
         }
+
         let users = users(&self.host, network).await?;
-        let mut fixed = users.iter().filter_map(|user| user.fixed_address(network));
-        Ok(fixed.all(|address| IpNetwork::from(self.subnet).contains(address)))
+        Ok(users
+            .iter()
+            .filter_map(|user| user.fixed_address(network))
+            .all(|address| IpNetwork::from(self.subnet).contains(address)))
     }
 
     async fn create(&self) -> Result<Network, DockerError> {
@@ -283,8 +299,10 @@ impl Keeper {
             "IPAM": {"Driver": self.driver, "Config": [{"Subnet": subnet}]},
             "Options": {MULTICAST: "true"},
         });
+
         client::send(&self.host, Method::POST, "/networks/create", Some(&network)).await?;
         tracing::info!(%subnet, "created Docker's network \"{NAME}\"");
+
         client::get(&self.host, &format!("/networks/{NAME}")).await
     }
 
@@ -297,6 +315,7 @@ impl Keeper {
             {
                 continue;
             }
+
             let id = &user.id;
             match self.reconnect(id, network).await {
                 Ok(()) => tracing::info!(
@@ -312,6 +331,7 @@ impl Keeper {
                 Err(unreachable) => return Err(unreachable),
             }
         }
+
         Ok(())
     }
 
@@ -323,6 +343,7 @@ impl Keeper {
         let Some(endpoint) = container.endpoint(network) else {
             return Ok(());
         };
+
         let chosen = Map::from_iter(CHOSEN.map(|key| (key.to_owned(), endpoint[key].clone())));
         let request = json!({"Container": id, "EndpointConfig": chosen});
         client::send(
@@ -359,12 +380,14 @@ pub async fn remove(
         Ok(_) | Err(DockerError::Unreachable(_)) => return Ok(Vec::new()),
         Err(refused) => return Err(refused),
     };
+
     let running = network.running();
     if running.is_empty()
         && (keep_for == KeepFor::RunningContainers || users(host, &network).await?.is_empty())
     {
         delete(host, &network).await?;
     }
+
     Ok(running)
 }
 
@@ -385,6 +408,7 @@ pub async fn remove_by_force(host: &str, id: &str) -> Result<Option<Removed>, Do
         Err(DockerError::NotFound(_)) => return Ok(None),
         found => found?,
     };
+
     let mut disconnected = Vec::new();
     for Attached { name, .. } in network.running() {
         let request = json!({"Container": name, "Force": true});
@@ -397,6 +421,7 @@ pub async fn remove_by_force(host: &str, id: &str) -> Result<Option<Removed>, Do
         .await?;
         disconnected.push(name);
     }
+
     delete(host, &network).await?;
     Ok(Some(Removed {
         name: network.name,

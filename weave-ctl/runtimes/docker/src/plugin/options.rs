@@ -24,8 +24,8 @@ pub(crate) const MULTICAST: &str = "works.weave.multicast";
 pub const MTU: &str = "com.docker.network.driver.mtu";
 /// Option of Docker's bridges with the devices that may send to their containers. Frames between containers cross the weave bridge.
 pub const TRUSTED_INTERFACES: &str = "com.docker.network.bridge.trusted_host_interfaces";
-/// Option with the addresses that only a container which asks for them gets, separated by commas. Hosts allocate from all over
-/// a subnet, unlike a bridge, whose users count on it to begin at the start.
+/// Option with comma-separated addresses that are given only to containers that request them. Users of a bridge count on it to
+/// allocate from the start of the subnet, whereas weave's hosts allocate from all over it.
 pub const STATIC_ADDRESSES: &str = "works.weave.static-addresses";
 /// Key under which Docker passes the options of `docker network create`.
 const GENERIC: &str = "com.docker.network.generic";
@@ -90,9 +90,11 @@ impl Known {
     /// Adds a subnet, if it is one of IPv4. `auxiliary` has addresses by name.
     pub(super) fn add_subnet(&mut self, subnet: &str, gateway: &str, auxiliary: &Value) {
         let Ok(subnet) = subnet.parse() else { return };
+
         self.subnets.push(subnet);
         self.gateway = address(gateway);
         self.reserved.extend(self.gateway);
+
         let auxiliary = auxiliary.as_object().into_iter().flatten();
         self.reserved
             .extend(auxiliary.filter_map(|(_, value)| address(value.as_str()?)));
@@ -178,26 +180,31 @@ impl Networks {
 
     /// Returns the name, if known, and the short ID of each network. Docker may have another name for it.
     pub(crate) fn descriptions(&self) -> Vec<String> {
-        let describe = |(id, known): (String, Known)| match known.name {
-            Some(name) => format!("{name} ({id:.12})"),
-            None => format!("{id:.12}"),
-        };
-        self.all().into_iter().map(describe).collect()
+        self.all()
+            .into_iter()
+            .map(|(id, known)| match known.name {
+                Some(name) => format!("{name} ({id:.12})"),
+                None => format!("{id:.12}"),
+            })
+            .collect()
     }
 
     /// Returns the networks for which [`Known::has_pool`] holds.
     pub(super) fn with_pool(&self, pool: Pool) -> BTreeMap<String, Known> {
-        let all = self.networks.borrow();
-        let found = all.iter().filter(|(_, known)| known.has_pool(pool));
-        found
+        self.networks
+            .borrow()
+            .iter()
+            .filter(|(_, known)| known.has_pool(pool))
             .map(|(id, known)| (id.clone(), known.clone()))
             .collect()
     }
 
     /// Returns whether a network stands for the named network `name`.
     pub(super) fn has_named(&self, name: &str) -> bool {
-        let is_it = |known: &Known| known.is_named() && known.name.as_deref() == Some(name);
-        self.networks.borrow().values().any(is_it)
+        self.networks
+            .borrow()
+            .values()
+            .any(|known| known.is_named() && known.name.as_deref() == Some(name))
     }
 
     /// Returns how often [`Self::remove`] has been called.
@@ -240,6 +247,7 @@ impl Networks {
         self.networks.send_modify(|networks| {
             let before = networks.clone();
             act(networks);
+
             if *networks != before
                 && let Some(file) = &self.file
                 && let Err(error) = weave_types::file::replace(file, json!(networks).to_string())
@@ -264,8 +272,11 @@ pub(crate) struct InvalidOption {
 pub(crate) fn multicast_of_request(
     options: Option<&Map<String, Value>>,
 ) -> Result<Option<bool>, InvalidOption> {
-    let generic = options.and_then(|options| options.get(GENERIC)?.as_object());
-    let generic = generic.into_iter().flatten();
+    let generic = options
+        .and_then(|options| options.get(GENERIC)?.as_object())
+        .into_iter()
+        .flatten();
+
     multicast_of_options(generic.map(|(name, value)| {
         let text = value
             .as_str()
@@ -282,6 +293,7 @@ pub(crate) fn multicast_of_options<'a>(
     options: impl Iterator<Item = (&'a str, String)>,
 ) -> Result<Option<bool>, InvalidOption> {
     let mut multicast = None;
+
     for (name, value) in options {
         match name {
             MULTICAST => multicast = Some(boolean(&value).ok_or(InvalidOption { value })?),
@@ -292,6 +304,7 @@ pub(crate) fn multicast_of_options<'a>(
             ),
         }
     }
+
     Ok(multicast)
 }
 

@@ -48,9 +48,11 @@ pub fn is_in_use(path: &Path) -> bool {
         return false;
     };
     let sockets = fs::read_to_string("/proc/net/unix").unwrap_or_default();
+
     // The path is the eighth field; unnamed sockets have none.
-    let mut lines = sockets.lines();
-    lines.any(|line| line.split_whitespace().nth(7) == Some(path))
+    sockets
+        .lines()
+        .any(|line| line.split_whitespace().nth(7) == Some(path))
 }
 
 #[cfg(test)]

@@ -1,4 +1,6 @@
 //! Docker's remote driver protocol: decodes requests, dispatches calls and encodes responses (control.md 4.9).
+//!
+//! `router` serves the socket of one driver. Docker holds locks while it waits for a plugin, so calls have a timeout, and end early if the daemon hangs.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -136,11 +138,13 @@ fn respond(status: StatusCode, answer: &Value) -> Response {
 async fn hung(backend: &impl Backend) {
     loop {
         sleep(CHECK_INTERVAL).await;
+
         let silence = async {
             for _ in 0..MAX_SILENT_CHECKS {
                 sleep(CHECK_INTERVAL).await;
             }
         };
+
         tokio::select! {
             biased;
             () = backend.ping() => {}
@@ -162,12 +166,14 @@ async fn call_in_time<B: Backend>(
         plugin.catch_up().await;
         return call(plugin, driver, path, &body).await;
     }
+
     let creates_endpoint = name == "CreateEndpoint";
     let (answer, answered) = oneshot::channel();
     let backend = &plugin.backend;
     let plugin = Arc::clone(plugin);
     let driver = driver.clone();
     let path = path.to_owned();
+
     tokio::spawn(async move {
         let result = call(&plugin, &driver, &path, &body).await;
         let is_late = answer.send(result).is_err();
@@ -178,6 +184,7 @@ async fn call_in_time<B: Backend>(
             plugin.delete_endpoint(&request.endpoint_id).await;
         }
     });
+
     let is_removal = matches!(
         name,
         "Leave" | "DeleteEndpoint" | "DeleteNetwork" | "ReleaseAddress" | "ReleasePool"
@@ -187,6 +194,7 @@ async fn call_in_time<B: Backend>(
     } else {
         CALL_TIMEOUT
     };
+
     tokio::select! {
         biased;
         Ok(result) = answered => result,
@@ -209,8 +217,8 @@ async fn call<B: Backend>(
 ) -> Result<Option<Value>, Refusal> {
     let request = || serde_json::from_slice::<Request>(body);
     let backend = &plugin.backend;
-    let default = || backend.default_subnet().ok_or(Refusal::NoAllocation);
     let done = |()| json!({});
+
     Ok(Some(match path.split_once('.').unwrap_or_default() {
         ("/Plugin", "Activate") if driver.ipam.is_some() => {
             json!({"Implements": ["NetworkDriver", "IpamDriver"]})
@@ -275,7 +283,10 @@ async fn call<B: Backend>(
                 let Request {
                     pool_id, address, ..
                 } = request()?;
-                let pool = Pool::from_id(&pool_id, default()?)?;
+                let pool = Pool::from_id(
+                    &pool_id,
+                    backend.default_subnet().ok_or(Refusal::NoAllocation)?,
+                )?;
                 let taken = plugin.request_address(pool, &address).await?;
                 json!({"Error": "", "Address": taken.to_string(), "Data": null})
             }
@@ -285,7 +296,10 @@ async fn call<B: Backend>(
                 let Request {
                     pool_id, address, ..
                 } = request()?;
-                let pool = Pool::from_id(&pool_id, default()?)?;
+                let pool = Pool::from_id(
+                    &pool_id,
+                    backend.default_subnet().ok_or(Refusal::NoAllocation)?,
+                )?;
                 plugin.release_address(pool, &address).await.map(done)?
             }
             _ => return Ok(None),

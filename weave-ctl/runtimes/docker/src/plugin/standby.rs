@@ -30,11 +30,13 @@ impl Backend for StandbyBackend {
 
     async fn delete_endpoint(&self, id: &str) -> Result<(), Error> {
         self.0.add(Removal::Endpoint(id.to_owned())).await;
+
         let nl = Netlink::current().await?;
         let Some(link) = nl.find_link(&plugin_pair::port(id)).await? else {
             return Ok(());
         };
         nl.delete(&link).await?;
+
         // The next user of a published port must not inherit this container's rules.
         Ok(policy_table::flush(nl.ns(), &published::chain_of(link.index)).await?)
     }

@@ -20,17 +20,18 @@ pub async fn list(host: &str, data_dir: &Path) -> Result<Vec<Container>, DockerE
     if ours.is_empty() {
         return Ok(Vec::new());
     }
+
     let mut networks = listing::list(host).await?;
     networks.retain(|network| ours.contains(&network.id));
-    let is_on_ours = |joined: &Value| {
+    let stopped = lookup::list_stopped_on(host, |joined: &Value| {
         networks
             .iter()
             .any(|network| joined.get(&network.name).is_some())
-    };
-    let stopped = lookup::list_stopped_on(host, is_on_ours).await?;
+    })
+    .await?;
 
     // The image tells which labels may choose a container's namespace.
-    let image_ids = BTreeSet::from_iter(stopped.iter().map(|found| found.image_id.clone()));
+    let image_ids: BTreeSet<_> = stopped.iter().map(|found| found.image_id.clone()).collect();
     let mut images = BTreeMap::new();
     for id in image_ids {
         let image =
@@ -49,9 +50,11 @@ pub async fn list(host: &str, data_dir: &Path) -> Result<Vec<Container>, DockerE
             name: found.name.clone(),
             ..Container::default()
         };
+
         // With invalid labels, it is listed by its name alone.
         let _ = found.label(&mut container);
         containers.push(container);
     }
+
     Ok(containers)
 }

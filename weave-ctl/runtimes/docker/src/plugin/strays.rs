@@ -38,10 +38,14 @@ struct Member {
     address: Cidr,
 }
 
+fn text(value: &Value) -> String {
+    value.as_str().unwrap_or_default().to_owned()
+}
+
 /// Returns the endpoints in Docker's list of containers, by their IDs.
 fn members(containers: &[Value]) -> BTreeMap<String, Member> {
-    let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
     let mut all = BTreeMap::new();
+
     for container in containers {
         let networks = container["NetworkSettings"]["Networks"].as_object();
         for (name, endpoint) in networks.into_iter().flatten() {
@@ -53,6 +57,7 @@ fn members(containers: &[Value]) -> BTreeMap<String, Member> {
             let Ok(address) = address.parse() else {
                 continue;
             };
+
             let member = Member {
                 container: text(&container["Names"][0])
                     .trim_start_matches('/')
@@ -64,6 +69,7 @@ fn members(containers: &[Value]) -> BTreeMap<String, Member> {
             all.insert(text(&endpoint["EndpointID"]), member);
         }
     }
+
     all
 }
 
@@ -74,10 +80,12 @@ impl Plugin<Endpoints> {
         let mut cut_off = BTreeSet::new();
         let mut unused = UnusedAddresses::default();
         let mut pause = MIN_PAUSE;
+
         loop {
             if let Err(error) = self.check_members(&mut cut_off, &mut unused).await {
                 tracing::debug!(%error, "cannot check the containers on Docker's networks");
             }
+
             tokio::time::sleep(MIN_PAUSE).await;
             let _ = timeout(pause, changes.changed()).await;
             pause = (pause * 2).min(MAX_PAUSE);
@@ -91,31 +99,40 @@ impl Plugin<Endpoints> {
         unused: &mut UnusedAddresses,
     ) -> Result<(), Refusal> {
         if self.networks.ids().is_empty() {
-            let is_ours = |record: &Record| record.runtime == Runtime::Plugin;
-            if self.backend.records(is_ours).await.is_empty() && cut_off.is_empty() {
+            let records = self
+                .backend
+                .records(|record: &Record| record.runtime == Runtime::Plugin)
+                .await;
+            if records.is_empty() && cut_off.is_empty() {
                 return Ok(());
             }
             self.look_up().await?;
         }
+
         let containers: Vec<Value> = client::get(&self.docker, "/containers/json").await?;
         let mut members = members(&containers);
         self.rename_bridged(&mut members);
         for gone in cut_off.extract_if(.., |id| !members.contains_key(id)) {
             problems::set_notice(&gone, None);
         }
+
         let owners = self.backend.control().owners().await.map_err(Error::from)?;
-        let owned =
-            BTreeSet::from_iter(owners.iter().flat_map(|(_, all)| all).map(|cidr| cidr.addr));
+        let owned: BTreeSet<_> = owners
+            .iter()
+            .flat_map(|(_, all)| all)
+            .map(|cidr| cidr.addr)
+            .collect();
         members.retain(|_, member| self.networks.contains(&member.network_id));
-        let checks = Vec::from_iter(
-            members
-                .iter()
-                .map(|(id, member)| self.fault(id, member, &owned)),
-        );
+        let checks: Vec<_> = members
+            .iter()
+            .map(|(id, member)| self.fault(id, member, &owned))
+            .collect();
         let faults = join_all(checks).await;
+
         for ((id, member), fault) in members.iter().zip(faults) {
             let Some(why) = fault else { continue };
             self.delete_endpoint(id).await;
+
             let Member {
                 container,
                 network_name,
@@ -124,6 +141,7 @@ impl Plugin<Endpoints> {
             if cut_off.insert(id.clone()) {
                 tracing::warn!(error = %why, %container, network = %network_name, "cut off a container");
             }
+
             let text = format!(
                 "container {container} is cut off from Docker's network {network_name}, and must be created again: {why}"
             );
@@ -155,6 +173,7 @@ impl Plugin<Endpoints> {
         let address = member.address;
         let checked = self.check_endpoint(&member.network_id, &[address]).await;
         let known = self.networks.get(&member.network_id)?;
+
         match checked {
             Ok(()) => {}
             Err(why @ (Refusal::Overlap(_) | Refusal::SubnetOf(..))) => return Some(why),
@@ -164,10 +183,12 @@ impl Plugin<Endpoints> {
             }
             Err(_) => return None,
         }
+
         let is_allocated = known.is_named() || known.kind == Kind::Default;
         if !is_allocated || owned.contains(&address.addr) {
             return None;
         }
+
         // Docker releases an address after its endpoint, so the lock keeps the claim from outliving both.
         let slot = self.backend.lock(&plugin_pair::port(id)).await;
         if slot.record().is_some() {
@@ -176,6 +197,7 @@ impl Plugin<Endpoints> {
                 return None;
             }
         }
+
         // A claim also fails while the host that owns the range is unreachable.
         let is_used = self
             .backend
@@ -184,6 +206,7 @@ impl Plugin<Endpoints> {
             .is_used_remotely(address.ip())
             .await
             .ok()?;
+
         is_used.then_some(Refusal::InUse(address.ip()))
     }
 }

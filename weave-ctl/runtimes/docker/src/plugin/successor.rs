@@ -20,6 +20,7 @@ pub(super) async fn address(endpoints: &Endpoints, docker: &str, range: Cidr) ->
     if docker.is_empty() || awaited.is_empty() {
         return None;
     }
+
     let found = timeout(LIMIT, internals::locked_container(docker, &awaited))
         .await
         .ok()??;
@@ -28,6 +29,7 @@ pub(super) async fn address(endpoints: &Endpoints, docker: &str, range: Cidr) ->
         ..Default::default()
     };
     found.label(&mut container).ok()?;
+
     let workload = container.labels?.workload;
     let inherited = endpoints.inherited_addresses(&workload, range).await;
     inherited.ok()?.first().copied()

@@ -37,11 +37,13 @@ pub(super) fn error_response(failure: &Failure) -> Response<AnyBody> {
     let text = format!("{}\n", crate::printable(failure));
     let mut answer = Response::new(AnyBody::default());
     *answer.status_mut() = failure.status();
+
     let headers = answer.headers_mut();
     let kind = HeaderValue::from_static("text/plain; charset=utf-8");
     headers.insert(CONTENT_TYPE, kind);
     headers.insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
     set_length(headers, text.len());
+
     *answer.body_mut() = full_body(text);
     answer
 }
@@ -91,6 +93,7 @@ impl<B: Body<Data = Bytes, Error = hyper::Error> + Unpin, K: Unpin> Body for Pas
         {
             self.alongside = None;
         }
+
         Pin::new(&mut self.body).poll_frame(cx)
     }
 

@@ -77,9 +77,11 @@ pub(crate) fn move_to_weave(mut request: Object) -> Result<Object, Failure> {
     if !matches!(addresses, None | Some("" | "net:default")) {
         return Err(Failure::Unconfined("it has WEAVE_CIDR"));
     }
+
     let mut host_config = host_config(&request)?;
     host_config.set("NetworkMode", &network::NAME)?;
     request.set("HostConfig", &host_config)?;
+
     let mut networking = request.object("NetworkingConfig")?.unwrap_or_default();
     if let Some(endpoints) = networking.object("EndpointsConfig")? {
         let mut moved = endpoints.without(&["default", "bridge"]);
@@ -89,6 +91,7 @@ pub(crate) fn move_to_weave(mut request: Object) -> Result<Object, Failure> {
         networking.set("EndpointsConfig", &moved)?;
         request.set("NetworkingConfig", &networking)?;
     }
+
     Ok(request)
 }
 
@@ -103,6 +106,7 @@ pub(crate) fn skip_reason(
         default_ipalloc,
     )
     .err();
+
     // The image's environment may still request an address.
     Ok(refused.filter(|why| *why != NotAttached::NotRequested))
 }
@@ -113,6 +117,7 @@ pub(crate) fn passed_over(request: &Object, default_ipalloc: bool) -> Option<Str
     let mode = network_mode(request).ok()?;
     let env = request.texts("Env").ok()?;
     let labels = request.labels("Labels").ok()?;
+
     let is_compose = labels.contains_key("com.docker.compose.project");
     let is_expected = requested_addresses("", &env, default_ipalloc && is_compose).is_ok();
     let is_network = !is_attachable(&mode) && mode != "host" && !mode.starts_with("container:");
@@ -131,15 +136,18 @@ pub(crate) fn rewrite(
     if requested_addresses(&network_mode(&request)?, &env, settings.default_ipalloc).is_err() {
         return Ok(None);
     }
+
     prepend_wait_helper(&mut request, image)?;
     let mut host_config = host_config(&request)?;
     mount_wait_directory(&mut host_config, settings.directory())?;
+
     if let Some(dns) = &settings.dns
         && wants_dns(&env)
     {
         let search = set_hostname(&mut request, name, &settings.hostname, dns)?;
         add_nameserver(&mut host_config, dns, &search)?;
     }
+
     request.set("HostConfig", &host_config)?;
     Ok(Some(request))
 }
@@ -159,6 +167,7 @@ fn host_config(request: &Object) -> Result<Object, Failure> {
 fn prepend_wait_helper(request: &mut Object, image: &Image) -> Result<(), Failure> {
     let mut entrypoint = request.one_or_more("Entrypoint")?;
     let mut cmd = request.one_or_more("Cmd")?;
+
     if entrypoint.is_empty() {
         if cmd.is_empty() {
             cmd = image.cmd.clone().unwrap_or_default();
@@ -169,9 +178,11 @@ fn prepend_wait_helper(request: &mut Object, image: &Image) -> Result<(), Failur
             entrypoint = image.entrypoint.clone().unwrap_or_default();
         }
     }
+
     if entrypoint.is_empty() && cmd.is_empty() {
         return Err(Failure::NoCommand);
     }
+
     if entrypoint.first().is_none_or(|first| first != WAIT_PROGRAM) {
         entrypoint.insert(0, WAIT_PROGRAM.to_owned());
     }

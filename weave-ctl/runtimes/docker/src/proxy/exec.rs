@@ -12,6 +12,7 @@ pub(crate) fn rewrite(mut request: Object) -> Result<Option<Object>, Failure> {
     if cmd.first().is_none_or(|first| first == WAIT_PROGRAM) {
         return Ok(None);
     }
+
     cmd.insert(0, WAIT_PROGRAM.to_owned());
     request.set("Cmd", &cmd)?;
     Ok(Some(request))

@@ -47,21 +47,24 @@ impl Proxy {
     ) -> Result<Response<AnyBody>, Failure> {
         // If the connection may become a raw stream (attach, exec), the bytes after the request belong to that stream.
         // The proxy must then not read ahead to detect the client's end.
-        let stream = may_become_stream(&request);
+        let is_streaming = may_become_stream(&request);
         let (ready, after) = self.intercept(request).await?;
+
         let mut upstream = self.docker.open::<AnyBody>().await?;
         let sent = Arc::new(Notify::new());
         let request = ready.map(|body| request_body(upstream.stream.clone(), body, sent.clone()));
+
         let client_stream = client.stream.clone();
         let docker_stream = upstream.stream.clone();
         let mut forward_eof: BoxFuture<'static, ()> = Box::pin(async move {
-            if stream {
+            if is_streaming {
                 pending::<()>().await;
             }
             sent.notified().await;
             client_stream.wait_for_end().await;
             docker_stream.close_write().await;
         });
+
         let mut ended = false;
         let response = {
             let response = upstream.sender.send_request(adapt_for_docker(request));
@@ -75,11 +78,13 @@ impl Proxy {
             }
         };
         let response = response.map_err(|e| Failure::Request(weave_types::error_chain(&e)))?;
+
         if is_stream(&response) {
             let hijack = Hijack::new(response, upstream.stream, upstream.task).await?;
             let _ = client.hijacks.send(hijack).await;
             return pending().await;
         }
+
         match after {
             AfterResponse::WaitForAttachment(expected) if response.status().is_success() => {
                 tokio::select! {
@@ -102,6 +107,7 @@ impl Proxy {
             }
             _ => {}
         }
+
         let task = upstream.task;
         Ok(response.map(|body| {
             let relayed = Passed {
@@ -130,6 +136,7 @@ fn adapt_for_docker(mut request: Request<AnyBody>) -> Request<AnyBody> {
     {
         *request.uri_mut() = uri;
     }
+
     fix_host(request.headers_mut());
     request
 }

@@ -44,6 +44,7 @@ impl Hijack {
             let rest = Bytes::new();
             Box::new(tokio::io::join(BodyReader { body, rest }, stream))
         };
+
         Ok(Self {
             head,
             upstream,
@@ -55,6 +56,7 @@ impl Hijack {
     pub(super) async fn run(mut self, mut client: SharedStream) -> io::Result<()> {
         client.write_all(&self.head).await?;
         client.flush().await?;
+
         let copied = tokio::io::copy_bidirectional_with_sizes(
             &mut client,
             &mut self.upstream,
@@ -62,6 +64,7 @@ impl Hijack {
             BUFFER,
         )
         .await;
+
         // Tells the client that Docker has closed the connection.
         let _ = client.shutdown().await;
         copied.map(drop)
@@ -73,12 +76,14 @@ fn head(response: &Response<Incoming>) -> Vec<u8> {
     let status = response.status();
     let is_old = response.version() == Version::HTTP_10;
     let version = if is_old { "1.0" } else { "1.1" };
+
     let mut head = format!("HTTP/{version} {} ", status.as_str()).into_bytes();
     head.extend_from_slice(match response.extensions().get::<ReasonPhrase>() {
         Some(reason) => reason.as_bytes(),
         None => status.canonical_reason().unwrap_or_default().as_bytes(),
     });
     head.extend_from_slice(b"\r\n");
+
     for (name, value) in response.headers() {
         let mut first = true;
         for byte in name.as_str().bytes() {
@@ -89,10 +94,12 @@ fn head(response: &Response<Incoming>) -> Vec<u8> {
             });
             first = byte == b'-';
         }
+
         head.extend_from_slice(b": ");
         head.extend_from_slice(value.as_bytes());
         head.extend_from_slice(b"\r\n");
     }
+
     head.extend_from_slice(b"\r\n");
     head
 }
@@ -116,6 +123,7 @@ impl AsyncRead for BodyReader {
                 Some(Ok(frame)) => self.rest = frame.into_data().unwrap_or_default(),
             }
         }
+
         let count = self.rest.len().min(buf.remaining());
         buf.put_slice(self.rest.split_to(count).chunk());
         Poll::Ready(Ok(()))

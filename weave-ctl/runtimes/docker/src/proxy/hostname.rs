@@ -54,11 +54,13 @@ pub(super) fn set_hostname(
         _ => container.labels("Labels")?,
     };
     let derived = rules.derive(name.trim_start_matches('/'), &labels);
+
     let given = container.text("Hostname")?;
     if !given.is_empty() {
         let full = format!("{given}.{}", container.text("Domainname")?);
         return Ok(search_domain(&full, &derived, dns));
     }
+
     let domain = dns.domain.trim_end_matches('.');
     if derived.is_empty() {
         return Ok(dns.domain.clone());
@@ -67,6 +69,7 @@ pub(super) fn set_hostname(
         tracing::warn!(name = %derived, "Container name too long to be used as hostname");
         return Ok(dns.domain.clone());
     }
+
     container.set("Hostname", &derived)?;
     container.set("Domainname", &domain)?;
     Ok(search_domain("", &derived, dns))
@@ -94,12 +97,15 @@ pub(super) fn add_nameserver(
     let Some(address) = dns.address else {
         return Ok(());
     };
+
     let mut servers = host_config.texts("Dns")?;
     servers.push(address.to_string());
     host_config.set("Dns", &servers)?;
+
     if host_config.texts("DnsSearch")?.is_empty() {
         host_config.set("DnsSearch", &[search])?;
     }
+
     Ok(())
 }
 

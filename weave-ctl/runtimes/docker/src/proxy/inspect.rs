@@ -47,12 +47,14 @@ impl Inspected {
             #[serde(default)]
             pid: i64,
         }
+
         let Some(container) = self.container(response)? else {
             return Ok(None);
         };
         let Some(state) = container.raw("State") else {
             return Ok(None);
         };
+
         let state: State = serde_json::from_str(state.get())?;
         // The process ID may belong to an earlier run of the container.
         let pid = u32::try_from(state.pid).unwrap_or_default();
@@ -68,6 +70,7 @@ impl Inspected {
         let Some(mut container) = self.container(&response)? else {
             return Ok(None);
         };
+
         let mut network = container.object(NETWORK_SETTINGS)?.unwrap_or_default();
         network.set("MacAddress", &address.mac)?;
         network.set("IPAddress", &address.address)?;
@@ -77,6 +80,7 @@ impl Inspected {
             network.set("GlobalIPv6PrefixLen", &ipv6.prefix())?;
         }
         container.set(NETWORK_SETTINGS, &network)?;
+
         if self == Self::Container {
             return Ok(Some(container));
         }

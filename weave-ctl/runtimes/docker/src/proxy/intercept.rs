@@ -70,6 +70,7 @@ impl Proxy {
         request: Request<Incoming>,
     ) -> Result<(UpstreamRequest, AfterResponse), Failure> {
         let name = parameter(request.uri().query().unwrap_or_default(), "name").unwrap_or_default();
+
         let mut passed_over = None;
         let ready = rewrite_body(request, async |body| {
             if create::is_sandbox_on_bridge(&body)? {
@@ -78,19 +79,23 @@ impl Proxy {
                 }
                 return create::move_to_weave(body).map(Some);
             }
+
             if let Some(network) = create::other_network_of_sandbox(&body)?
                 && self.docker.has_weave_driver(&network).await != Some(true)
             {
                 return Err(Failure::Unconfined("its network is not one of weave's"));
             }
+
             if create::skip_reason(&body, self.settings.default_ipalloc)?.is_some() {
                 passed_over = create::passed_over(&body, self.settings.default_ipalloc);
                 return Ok(None);
             }
+
             let image = self.image_of(&body).await?;
             create::rewrite(body, &name, &image, &self.settings().await)
         });
         let ready = ready.await?;
+
         let Some(network) = passed_over else {
             return Ok((ready, AfterResponse::Nothing));
         };
@@ -99,14 +104,17 @@ impl Proxy {
             problems::set_notice("proxy", None);
             return Ok((ready, AfterResponse::Nothing));
         }
+
         let text = format!(
             "weave's proxy does not attach containers on the Docker network {network}. Those that are not on the \
              network weave as well reach no other host. To put all services of a Compose file there: run 'down', and add \
              'networks: {{default: {{external: true, name: weave}}}}' (docs/reference/compose.md)"
         );
+
         // Compose 1 does not print Docker's warnings.
         tracing::warn!(error = %text, "container not attached");
         problems::set_notice("proxy", Some(Notice::PassedOver(text.clone())));
+
         Ok((ready, AfterResponse::Warn(text)))
     }
 
@@ -129,6 +137,7 @@ impl Proxy {
         if !container.has_wait_mount || requested.is_err() {
             return Ok(unchanged(request));
         }
+
         rewrite_body(request, async |body| exec::rewrite(body)).await
     }
 
@@ -141,6 +150,7 @@ impl Proxy {
         if !container.uses_wait_program() {
             return Ok((unchanged(request), AfterResponse::Nothing));
         }
+
         let has_json_body = has_content_type(request.headers(), "application/json")
             && !request.body().is_end_stream();
         let ready = if has_json_body {
@@ -156,6 +166,7 @@ impl Proxy {
         } else {
             unchanged(request)
         };
+
         // Register before the start, so that its event is not missed.
         let start = self.lifecycle.expect_start(&container.id);
         Ok((ready, AfterResponse::WaitForAttachment(start)))
@@ -171,11 +182,13 @@ impl Proxy {
     ) -> Result<Response<AnyBody>, Failure> {
         let (mut head, body) = response.into_parts();
         let body = read_body(body, MAX_RESPONSE).await?;
+
         let filled = self.fill_in_address(inspected, &body, disconnected).await;
         let changed = filled.unwrap_or_else(|error| {
             tracing::warn!(%error, "cannot fill the weave address into a response from Docker");
             None
         });
+
         let body = changed.map_or(body, Into::into);
         set_length(&mut head.headers, body.len());
         Ok(Response::from_parts(head, full_body(body)))
@@ -193,10 +206,12 @@ impl Proxy {
         let Some((id, pid @ 1..)) = inspected.process(&response)? else {
             return Ok(None);
         };
+
         tokio::select! {
             () = self.lifecycle.wait_until_idle(&id) => {}
             () = disconnected => {}
         }
+
         let Some(address) = (self.find_address)(pid).await else {
             return Ok(None);
         };
@@ -212,6 +227,7 @@ pub(super) async fn with_warning(
 ) -> Result<Response<AnyBody>, Failure> {
     let (mut head, body) = response.into_parts();
     let mut body = read_body(body, MAX_RESPONSE).await?;
+
     if let Some(mut created) = Object::parse(&body)? {
         created.set(
             "Warnings",
@@ -219,14 +235,18 @@ pub(super) async fn with_warning(
         )?;
         body = serde_json::to_vec(&created)?.into();
     }
+
     set_length(&mut head.headers, body.len());
     Ok(Response::from_parts(head, full_body(body)))
 }
 
 /// True if the address may be filled into this response.
 pub(super) fn can_fill_in_address(response: &Response<Incoming>) -> bool {
-    let length = response.headers().get(CONTENT_LENGTH);
-    let length = length.and_then(|value| value.to_str().ok()?.parse().ok());
+    let length = response
+        .headers()
+        .get(CONTENT_LENGTH)
+        .and_then(|value| value.to_str().ok()?.parse().ok());
+
     response.status() == StatusCode::OK && length.is_none_or(|length: usize| length <= MAX_RESPONSE)
 }
 
@@ -243,11 +263,13 @@ async fn rewrite_body(
 ) -> Result<UpstreamRequest, Failure> {
     let (mut head, body) = request.into_parts();
     let mut body = read_body(body, REQUEST_LIMIT).await?;
+
     if let Ok(Some(object)) = Object::parse(&body)
         && let Some(changed) = change(object).await?
     {
         body = serde_json::to_vec(&changed)?.into();
         set_length(&mut head.headers, body.len());
     }
+
     Ok(Request::from_parts(head, full_body(body)))
 }

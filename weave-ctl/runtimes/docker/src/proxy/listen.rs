@@ -1,4 +1,6 @@
 //! Listening sockets of the Docker API proxy (control.md 4.2). Their files are removed when the proxy ends.
+//!
+//! `ProxyListeners` opens TCP and Unix sockets, or takes over those of the service manager. All Unix addresses share one socket, to which the other paths are symbolic links.
 
 use std::fs;
 use std::io;
@@ -130,6 +132,7 @@ impl ProxyListeners {
     ) -> Result<Self, ListenError> {
         let mut listening = Self::default();
         let mut unix = Vec::new();
+
         for (text, address) in addresses {
             let failed = ListenError::at(text);
             match address {
@@ -140,13 +143,16 @@ impl ProxyListeners {
                 ListenAddress::Unix(path) => unix.push((text, path)),
             }
         }
+
         if unix.is_empty() {
             return Ok(listening);
         }
+
         let access = access_like(docker);
         let socket = run_dir.join(SOCKET);
         let bound = listening.unix(&socket, access);
         bound.map_err(ListenError::at(socket.display()))?;
+
         for (text, path) in unix {
             if !same_file(path, &socket) {
                 let link = link(path, &socket, access, docker);
@@ -156,12 +162,14 @@ impl ProxyListeners {
                     .push(format!("unix://{}", path.display()));
             }
         }
+
         let default_path = Path::new(DEFAULT_RUN_DIR).join(SOCKET);
         let is_default = same_file(&default_path, &socket);
         let shown = if is_default { default_path } else { socket };
         listening
             .addresses
             .push(format!("unix://{}", shown.display()));
+
         Ok(listening)
     }
 
@@ -172,10 +180,12 @@ impl ProxyListeners {
         let (listener, claim) =
             weave_sockets::listen_tcp(resolved.ok_or(io::ErrorKind::AddrNotAvailable)?)?;
         let listener = TcpListener::from_std(listener)?;
+
         self.claims.push(claim);
         self.addresses
             .push(format!("tcp://{}", listener.local_addr()?));
         self.listeners.push(Listener::Tcp(listener));
+
         Ok(())
     }
 
@@ -184,30 +194,34 @@ impl ProxyListeners {
         wanted: &Option<String>,
         sockets: &mut Vec<InheritedSocket>,
     ) -> io::Result<()> {
-        let is_wanted = |socket: &mut InheritedSocket| {
-            wanted
-                .as_ref()
-                .is_none_or(|wanted| *wanted == socket.name || *wanted == socket.number.to_string())
-        };
-        let taken = Vec::from_iter(sockets.extract_if(.., is_wanted));
+        let taken: Vec<_> = sockets
+            .extract_if(.., |socket| {
+                wanted.as_ref().is_none_or(|wanted| {
+                    *wanted == socket.name || *wanted == socket.number.to_string()
+                })
+            })
+            .collect();
         if taken.is_empty() {
             let why = "no such socket was passed to us";
             return Err(io::Error::new(io::ErrorKind::NotFound, why));
         }
+
         for InheritedSocket { fd, .. } in taken {
             let socket = Socket::from(fd);
             socket.set_nonblocking(true)?;
             let address = socket.local_addr()?;
-            self.listeners
-                .push(if let Some(address) = address.as_socket() {
-                    self.addresses.push(format!("tcp://{address}"));
-                    Listener::Tcp(TcpListener::from_std(socket.into())?)
-                } else {
-                    let path = address.as_pathname().unwrap_or(Path::new(""));
-                    self.addresses.push(format!("unix://{}", path.display()));
-                    Listener::Unix(UnixListener::from_std(socket.into())?)
-                });
+
+            let listener = if let Some(address) = address.as_socket() {
+                self.addresses.push(format!("tcp://{address}"));
+                Listener::Tcp(TcpListener::from_std(socket.into())?)
+            } else {
+                let path = address.as_pathname().unwrap_or(Path::new(""));
+                self.addresses.push(format!("unix://{}", path.display()));
+                Listener::Unix(UnixListener::from_std(socket.into())?)
+            };
+            self.listeners.push(listener);
         }
+
         Ok(())
     }
 
@@ -217,9 +231,11 @@ impl ProxyListeners {
             unix_socket::listen(path, access)
         })?;
         self.claims.push(claim);
+
         // Docker's socket may have got other permissions since the previous daemon copied them.
         std::os::unix::fs::chown(path, access.user, access.group)?;
         fs::set_permissions(path, fs::Permissions::from_mode(access.mode))?;
+
         self.listeners
             .push(Listener::Unix(UnixListener::from_std(listener)?));
         Ok(())
@@ -232,6 +248,7 @@ fn access_like(docker: &Engine) -> Access {
         Engine::Unix(path) => fs::metadata(path).ok(),
         Engine::Tcp(_) => None,
     };
+
     Access {
         user: Some(found.as_ref().map_or(0, MetadataExt::uid)),
         group: Some(found.as_ref().map_or(0, MetadataExt::gid)),
@@ -241,13 +258,12 @@ fn access_like(docker: &Engine) -> Access {
 
 /// True if both paths refer to the same file, which need not exist.
 fn same_file(a: &Path, b: &Path) -> bool {
-    let real = |path: &Path| {
-        Some((
-            path.parent()?.canonicalize().ok()?,
-            path.file_name()?.to_owned(),
-        ))
-    };
-    a == b || real(a).is_some_and(|a| real(b) == Some(a))
+    a == b || with_real_parent(a).is_some_and(|a| with_real_parent(b) == Some(a))
+}
+
+/// Resolves the symbolic links in the directory of a path, but not in its last component.
+fn with_real_parent(path: &Path) -> Option<PathBuf> {
+    Some(path.parent()?.canonicalize().ok()?.join(path.file_name()?))
 }
 
 /// Removes a socket or symbolic link that an earlier proxy left.
@@ -263,6 +279,7 @@ fn link(path: &Path, socket: &Path, access: Access, docker: &Engine) -> io::Resu
         let why = "Docker itself listens there";
         return Err(io::Error::new(io::ErrorKind::AddrInUse, why));
     }
+
     remove_stale(path)?;
     std::os::unix::fs::symlink(socket, path)?;
     let created = CreatedLink {
@@ -270,6 +287,7 @@ fn link(path: &Path, socket: &Path, access: Access, docker: &Engine) -> io::Resu
         to: socket.to_owned(),
     };
     std::os::unix::fs::lchown(path, access.user, access.group)?;
+
     Ok(created)
 }
 

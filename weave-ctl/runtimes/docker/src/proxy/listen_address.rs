@@ -25,29 +25,36 @@ pub enum InvalidListenAddress {
     Relative,
 }
 
+impl ListenAddress {
+    fn unix(path: &str) -> Result<Self, InvalidListenAddress> {
+        if Path::new(path).is_absolute() {
+            Ok(Self::Unix(path.into()))
+        } else {
+            Err(InvalidListenAddress::Relative)
+        }
+    }
+
+    /// A port without a host stands for all IPv4 addresses.
+    fn tcp(address: &str) -> Self {
+        match address.rsplit_once(':') {
+            Some(("", port)) => Self::Tcp(format!("0.0.0.0:{port}")),
+            _ => Self::Tcp(address.to_owned()),
+        }
+    }
+}
+
 impl FromStr for ListenAddress {
     type Err = InvalidListenAddress;
 
     fn from_str(text: &str) -> Result<Self, InvalidListenAddress> {
-        let unix = |path: &str| {
-            if Path::new(path).is_absolute() {
-                Ok(Self::Unix(path.into()))
-            } else {
-                Err(InvalidListenAddress::Relative)
-            }
-        };
-        let tcp = |address: &str| match address.rsplit_once(':') {
-            Some(("", port)) => Self::Tcp(format!("0.0.0.0:{port}")),
-            _ => Self::Tcp(address.to_owned()),
-        };
         match text.split_once("://") {
-            Some(("tcp", address)) => Ok(tcp(address)),
-            Some(("unix", path)) => unix(path),
+            Some(("tcp", address)) => Ok(Self::tcp(address)),
+            Some(("unix", path)) => Self::unix(path),
             Some(("fd", "" | "*")) => Ok(Self::Inherited(None)),
             Some(("fd", name)) => Ok(Self::Inherited(Some(name.to_owned()))),
             Some(_) => Err(InvalidListenAddress::Scheme(text.to_owned())),
-            None if text.starts_with('/') => unix(text),
-            None => Ok(tcp(text)),
+            None if text.starts_with('/') => Self::unix(text),
+            None => Ok(Self::tcp(text)),
         }
     }
 }

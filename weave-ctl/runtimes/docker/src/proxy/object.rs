@@ -45,12 +45,10 @@ impl Object {
     /// Returns a value unparsed, or `None` if it is missing or `null`.
     #[must_use]
     pub(crate) fn raw(&self, key: &str) -> Option<&RawValue> {
-        let found = self
-            .0
+        self.0
             .iter()
             .rev()
-            .find(|(k, _)| k.eq_ignore_ascii_case(key));
-        found
+            .find(|(k, _)| k.eq_ignore_ascii_case(key))
             .map(|(_, value)| value.as_ref())
             .filter(|value| value.get() != "null")
     }
@@ -68,6 +66,7 @@ impl Object {
         value: &impl Serialize,
     ) -> Result<(), serde_json::Error> {
         let value = serde_json::value::to_raw_value(value)?;
+
         let found = self
             .0
             .iter_mut()
@@ -77,14 +76,19 @@ impl Object {
             Some((_, old)) => *old = value,
             None => self.0.push((key.to_owned(), value)),
         }
+
         Ok(())
     }
 
     /// Returns a copy without these keys.
     #[must_use]
     pub(crate) fn without(&self, keys: &[&str]) -> Self {
-        let kept = |(key, _): &&(String, _)| !keys.iter().any(|k| k.eq_ignore_ascii_case(key));
-        Self(self.0.iter().filter(kept).cloned().collect())
+        let kept = self
+            .0
+            .iter()
+            .filter(|(key, _)| !keys.iter().any(|k| k.eq_ignore_ascii_case(key)));
+
+        Self(kept.cloned().collect())
     }
 
     fn read<T: DeserializeOwned>(
@@ -95,6 +99,7 @@ impl Object {
         let Some(value) = self.raw(key) else {
             return Ok(None);
         };
+
         serde_json::from_str(value.get()).map_err(|_| WrongType {
             field: key.to_owned(),
             expected,
@@ -115,6 +120,7 @@ impl Object {
     /// Returns a string or list of strings as a list. A missing or empty string gives an empty list.
     pub(crate) fn one_or_more(&self, key: &str) -> Result<Vec<String>, WrongType> {
         let found: Option<StringOrList> = self.read(key, "string or array of strings")?;
+
         Ok(match found {
             None => Vec::new(),
             Some(StringOrList::One(text)) => Some(text)

@@ -23,6 +23,7 @@ impl<'a> Route<'a> {
             .split('/')
             .peekable();
         parts.next_if(|part| is_version(part));
+
         let parts: [Option<&str>; 4] = std::array::from_fn(|_| parts.next());
         match parts {
             [Some("containers"), Some("create"), None, _] => Self::Create,
@@ -51,8 +52,8 @@ fn is_version(part: &str) -> bool {
 
 /// Returns the decoded value of a query parameter.
 pub(super) fn parameter(query: &str, name: &str) -> Option<String> {
-    let mut pairs = form_urlencoded::parse(query.as_bytes());
-    pairs.find_map(|(key, value)| (key == name).then(|| value.into_owned()))
+    form_urlencoded::parse(query.as_bytes())
+        .find_map(|(key, value)| (key == name).then(|| value.into_owned()))
 }
 
 #[cfg(test)]

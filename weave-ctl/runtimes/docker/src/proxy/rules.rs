@@ -46,13 +46,15 @@ impl WeaveCidr {
     /// The first invalid word.
     pub fn requests(&self) -> Result<Vec<(&str, Wanted)>, WeaveCidrError> {
         let mut requests = Vec::new();
+
         for word in &self.0 {
-            let invalid = |error: InvalidRequest| WeaveCidrError {
+            let wanted = parse_word(word).map_err(|error| WeaveCidrError {
                 word: word.clone(),
                 reason: error.to_string(),
-            };
-            requests.push((word.as_str(), parse_word(word).map_err(invalid)?));
+            })?;
+            requests.push((word.as_str(), wanted));
         }
+
         Ok(requests)
     }
 }
@@ -75,15 +77,18 @@ pub fn requested_addresses(
     if !is_attachable(network_mode) {
         return Err(NotAttached::Network(network_mode.to_owned()));
     }
+
     let words = match env.iter().find_map(|entry| entry.strip_prefix(VARIABLE)) {
         Some(NONE) => return Err(NotAttached::Disabled),
         None if !default_ipalloc => return Err(NotAttached::NotRequested),
         value => value.unwrap_or_default(),
     };
+
     let mut words: Vec<String> = words.split_whitespace().map(str::to_owned).collect();
     if words.is_empty() {
         words.push(DEFAULT.to_owned());
     }
+
     Ok(WeaveCidr(words))
 }
 

@@ -46,7 +46,9 @@ impl Proxy {
                 stopped.clone(),
             ));
         }
+
         stop.await;
+
         // Removes the socket files; the accept loops close the sockets themselves.
         drop(listening);
         let _ = stopping.send(());
@@ -64,8 +66,10 @@ async fn accept_loop(
         Listener::Tcp(_) => tls,
         Listener::Unix(_) => None,
     };
+
     let mut connections = JoinSet::new();
     let mut stop = stopped.clone();
+
     loop {
         tokio::select! {
             _ = stop.changed() => break,
@@ -81,6 +85,7 @@ async fn accept_loop(
             }
         }
     }
+
     drop(listener);
     let all_ended = async { while connections.join_next().await.is_some() {} };
     let _ = tokio::time::timeout(GRACE, all_ended).await;
@@ -102,6 +107,7 @@ async fn connection(
             Err(_) => return,
         },
     };
+
     if let Err(error) = serve_http(proxy, SharedStream::new(stream), stopped).await {
         tracing::debug!(%error, "connection to the Docker proxy");
     }
@@ -118,16 +124,19 @@ async fn serve_http(
         stream: stream.clone(),
         hijacks,
     };
+
     let service = service_fn(move |request: Request<Incoming>| {
         let response = proxy.clone().respond(client.clone(), request);
         async move { Ok::<_, Infallible>(response.await) }
     });
+
     let mut connection = http1::Builder::new()
         .half_close(true)
         .preserve_header_case(true)
         .title_case_headers(true)
         .auto_date_header(false)
         .serve_connection(TokioIo::new(stream.clone()), service);
+
     let hijack = {
         let mut connection = std::pin::Pin::new(&mut connection);
         let mut stopping = false;
@@ -142,10 +151,12 @@ async fn serve_http(
             }
         }
     };
+
     // Data that hyper has read ahead is the beginning of the stream.
     let parts = connection.into_parts();
     stream.unread(parts.read_buf);
     // The service holds another sender of hijacked connections.
     drop((parts.service, parts.io));
+
     hijack.run(stream).await
 }

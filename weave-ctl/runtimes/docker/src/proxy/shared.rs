@@ -80,6 +80,7 @@ impl Inner {
             self.ahead = Bytes::copy_from_slice(buffer.filled());
             self.ended = self.ahead.is_empty();
         }
+
         // No waker is registered while data is buffered: the task that reads the data polls this function again.
         if self.ahead.is_empty() {
             Poll::Ready(())
@@ -102,9 +103,11 @@ impl AsyncRead for SharedStream {
             buf.put_slice(taken.chunk());
             return Poll::Ready(Ok(()));
         }
+
         if inner.ended {
             return Poll::Ready(Ok(()));
         }
+
         Pin::new(&mut inner.stream).poll_read(cx, buf)
     }
 }
@@ -133,9 +136,11 @@ impl AsyncWrite for SharedStream {
     fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let mut inner = self.lock();
         ready!(Pin::new(&mut inner.stream).poll_flush(cx))?;
+
         if let Some(notify) = inner.flushed.take() {
             notify.notify_one();
         }
+
         Poll::Ready(Ok(()))
     }
 

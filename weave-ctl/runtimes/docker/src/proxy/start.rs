@@ -16,12 +16,13 @@ pub(crate) fn rewrite(
 ) -> Result<Option<Object>, Failure> {
     // The host configuration is either a field of the body or the body itself.
     let inside = body.object(HOST_CONFIG)?;
-    let whole = inside.is_none();
+    let is_whole_body = inside.is_none();
     let mut host_config = match inside {
         Some(inside) => inside,
         None if body.is_empty() || body.has(HOST_CONFIG) => return Ok(None),
         None => body.clone(),
     };
+
     let mode = host_config.text("NetworkMode")?;
     if !is_attachable(&mode) {
         // Containers on other networks are not attached, so they get the variant of the wait helper that does not wait.
@@ -33,7 +34,8 @@ pub(crate) fn rewrite(
             add_nameserver(&mut host_config, dns, &search)?;
         }
     }
-    if whole {
+
+    if is_whole_body {
         return Ok(Some(host_config));
     }
     body.set(HOST_CONFIG, &host_config)?;

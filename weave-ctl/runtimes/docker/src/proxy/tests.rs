@@ -53,12 +53,14 @@ impl Fixture {
         let directory = tempfile::tempdir().unwrap();
         let docker = Engine::Unix(directory.path().join("docker.sock"));
         let engine = UnixListener::bind(directory.path().join("docker.sock")).unwrap();
+
         let socket = directory.path().join("weave.sock");
         let place = socket.to_str().unwrap().to_owned();
         let places = [(place.clone(), place.parse().unwrap())];
         let listening = ProxyListeners::bind(&places, Vec::new(), directory.path(), &docker)
             .await
             .unwrap();
+
         let (lifecycle, inbox) = LifecycleHandle::new();
         let seen = || ContainerAddress {
             mac: "02:00:00:00:00:01".to_owned(),
@@ -81,8 +83,10 @@ impl Fixture {
                 Box::pin(std::future::ready((pid == 4711).then(seen)))
             }),
         });
+
         let (stop, stopped) = oneshot::channel();
         let serving = tokio::spawn(proxy.serve(listening, None, async { drop(stopped.await) }));
+
         Self {
             _directory: directory,
             engine,
@@ -169,6 +173,7 @@ async fn requests_and_responses_are_forwarded_byte_for_byte() {
         client.write_all(request.as_bytes()).await.unwrap();
         let mut engine = fixture.accept().await;
         expect(&mut engine, request).await;
+
         let answer = "HTTP/1.1 207 Whatever It Is\r\nApi-Version: 1.41\r\nDocker-EXPERIMENTAL: false\r\n\
                       Transfer-Encoding: chunked\r\n\r\n";
         engine.write_all(answer.as_bytes()).await.unwrap();
@@ -178,6 +183,7 @@ async fn requests_and_responses_are_forwarded_byte_for_byte() {
             engine.write_all(b"3\r\nabc\r\n").await.unwrap();
             expect(&mut client, "3\r\nabc\r\n").await;
         }
+
         // More than 64 KiB in one chunk.
         let large = format!("20000\r\n{}\r\n0\r\n\r\n", "x".repeat(0x20000));
         engine.write_all(large.as_bytes()).await.unwrap();
@@ -190,6 +196,7 @@ async fn requests_and_responses_are_forwarded_byte_for_byte() {
         }
         assert_eq!(body, 0x20000);
     }
+
     fixture.end().await;
 }
 
@@ -201,6 +208,7 @@ async fn requests_of_old_clients_are_adapted() {
         .write_all(b"GET /info HTTP/1.1\r\nHost: /var/run/docker.sock\r\n\r\n")
         .await
         .unwrap();
+
     let got = fixture.serve(&json("200 OK", "{}")).await;
     assert_eq!(
         got,
@@ -215,6 +223,7 @@ async fn requests_of_old_clients_are_adapted() {
         .await
         .unwrap();
     client.shutdown().await.unwrap();
+
     let mut engine = fixture.accept().await;
     assert!(
         read_head(&mut engine)
@@ -226,6 +235,7 @@ async fn requests_of_old_clients_are_adapted() {
         0,
         "EOF reaches the engine"
     );
+
     engine
         .write_all(b"HTTP/1.0 200 OK\r\nContent-Type: application/json\r\n\r\n{\"a\":1}")
         .await
@@ -258,6 +268,7 @@ async fn requests_of_old_clients_are_adapted() {
         .unwrap();
     let got = fixture.serve(&json("200 OK", "{}")).await;
     assert_eq!(got, "GET /info?x=1 HTTP/1.1\r\nHost: docker\r\n\r\n");
+
     fixture.end().await;
 }
 
@@ -269,6 +280,7 @@ async fn a_disconnect_of_the_client_is_forwarded() {
         .write_all(b"GET /events HTTP/1.1\r\nHost: docker\r\n\r\n")
         .await
         .unwrap();
+
     let mut engine = fixture.accept().await;
     read_head(&mut engine).await;
     engine
@@ -276,19 +288,23 @@ async fn a_disconnect_of_the_client_is_forwarded() {
         .await
         .unwrap();
     read_head(&mut client).await;
+
     drop(client);
     assert_eq!(engine.read(&mut [0]).await.unwrap(), 0);
+
     // Disconnect in the middle of a request body.
     let mut client = fixture.client().await;
     client
         .write_all(b"POST /load HTTP/1.1\r\nHost: docker\r\nContent-Length: 10\r\n\r\nabc")
         .await
         .unwrap();
+
     let mut engine = fixture.accept().await;
     let mut head = read_head(&mut engine).await.into_bytes();
     drop(client);
     engine.read_to_end(&mut head).await.unwrap();
     assert!(head.ends_with(b"\r\n\r\nabc"));
+
     fixture.end().await;
 }
 
@@ -298,11 +314,13 @@ async fn error_if_docker_does_not_listen() {
     // Replacing the listener closes the engine's socket.
     let nowhere = fixture.socket.with_file_name("none");
     fixture.engine = UnixListener::bind(&nowhere).unwrap();
+
     let mut client = fixture.client().await;
     client
         .write_all(b"GET /info HTTP/1.1\r\nHost: docker\r\n\r\n")
         .await
         .unwrap();
+
     let head = read_head(&mut client).await;
     assert!(
         head.starts_with("HTTP/1.1 500 Internal Server Error\r\n"),
@@ -313,6 +331,7 @@ async fn error_if_docker_does_not_listen() {
         "{head}"
     );
     expect(&mut client, "Could not connect to target\n").await;
+
     fixture.end().await;
 }
 
@@ -324,10 +343,12 @@ async fn error_if_docker_closes_the_connection() {
         .write_all(b"GET /info HTTP/1.1\r\nHost: docker\r\n\r\n")
         .await
         .unwrap();
+
     drop(fixture.accept().await);
     let head = read_head(&mut client).await;
     assert!(head.starts_with("HTTP/1.1 500 "), "{head}");
     expect(&mut client, "Could not make request to target: ").await;
+
     fixture.end().await;
 }
 
@@ -354,15 +375,19 @@ async fn hijacked_connections_carry_both_directions() {
         // Some clients do not wait for the response.
         client.write_all(request.as_bytes()).await.unwrap();
         client.write_all(b"early ").await.unwrap();
+
         let mut engine = fixture.accept().await;
         expect(&mut engine, request).await;
+
         engine.write_all(answer.as_bytes()).await.unwrap();
         engine.write_all(b"first").await.unwrap();
         expect(&mut client, answer).await;
         expect(&mut client, "first").await;
         expect(&mut engine, "early ").await;
+
         client.write_all(b"hello").await.unwrap();
         expect(&mut engine, "hello").await;
+
         // One direction ends, then the other.
         client.shutdown().await.unwrap();
         assert_eq!(engine.read(&mut [0]).await.unwrap(), 0, "{request}");
@@ -372,6 +397,7 @@ async fn hijacked_connections_carry_both_directions() {
         client.read_to_string(&mut rest).await.unwrap();
         assert_eq!(rest, "last");
     }
+
     fixture.end().await;
 }
 
@@ -388,10 +414,12 @@ async fn requests_to_create_a_container_are_rewritten() {
         client.write_all(request.as_bytes()).await.unwrap();
         client
     };
+
     let image = json(
         "200 OK",
         r#"{"Id":"sha256:0","Config":{"Entrypoint":["e"],"Cmd":["c"],"Env":null}}"#,
     );
+
     let mut client =
         create(r#"{"Image":"reg:5000/a b","Cmd":["x"],"Memory":9007199254740993}"#).await;
     assert!(
@@ -400,6 +428,7 @@ async fn requests_to_create_a_container_are_rewritten() {
             .await
             .starts_with("GET /images/reg:5000/a%20b/json HTTP/1.1\r\n")
     );
+
     let sent = fixture.serve(&json("201 Created", r#"{"Id":"abc"}"#)).await;
     let (head, body) = sent.split_once("\r\n\r\n").unwrap();
     assert!(
@@ -410,6 +439,7 @@ async fn requests_to_create_a_container_are_rewritten() {
         body,
         r#"{"Image":"reg:5000/a b","Cmd":["x"],"Memory":9007199254740993,"Entrypoint":["/w/w","e"],"Hostname":"web","Domainname":"weave.local","HostConfig":{"Memory":9007199254740993,"Binds":["/vols/w:/w:ro"],"Dns":["172.17.0.1"],"DnsSearch":["."]}}"#
     );
+
     assert!(
         read_head(&mut client)
             .await
@@ -456,6 +486,7 @@ async fn requests_to_create_a_container_are_rewritten() {
         );
         expect(&mut client, text).await;
     }
+
     let mut client = create(r#"{"Image":7}"#).await;
     read_head(&mut client).await;
     expect(
@@ -463,6 +494,7 @@ async fn requests_to_create_a_container_are_rewritten() {
         "Wrong type for Image field, expected string, but got number\n",
     )
     .await;
+
     fixture.end().await;
 }
 
@@ -483,6 +515,7 @@ async fn response_to_a_start_waits_for_the_attachment() {
             )
             .await
             .unwrap();
+
         assert!(
             fixture
                 .serve(&json("200 OK", WAITING))
@@ -490,6 +523,7 @@ async fn response_to_a_start_waits_for_the_attachment() {
                 .starts_with("GET /containers/ab/json ")
         );
         fixture.serve("HTTP/1.1 204 No Content\r\n\r\n").await;
+
         let mut byte = [0];
         let mut answered = Box::pin(client.read(&mut byte));
         // The daemon attaches the container after Docker's event.
@@ -498,6 +532,7 @@ async fn response_to_a_start_waits_for_the_attachment() {
         assert!(matches!(confirmation, Event::ProxyStartConfirmed { .. }));
         assert!(futures_util::poll!(answered.as_mut()).is_pending());
         drop(answered);
+
         reply.send(Answer::Attachment(result.clone())).unwrap();
         fixture.expect_withdrawal().await;
         let head = read_head(&mut client).await;
@@ -509,6 +544,7 @@ async fn response_to_a_start_waits_for_the_attachment() {
             expect(&mut client, &format!("{text}\n")).await;
         }
     }
+
     // No attachment is expected if Docker refuses the start.
     let mut client = fixture.client().await;
     client
@@ -529,6 +565,7 @@ async fn response_to_a_start_waits_for_the_attachment() {
     fixture.serve(&json("404 Not Found", "{}")).await;
     assert!(read_head(&mut client).await.starts_with("HTTP/1.1 404 "));
     expect(&mut client, "No such container: ab\n").await;
+
     fixture.end().await;
 }
 
@@ -572,6 +609,7 @@ async fn bodies_of_starts_and_execs_are_rewritten() {
             body.len()
         );
         client.write_all(request.as_bytes()).await.unwrap();
+
         fixture.serve(&json("200 OK", container)).await;
         let sent = fixture.serve(&json("409 Conflict", "{}")).await;
         assert_eq!(
@@ -581,14 +619,16 @@ async fn bodies_of_starts_and_execs_are_rewritten() {
         );
         assert!(read_head(&mut client).await.starts_with("HTTP/1.1 409 "));
     }
+
     fixture.end().await;
 }
 
 #[tokio::test]
 async fn inspection_shows_the_weave_address() {
     let mut fixture = Fixture::new().await;
-    // Without that task, nothing is waited for.
+    // With the inbox closed, the proxy doesn't wait for the task that follows the containers.
     fixture.inbox.close();
+
     let ours = r#"{"Id":"abc","State":{"Pid":4711},"NetworkSettings":{}}"#;
     let other = r#"{"Id":"abc", "State":{"Pid":4712},"NetworkSettings":{}}"#;
     for (answer, expected) in [
@@ -612,11 +652,13 @@ async fn inspection_shows_the_weave_address() {
             .write_all(b"GET /v1.41/containers/ab/json HTTP/1.1\r\nHost: docker\r\n\r\n")
             .await
             .unwrap();
+
         fixture.serve(&answer).await;
         let got = read_message(&mut client).await;
         let (head, body) = got.split_once("\r\n\r\n").unwrap();
         assert_eq!(body, expected);
         assert!(!head.contains("chunked"), "{head}");
     }
+
     fixture.end().await;
 }

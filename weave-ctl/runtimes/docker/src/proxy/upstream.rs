@@ -33,9 +33,11 @@ impl Engine {
     {
         let connected = self.connect().await;
         let stream = SharedStream::new(connected.map_err(|e| Failure::Connect(e.to_string()))?);
+
         let mut http = Builder::new();
         http.preserve_header_case(true).title_case_headers(true);
         let (sender, task) = handshake(&http, stream.clone()).await?;
+
         Ok(Upstream {
             sender,
             stream,
@@ -55,6 +57,7 @@ impl Engine {
                 Err(DockerError::Unreachable(error)) => Err(error.into()),
             }
         };
+
         client::in_time(answer).await
     }
 
@@ -108,6 +111,7 @@ pub(super) fn is_stream(response: &Response<Incoming>) -> bool {
         "application/vnd.docker.raw-stream",
         "application/vnd.docker.multiplexed-stream",
     ];
+
     response.status() == StatusCode::SWITCHING_PROTOCOLS
         || (response.status() == StatusCode::OK
             && !framed

@@ -1,5 +1,7 @@
 //! Start and stop of all that the daemon does for Docker: the life cycle of its containers, the API proxy, and the network
 //! plugins.
+//!
+//! The services are prepared first, which checks the options and leaves nothing to undo, and started once the node runs. Their status, which the report shows, is available in both phases.
 
 mod inherited;
 mod plugin;
@@ -107,6 +109,7 @@ impl Prepared {
         let passed =
             inherited::passed().context("cannot read the sockets passed by the service manager")?;
         plugin::check(&settings).await?;
+
         Ok(Self {
             proxy: proxy::prepare(&settings, passed).await?,
             sockets: Vec::new(),
@@ -144,6 +147,7 @@ impl Prepared {
             }
             bound => self.sockets = bound?,
         }
+
         Ok(())
     }
 
@@ -164,6 +168,7 @@ impl Prepared {
     ) -> anyhow::Result<Running> {
         let settings = &self.settings;
         let stop = watch::Sender::default();
+
         // As a managed plugin, the daemon leaves the network `weave` and DNS to Docker.
         let plugin = settings.plugin.as_ref();
         let legacy = plugin.filter(|plugin| plugin.v2_multicast.is_none());
@@ -290,9 +295,11 @@ impl Running {
         if let Some(proxy) = self.proxy {
             let _ = proxy.await;
         }
+
         if let Some(plugin) = self.plugin {
             plugin.stop().await;
         }
+
         if self.has_standby {
             self.container_dns.hand_over();
         } else {

@@ -1,4 +1,6 @@
 //! Docker network plugins: sockets and service (control.md 4.9, 4.10).
+//!
+//! `bind` opens one socket for each driver, and `start` serves them. It also spawns the background tasks that follow Docker's networks and work off the backlog of the standby process.
 
 use std::fs;
 use std::io::{self, ErrorKind};
@@ -65,10 +67,14 @@ pub(super) struct Running {
 
 /// Checks that Docker answers, if the user has requested the plugin.
 pub(super) async fn check(settings: &Settings) -> anyhow::Result<()> {
-    let needs_docker = |plugin: &PluginOptions| plugin.asked && plugin.v2_multicast.is_none();
-    if !settings.plugin.as_ref().is_some_and(needs_docker) || settings.api.is_empty() {
+    let needs_docker = settings
+        .plugin
+        .as_ref()
+        .is_some_and(|plugin| plugin.asked && plugin.v2_multicast.is_none());
+    if !needs_docker || settings.api.is_empty() {
         return Ok(());
     }
+
     match check_docker(&settings.api, DOCKER_TIMEOUT).await {
         Err(why) if settings.managed => {
             tracing::warn!(
@@ -79,12 +85,14 @@ pub(super) async fn check(settings: &Settings) -> anyhow::Result<()> {
         Err(why) => bail!("Unable to start docker client: {why}"),
         Ok(()) => {}
     }
+
     Ok(())
 }
 
 /// Opens the sockets of the drivers.
 pub(super) fn bind(options: &PluginOptions) -> anyhow::Result<Vec<Socket>> {
     let mut sockets = Vec::new();
+
     for (path, has_ipam) in [(&options.socket, false), (&options.mesh_socket, true)] {
         let Some(path) = path.clone() else { continue };
         let mut driver = Driver::at(&path, has_ipam);
@@ -92,6 +100,7 @@ pub(super) fn bind(options: &PluginOptions) -> anyhow::Result<Vec<Socket>> {
             driver.scope = DriverScope::Global;
             driver.ipam = None;
         }
+
         let key = Key::Plugin {
             path: path.clone(),
             has_ipam,
@@ -99,6 +108,7 @@ pub(super) fn bind(options: &PluginOptions) -> anyhow::Result<Vec<Socket>> {
         let opened = weave_sockets::open(key, || create_socket(&path));
         let (listener, claim) =
             opened.with_context(|| format!("cannot listen on {}", path.display()))?;
+
         sockets.push(Socket {
             listener,
             driver,
@@ -106,6 +116,7 @@ pub(super) fn bind(options: &PluginOptions) -> anyhow::Result<Vec<Socket>> {
             claim,
         });
     }
+
     Ok(sockets)
 }
 
@@ -117,6 +128,7 @@ pub(super) fn create_socket(path: &Path) -> io::Result<UnixListener> {
             "another plugin listens there",
         ));
     }
+
     fs::create_dir_all(path.parent().unwrap_or(Path::new("/")))?;
     let access = Access {
         user: None,
@@ -151,6 +163,7 @@ pub(super) async fn start(
         containers: Some(containers),
     });
     plugin.catch_up().await;
+
     let mut tasks = JoinSet::new();
     let mut files = Vec::new();
     for Socket {
@@ -162,6 +175,7 @@ pub(super) async fn start(
     {
         tracing::info!(driver = %driver.name, "Docker plugin is listening");
         files.push(path);
+
         let plugin = plugin.clone();
         let router = server::router(move || plugin.clone(), driver);
         let server = serve(Listener::inherited(listener)?, router, stopped(stop));
@@ -170,6 +184,7 @@ pub(super) async fn start(
             drop(claim);
         });
     }
+
     let record = PluginRecord {
         docker: settings.api.clone(),
         driver: mesh,
@@ -179,34 +194,40 @@ pub(super) async fn start(
     if let Err(error) = record.write(&paths.run_dir) {
         tracing::warn!(%error, "cannot write the record of plugin sockets, which 'weave reset' needs");
     }
+
     if plugin.can_look_up() {
         let checker = plugin.clone();
         tasks.spawn(until(stopped(stop), async move {
             checker.cut_off_strays().await
         }));
+
         let plugin = plugin.clone();
         tasks.spawn(until(stopped(stop), async move {
             plugin.follow_networks().await
         }));
     }
+
     // A full or broken disk may have kept the standby process from recording a refusal.
     let may_have_refused = super::standby::has_networks(&paths.data_dir);
     tasks.spawn(until(
         stopped(stop),
         follow_backlog(plugin, may_have_refused),
     ));
+
     Ok(Running { tasks, lifecycle })
 }
 
 /// Does the work that was left while the daemon was unavailable, which also happens when it is only slow.
 async fn follow_backlog(plugin: Arc<Plugin<Endpoints>>, mut has_refused: bool) {
     let mut restarter = Restarter::default();
+
     loop {
         weave_linux::ticks::wait(BACKLOG_INTERVAL).await;
         plugin.catch_up().await;
         if has_refused && !plugin.docker.is_empty() {
             has_refused = !restarter.run(&plugin.docker).await.unwrap_or(false);
         }
+
         // This comes last, so that Docker has time to record the container's failure.
         has_refused |= plugin.backlog.take_refusal().await;
     }
@@ -215,6 +236,7 @@ async fn follow_backlog(plugin: Arc<Plugin<Endpoints>>, mut has_refused: bool) {
 /// Waits for a limited time until Docker has created the network `weave`.
 pub(super) async fn wait_for_network(creating: oneshot::Receiver<()>) {
     let message = "Docker is slow to create the network; continuing without waiting";
+
     if inherited::is_awaited() {
         if timeout(SHORT_NETWORK_TIMEOUT, creating).await.is_err() {
             // Docker often needs longer while the host boots.
@@ -235,18 +257,23 @@ impl Running {
     }
 }
 
+/// Returns a path as text, which is empty if there is no path.
+fn path_text(path: Option<&Path>) -> String {
+    path.map(|path| path.display().to_string())
+        .unwrap_or_default()
+}
+
 /// Returns the plugin section of the report.
 pub(super) fn report(
     options: &PluginOptions,
     settings: &weave_endpoints::Settings,
 ) -> weave_api_types::Plugin {
-    let text =
-        |path: &Option<PathBuf>| path.iter().map(|path| path.display().to_string()).collect();
     let is_v2 = options.v2_multicast.is_some();
+
     weave_api_types::Plugin {
         config: weave_api_types::PluginConfig {
-            socket: text(&options.socket),
-            mesh_socket: text(&options.mesh_socket),
+            socket: path_text(options.socket.as_deref()),
+            mesh_socket: path_text(options.mesh_socket.as_deref()),
             enable: !is_v2,
             enable_v2: is_v2,
             enable_v2_multicast: options.v2_multicast.unwrap_or(false),

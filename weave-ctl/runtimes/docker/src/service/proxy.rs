@@ -47,6 +47,7 @@ pub(super) async fn prepare(
     if api.is_empty() {
         return Ok(None);
     }
+
     // Prepared even without a proxy, for containers of an earlier run.
     let directories =
         WaitDirectories::prepare(&settings.paths.data_dir, settings.proxy.multicast_route);
@@ -56,6 +57,7 @@ pub(super) async fn prepare(
         }
         return Ok(None);
     }
+
     // At a restart or a boot, the network must come back even if the proxy cannot.
     let is_required = is_requested && !settings.managed;
     let tls = settings.proxy.tls.as_ref().map(acceptor).transpose();
@@ -63,6 +65,7 @@ pub(super) async fn prepare(
         Engine::parse(api).with_context(|| format!("{api} is not a unix:// or tcp:// address"));
     let directories =
         directories.map_err(|error| anyhow!("Could not find the weavewait volume: {error}"));
+
     let (engine, directories, tls) =
         match engine.and_then(|engine| Ok((engine, directories?, tls?))) {
             Ok(all) => all,
@@ -72,6 +75,7 @@ pub(super) async fn prepare(
                 return Ok(None);
             }
         };
+
     let limit = if is_awaited() && !is_requested {
         SHORT_DOCKER_TIMEOUT
     } else {
@@ -101,6 +105,7 @@ pub(super) async fn prepare(
             None
         }
     };
+
     Ok(Some(Prepared {
         engine,
         directories,
@@ -115,8 +120,10 @@ async fn listen(
     engine: &Engine,
     inherited: &[InheritedSocket],
 ) -> anyhow::Result<ProxyListeners> {
-    let inherited = inherited.iter().map(InheritedSocket::try_clone);
-    let inherited = inherited.collect::<io::Result<_>>()?;
+    let inherited = inherited
+        .iter()
+        .map(InheritedSocket::try_clone)
+        .collect::<io::Result<_>>()?;
     let listening = ProxyListeners::bind(
         &settings.proxy.places,
         inherited,
@@ -124,9 +131,11 @@ async fn listen(
         engine,
     )
     .await?;
+
     for address in &listening.addresses {
         tracing::info!("proxy listening on {address}");
     }
+
     Ok(listening)
 }
 
@@ -147,6 +156,7 @@ impl Prepared {
         } else {
             None
         };
+
         let for_names = endpoints.clone();
         let docker_bridge = settings.bridge.clone();
         let proxy = Arc::new(Proxy {
@@ -168,6 +178,7 @@ impl Prepared {
             }),
             find_address: Box::new(move |pid| Box::pin(find_address(endpoints.clone(), pid))),
         });
+
         addresses.send_replace(self.listening.as_ref().map(|all| all.addresses.clone()));
         Ok(tokio::spawn(async move {
             let mut stop = std::pin::pin!(stop);
@@ -193,6 +204,7 @@ async fn wait_for_docker(
 ) -> ProxyListeners {
     let mut delay = FIRST_DELAY;
     let mut logged = None;
+
     loop {
         let why = match check_docker(&settings.api, DOCKER_TIMEOUT).await {
             Ok(()) => match listen(settings, engine, inherited).await {
@@ -201,10 +213,12 @@ async fn wait_for_docker(
             },
             Err(why) => format!("no Docker at {}: {why}", settings.api),
         };
+
         if logged.as_ref() != Some(&why) {
             tracing::info!(error = %why, "the Docker API proxy is not running yet, trying again");
             logged = Some(why);
         }
+
         tokio::time::sleep(delay).await;
         delay = (delay * 2).min(MAX_DELAY);
     }
@@ -221,6 +235,7 @@ async fn nameserver(endpoints: Endpoints, docker_bridge: String) -> Option<IpAdd
     if !server.is_unspecified() {
         return Some(server.into());
     }
+
     let name = if settings.is_dns_address_chosen {
         &docker_bridge
     } else {
@@ -235,6 +250,7 @@ async fn find_address(endpoints: Endpoints, pid: u32) -> Option<ContainerAddress
     let attached = ps::attached(endpoints.netlink(), &endpoints.settings().bridge, &ns).await;
     let interface = attached.ok()?.into_iter().next()?;
     let cidr = interface.cidrs.first()?;
+
     Some(ContainerAddress {
         mac: mac_text(interface.mac),
         address: cidr.ip().to_string(),

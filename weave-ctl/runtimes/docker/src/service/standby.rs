@@ -53,6 +53,7 @@ pub async fn uses_nameserver(host: &str, is_wanted: impl Fn(Ipv4Addr) -> bool) -
     if !is_engine_running() {
         return false;
     }
+
     for id in lookup::list(host, Selection::Running)
         .await
         .unwrap_or_default()
@@ -63,6 +64,7 @@ pub async fn uses_nameserver(host: &str, is_wanted: impl Fn(Ipv4Addr) -> bool) -
             return true;
         }
     }
+
     false
 }
 
@@ -73,6 +75,7 @@ pub async fn container_losses(host: &str, is_ours: impl Fn(Ipv4Addr) -> bool) ->
     if !is_engine_running() {
         return losses;
     }
+
     for id in lookup::list(host, Selection::All).await.unwrap_or_default() {
         if let Ok(container) = lookup::inspect_alone(host, &id).await {
             losses.extend(describe_loss(&container, &is_ours));
@@ -82,6 +85,7 @@ pub async fn container_losses(host: &str, is_ours: impl Fn(Ipv4Addr) -> bool) ->
             }
         }
     }
+
     losses
 }
 
@@ -117,8 +121,10 @@ fn describe_loss(
 }
 
 fn has_nameserver(container: &DockerContainer, is_wanted: impl Fn(Ipv4Addr) -> bool) -> bool {
-    let mut servers = container.dns.iter();
-    servers.any(|server| server.parse::<Ipv4Addr>().is_ok_and(&is_wanted))
+    container
+        .dns
+        .iter()
+        .any(|server| server.parse::<Ipv4Addr>().is_ok_and(&is_wanted))
 }
 
 fn is_engine_running() -> bool {
@@ -148,6 +154,7 @@ pub fn open_missing_sockets(plugin_dir: &Path) -> Vec<(Key, OwnedFd)> {
             opened.push((default_key(&path), listener.into()));
         }
     }
+
     opened
 }
 
@@ -163,6 +170,7 @@ pub async fn serve(
     stop: impl Future<Output = ()> + Send,
 ) -> io::Result<()> {
     let data_dir = data_dir.to_owned();
+
     // Each call reads the networks again, because the other driver and the daemon change them too.
     let plugin = move || {
         Arc::new(Plugin {
@@ -178,6 +186,7 @@ pub async fn serve(
             containers: None,
         })
     };
+
     let router = server::router(plugin, Driver::at(path, has_ipam));
     weave_http::serve(Listener::inherited(listener)?, router, stop).await;
     Ok(())

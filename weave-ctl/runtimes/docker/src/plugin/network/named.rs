@@ -60,6 +60,7 @@ impl Existing {
         if users.is_empty() {
             delete(&plugin.docker, &self.network).await?;
         }
+
         Ok(users.iter().map(|user| user.name().to_owned()).collect())
     }
 }
@@ -71,7 +72,9 @@ impl Existing {
 pub async fn find(plugin: &PluginRecord, name: &str) -> Result<Option<Existing>, DockerError> {
     // A request for one network would also take a name such as `db` for the beginning of an ID.
     let all: Vec<Existing> = client::get(&plugin.docker, "/networks").await?;
-    Ok(all.into_iter().find(|one| one.network.name == name))
+    Ok(all
+        .into_iter()
+        .find(|existing| existing.network.name == name))
 }
 
 /// Creates the Docker network for a named network.

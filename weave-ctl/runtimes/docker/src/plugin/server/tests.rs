@@ -113,6 +113,7 @@ async fn send_request(router: &Router, path: &str, body: &str) -> (u16, String) 
         .call(request)
         .await
         .unwrap();
+
     let status = response.status().as_u16();
     let body = response.into_body().collect().await.unwrap().to_bytes();
     (status, String::from_utf8(body.to_vec()).unwrap())
@@ -221,10 +222,12 @@ async fn addresses_are_claimed_allocated_and_released() {
     let pool = "weave-10.32.0.0/16-10.32.7.0/24";
     let request =
         |address: &str| json!({"PoolID": pool, "Address": address, "Options": {}}).to_string();
+
     let (status, given) =
         send_request(&router, "/IpamDriver.RequestAddress", &request("10.32.7.9")).await;
     let expected = r#"{"Error":"","Address":"10.32.7.9/16","Data":null}"#;
     assert_eq!((status, given), (200, sorted(expected)));
+
     let (status, given) = send_request(&router, "/IpamDriver.RequestAddress", &request("")).await;
     assert!(
         status == 200 && given.contains("/16\",\"Data\":null"),
@@ -235,21 +238,26 @@ async fn addresses_are_claimed_allocated_and_released() {
         backend.calls(),
         ["claim 10.32.7.9/16", "allocate 10.32.7.0/24"]
     );
+
     let (_, twice) =
         send_request(&router, "/IpamDriver.RequestAddress", &request("10.32.7.9")).await;
     assert!(twice.contains("already in use"), "{twice}");
+
     let error = send_request(&router, "/IpamDriver.ReleaseAddress", &request("10.32.7.9")).await;
     let expected = r#"{"Err":"IP address allocation is disabled"}"#;
     assert_eq!(error, (500, expected.to_owned()));
     backend.calls();
+
     // Placeholder for a gateway, which is not allocated.
     let released = send_request(&router, "/IpamDriver.ReleaseAddress", &request("10.32.0.0")).await;
     assert_eq!(released, (200, "{}".to_owned()));
     assert!(backend.calls().is_empty());
+
     // IPv6 address that `CreateEndpoint` has offered.
     let offered = r#"{"PoolID":"","Address":"fd77:6561:7665::2"}"#;
     let released = send_request(&router, "/IpamDriver.ReleaseAddress", offered).await;
     assert_eq!(released, (200, "{}".to_owned()));
+
     let bad = send_request(&router, "/IpamDriver.RequestAddress", r#"{"PoolID":"x"}"#).await;
     assert_eq!(
         bad,
@@ -306,6 +314,7 @@ async fn invalid_requests_are_refused() {
             "{path} {body}"
         );
     }
+
     let (status, text) = send_request(&router, "/NetworkDriver.Join", "").await;
     assert_eq!(status, 400);
     assert!(
@@ -322,8 +331,10 @@ async fn a_driver_without_ipam_has_no_ipam_calls() {
         ipam: None,
     };
     let router = router(plugin(RecordingBackend::default()), driver);
+
     let activated = send_request(&router, "/Plugin.Activate", "").await;
     assert_eq!(activated.1, r#"{"Implements":["NetworkDriver"]}"#);
+
     let scope = send_request(&router, "/NetworkDriver.GetCapabilities", "")
         .await
         .1;
@@ -337,6 +348,7 @@ async fn a_driver_without_ipam_has_no_ipam_calls() {
             .0,
         404
     );
+
     let request = HttpRequest::get("/Plugin.Activate")
         .body(Body::empty())
         .unwrap();
@@ -372,6 +384,7 @@ async fn the_creation_of_a_bridge_takes_no_network_and_no_address() {
     );
     let pool = r#"{"Pool":"10.40.0.0/24"}"#;
     let gateway = r#"{"PoolID":"weave-10.40.0.0/24-10.40.0.0/24","Address":"10.40.0.1"}"#;
+
     for (call, body) in [
         ("RequestPool", pool),
         ("RequestAddress", gateway),
@@ -380,6 +393,7 @@ async fn the_creation_of_a_bridge_takes_no_network_and_no_address() {
         let (status, text) = send_request(&router, &format!("/IpamDriver.{call}"), body).await;
         assert_eq!(status, 200, "{call}: {text}");
     }
+
     assert_eq!(backend.calls(), [""; 0]);
 }
 
@@ -393,8 +407,10 @@ async fn a_fault_is_cleared_as_soon_as_the_network_is_held() {
         ..Known::default()
     };
     plugin.networks.add("repaired", known);
+
     let fault = weave_api_types::Notice::FaultyNetwork("shop was refused".to_owned());
     problems::set_notice("repaired", Some(fault.clone()));
+
     plugin.settle("repaired").await.unwrap();
     assert!(!problems::all().contains(&problems::Problem::Notice(fault)));
 }
@@ -410,6 +426,7 @@ async fn a_refusal_is_not_reported_for_long_after_its_cause_has_gone() {
         ..Known::default()
     };
     plugin.networks.add("granted", known);
+
     let wait_reported = async |expected| {
         while format!("{:?}", problems::all()).contains("network granted") != expected {
             sleep(Duration::from_millis(20)).await;
@@ -422,6 +439,7 @@ async fn a_refusal_is_not_reported_for_long_after_its_cause_has_gone() {
             .change("granted", |known| known.kind = Kind::Default);
         wait_reported(false).await;
     };
+
     tokio::select! {
         () = plugin.follow_networks() => unreachable!(),
         checked = timeout(Duration::from_secs(20), check) => checked.unwrap(),
@@ -437,5 +455,6 @@ fn networks_are_described_by_name_and_id() {
     };
     networks.add("0123456789abcdef", named);
     networks.add("f1", Known::default());
+
     assert_eq!(networks.descriptions(), ["shop (0123456789ab)", "f1"]);
 }
