@@ -1,6 +1,8 @@
 //! Records for interfaces that have none: those of Weave Net, or of a daemon whose data are lost.
 //!
 //! The kernel tells the namespace behind a port, and the allocator the owner of its addresses.
+//!
+//! Adoption runs when the daemon starts. It also deletes unfinished ports, and tells network policy about the labels of all others.
 
 use std::net::IpAddr;
 
@@ -28,15 +30,17 @@ impl Endpoints {
         let owners = self.control().owners().await?;
         let mut ports = state.nl.links().await?;
         ports.retain(|link| link.is_pair() && is_port(&link.name));
-        // The earlier daemon has ended while it attached these. Those whose records it has saved are made again.
-        for port in Vec::from_iter(ports.extract_if(.., |port| port.is_unfinished)) {
+
+        // The previous daemon ended while it was attaching these ports. Those with a saved record are created again later.
+        let unfinished: Vec<_> = ports.extract_if(.., |port| port.is_unfinished).collect();
+        for port in unfinished {
             state.deleter.delete(&port).await?;
         }
+
         let known = state.select(|_| true);
-        let record_of = |port: &Link| known.iter().find(|record| record.has(port));
         let containers = tokio::sync::OnceCell::new();
         let adopted = ports.iter().map(|port| async {
-            let record = match record_of(port) {
+            let record = match known.iter().find(|record| record.has(port)) {
                 Some(record) => Some(record.clone()),
                 None => {
                     let containers = containers
@@ -46,22 +50,29 @@ impl Endpoints {
                     state.identify(port, container.as_ref(), &owners).await?
                 }
             };
+
             let record = record.ok_or(NetError::NotAttached)?;
             let port = state.update_inherited_port(&record, port).await?;
             self.adopt_record(record, &port).await
         });
+
         for (port, adopted) in ports.iter().zip(join_all(adopted).await) {
             if let Err(error) = adopted {
                 tracing::info!(%error, port = %port.name, "a port belongs to no known container");
             }
         }
+
         // Docker has removed these through the standby process, so they must not be restored.
-        let is_removed = |record: &&Record| {
-            record.runtime == Runtime::Plugin && !ports.iter().any(|port| record.has(port))
-        };
-        let removed = known.iter().filter(is_removed);
-        let slots = removed.filter_map(|record| self.try_lock(record.key()));
-        join_all(Vec::from_iter(slots.map(|slot| slot.detach(None)))).await;
+        let detachments: Vec<_> = known
+            .iter()
+            .filter(|record| {
+                record.runtime == Runtime::Plugin && !ports.iter().any(|port| record.has(port))
+            })
+            .filter_map(|record| self.try_lock(record.key()))
+            .map(|slot| slot.detach(None))
+            .collect();
+        join_all(detachments).await;
+
         Ok(())
     }
 
@@ -69,13 +80,15 @@ impl Endpoints {
         let settings = self.settings();
         let node = &self.control().node;
         let in_force: Option<Endpoint> = node.port_labels(port.index).await?;
+
         let container = &mut record.container;
         if in_force.is_none() && settings.is_kubernetes && record.runtime == Runtime::Cni {
             // A pod that was attached while policies were ignored has been taken for a container without labels.
-            let is_bare =
-                |labels: &mut Endpoint| labels.pod.is_none() && labels.workload.labels.is_empty();
-            container.labels.take_if(is_bare);
+            container
+                .labels
+                .take_if(|labels| labels.pod.is_none() && labels.workload.labels.is_empty());
         }
+
         let awaits_docker = match record.runtime {
             Runtime::Unknown => settings.follows_docker && is_runtime_id(&container.id),
             runtime => runtime == Runtime::Plugin || runtime.follows_docker(),
@@ -97,15 +110,18 @@ impl Endpoints {
             }
             _ => {}
         }
+
         let slot = self.slot(record.key(), self.lock_of(record.key()).lock_owned().await);
-        // The disk gets the record later if it fails now.
+        // If saving fails now, the record is written to the disk later.
         let _ = slot.store(Some(record.clone())).await;
+
         if in_force.is_none() {
             // The first rules wait for the labels of all ports, so the answer is not awaited.
             let state = self.0.clone();
             let port = port.clone();
             tokio::spawn(async move { state.admit(&record, port).await });
         }
+
         Ok(())
     }
 
@@ -114,10 +130,11 @@ impl Endpoints {
     /// # Errors
     /// If the kernel refuses, or the daemon stops.
     pub async fn limit_inherited(&self, address: IpAddr, limits: Limits) -> Result<(), Error> {
-        let has_address =
-            |record: &Record| record.addresses.iter().any(|own| own.cidr.ip() == address);
+        let holders = self
+            .records(|record: &Record| record.addresses.iter().any(|own| own.cidr.ip() == address))
+            .await;
 
-        for found in self.records(has_address).await {
+        for found in holders {
             let slot = self.lock(found.key()).await;
             let (Some(mut record), Some(port)) = (slot.record(), slot.port().await?) else {
                 continue;
@@ -136,14 +153,19 @@ impl Endpoints {
     /// Handles the list of all of Docker's containers, running or not: forgets those that were removed, and ends the
     /// wait of other runtimes' containers for Docker's labels.
     pub async fn docker_has(&self, ids: &[String]) {
-        let is_removed = |id: &str| ids.iter().all(|known| known != id);
-        self.0.forget_choices(is_removed).await;
-        let is_absent = |record: &Record| {
-            !record.runtime.owns_interface()
-                && is_runtime_id(&record.owner)
-                && !ids.contains(&record.owner)
-        };
-        for found in self.records(is_absent).await {
+        self.0
+            .forget_choices(|id: &str| ids.iter().all(|known| known != id))
+            .await;
+
+        let absent = self
+            .records(|record: &Record| {
+                !record.runtime.owns_interface()
+                    && is_runtime_id(&record.owner)
+                    && !ids.contains(&record.owner)
+            })
+            .await;
+
+        for found in absent {
             let slot = self.lock(found.key()).await;
             // A container with an interface may be newer than the list.
             match (slot.record(), slot.port().await) {
@@ -209,10 +231,12 @@ impl State {
         };
         self.read_interface(&mut record, port, found.map(|found| &found.ns))
             .await?;
+
         record.container.limits = Some(port.bandwidth);
         record.options.dns = true;
         let sources = identity(port).map(|identity| identity.sources);
         record.chosen.sources = sources.filter(|sources| *sources != Sources::None);
+
         if port.name.starts_with(plugin_pair::HOST_END) {
             record.runtime = Runtime::Plugin;
 
@@ -222,11 +246,14 @@ impl State {
             }
             return Ok(Some(record));
         }
+
         record.runtime = Runtime::Unknown;
-        let own = Vec::from_iter(ipv4(&record.networks()).map(|cidr| cidr.addr));
-        let has_any = |owned: &[Cidr]| owned.iter().any(|cidr| own.contains(&cidr.addr));
+        let own: Vec<_> = ipv4(&record.networks()).map(|cidr| cidr.addr).collect();
+
         // A container may have added a neighbour's address to its own, so the name of its port decides between two owners.
-        let candidates = owners.iter().filter(|(_, owned)| has_any(owned));
+        let candidates = owners
+            .iter()
+            .filter(|(_, owned)| owned.iter().any(|cidr| own.contains(&cidr.addr)));
         let port_id = port.name.trim_start_matches(HOST_END);
         if let Some((owner, owned)) =
             candidates.min_by_key(|(owner, _)| !owner.starts_with(port_id))
@@ -235,25 +262,32 @@ impl State {
             for address in &mut record.addresses {
                 address.allocated = owned.iter().any(|cidr| cidr.ip() == address.cidr.ip());
             }
+
             // Network policy takes an address for its pod, so a pod must not keep those that it has given itself.
             if self.settings.is_kubernetes && identity(port).is_none() {
                 record.addresses.retain(|address| address.allocated);
             }
         }
+
         if let ["cni", _, id, _] = record.owner.split(':').collect::<Vec<_>>()[..] {
             record.runtime = Runtime::Cni;
             record.container.id = id.to_owned();
         }
+
         // The saved record has the options of `weave attach`.
-        let is_saved =
-            |saved: &Record| saved.key() == record.owner && saved.runtime == Runtime::Docker;
-        if let Some(saved) = self.select(is_saved).pop() {
+        let saved = self
+            .select(|saved: &Record| {
+                saved.key() == record.owner && saved.runtime == Runtime::Docker
+            })
+            .pop();
+        if let Some(saved) = saved {
             for address in &mut record.addresses {
                 address.allocated &= !saved.addresses.contains(&Assigned::given(address.cidr));
             }
             record.runtime = saved.runtime;
             record.options = saved.options;
         }
+
         Ok(Some(record).filter(|record| !record.owner.is_empty()))
     }
 
@@ -265,19 +299,24 @@ impl State {
         ns: Option<&Netns>,
     ) -> Result<(), NetError> {
         let inside = ps::behind(&self.nl, port).await?;
+
         let interface = &mut record.interface;
         record.port.clone_from(&port.name);
         let mac = identity(port).map(|identity| identity.mac);
         interface.mac = mac.or(inside.as_ref().map(|inside| inside.mac));
         interface.substitute_mac = identity(port).and_then(|identity| identity.substitute);
         interface.hairpin = port.port.is_none_or(|port| port.hairpin);
+
         let Some(inside) = inside else { return Ok(()) };
-        let implied = self.complete(&Vec::from_iter(
-            inside.cidrs.iter().copied().map(IpNetwork::from),
-        ));
-        let is_given = |cidr: &IpNetwork| cidr.is_ipv4() || !implied.contains(cidr);
-        let given = inside.addresses().into_iter().filter(is_given);
-        record.addresses = given.map(Assigned::given).collect();
+
+        let ipv4_networks: Vec<_> = inside.cidrs.iter().copied().map(IpNetwork::from).collect();
+        let implied = self.complete(&ipv4_networks);
+        record.addresses = inside
+            .addresses()
+            .into_iter()
+            .filter(|cidr| cidr.is_ipv4() || !implied.contains(cidr))
+            .map(Assigned::given)
+            .collect();
         for cidr in record.inherited.clone() {
             record.assign(Assigned {
                 cidr,
@@ -285,15 +324,18 @@ impl State {
             });
         }
         record.note_networks(&self.control.node.networks());
+
         let interface = &mut record.interface;
         interface.name = inside.ifname;
         if inside.mtu < self.nl.link(&self.settings.bridge).await?.mtu {
             interface.mtu = inside.mtu;
         }
+
         if let Some(ns) = ns {
             interface.routes = routes::list(ns, port.peer).await?;
             record.options.multicast_route = interface.routes.contains(&Route::MULTICAST);
         }
+
         Ok(())
     }
 }

@@ -1,5 +1,7 @@
 //! The one sequence that makes, changes or restores an interface (control.md 4.5): validate, get addresses, plug in,
 //! register names. After a failure, everything is as it was before.
+//!
+//! `Slot::attach` runs the sequence in a task of its own, so that a caller who gives up cannot leave an interface half made. The task keeps the earlier record and the addresses that it has taken, which is all that it needs to undo its work.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -77,6 +79,7 @@ impl std::str::FromStr for Wanted {
         if let Some(name) = text.strip_prefix("network:") {
             return Ok(Self::on_network(name)?);
         }
+
         Ok(match text.strip_prefix("net:") {
             Some("default") => Self::Any(None),
             Some(subnet) => Self::Any(Some(Cidr::parse_subnet(subnet)?)),
@@ -192,6 +195,7 @@ impl Slot {
     pub async fn attach(self, mut request: Request) -> Result<Attached, Error> {
         let (mut answer, answered) = oneshot::channel();
         let span = tracing::info_span!("attach", container = %request.record.container.name);
+
         tokio::spawn(async move {
             let result = async {
                 let attaching =
@@ -204,6 +208,7 @@ impl Slot {
                         .remove_stale_guard(&attached.record, ns)
                         .await;
                 }
+
                 // A stopping node answers no request. The next daemon goes on from the saved record.
                 if attached.is_err()
                     && let Err(error) = attaching.undo().await
@@ -213,9 +218,11 @@ impl Slot {
                 }
                 attached
             };
+
             let result = result.instrument(span).await;
             answer.send(result).is_ok()
         });
+
         answered.await.unwrap_or(Err(RequestError::Stopping.into()))
     }
 
@@ -243,59 +250,44 @@ impl Attaching {
             Some(namespace) if ns.is_none() => Some(namespace.locate().await?),
             _ => ns,
         };
+
         if ns.as_ref().is_some_and(|ns| ns.id() == state.nl.ns().id()) {
             return Err(NetError::HostNamespace.into());
         }
         if before.is_none() && locked(&state.records).len() >= MAX_RECORDS {
             return Err(Error::Full);
         }
-        let is_same = |before: &&Record| {
+
+        let same = before.as_ref().filter(|before| {
             before.container.shares_namespace(&record.container)
-                || port.is_some() && before.container.namespace.is_none()
-        };
-        let same = before.as_ref().filter(is_same);
+                || (port.is_some() && before.container.namespace.is_none())
+        });
         if let Some(same) = same {
-            record.port = same.port.clone();
-            record.interface = same.interface.clone();
-            record.container.labels = record
-                .container
-                .labels
-                .take()
-                .or(same.container.labels.clone());
-            record.container.limits = record.container.limits.or(same.container.limits);
-            record.options.bandwidth = record.options.bandwidth.or(same.options.bandwidth);
-            record.addresses.clone_from(&same.addresses);
-            record.inherited.clone_from(&same.inherited);
-            record.network_names.clone_from(&same.network_names);
+            keep_interface(record, same);
         } else {
             port = None;
-            // What the user has chosen for a Docker container holds for its next run.
-            let chosen = before
-                .as_ref()
-                .filter(|before| before.runtime == Runtime::Docker);
-            record.addresses = chosen
-                .map(|chosen| chosen.addresses.clone())
-                .unwrap_or_default();
-            let bandwidth = chosen.and_then(|chosen| chosen.options.bandwidth);
-            record.options.bandwidth = record.options.bandwidth.or(bandwidth);
+            keep_user_choices(record, before.as_ref());
             if record.container.labels.is_none() && record.runtime != Runtime::Plugin {
                 record.container.set_no_labels();
             }
         }
-        let own = same.map(|same| same.chosen.clone());
-        let earlier = own
+
+        let earlier = same
+            .map(|same| same.chosen.clone())
             .filter(|own| *own != Choices::default())
             .unwrap_or_else(|| state.choices_for(&record.container.id));
         record.chosen = Choices {
             sources: record.chosen.sources.take().or(earlier.sources),
             ..earlier
         };
+
         if !weave_linux::bridge::is_port(&record.port) {
             return Err(Error::ForeignPort(record.port.clone()));
         }
         check_name(&record.interface.name)?;
         usable::mtu(record.interface.mtu)?;
-        // Another container may have the Ethernet address that the user has chosen.
+
+        // All networks share one bridge, so a MAC address from the user could collide with that of another container. Use a random address on the bridge, and translate at the port.
         let is_chosen = same.is_none()
             && record.runtime.owns_interface()
             && record.interface.mac.is_some()
@@ -304,14 +296,17 @@ impl Attaching {
         if is_chosen && (has_named_networks || state.control.host.can_substitute_macs()) {
             record.interface.substitute_mac = Some(local_unicast(rand::random()));
         }
-        // The address is chosen here, so that the record can be saved while the interface is made.
+
+        // The MAC address is chosen here, so that the record can be saved while the interface is made.
         record
             .interface
             .mac
             .get_or_insert(local_unicast(rand::random()));
+
         if let (Runtime::Plugin, Some(port), Some(ns)) = (record.runtime, &port, &ns) {
             state.read_interface(record, port, Some(ns)).await?;
         }
+
         Ok(Self {
             owned: state.control.lookup(&slot.key).await?,
             unsaved: std::sync::Mutex::default(),
@@ -338,6 +333,7 @@ impl Attaching {
         let state = &self.slot.state;
         let mut record = std::mem::take(&mut request.record);
         let endpoints = Endpoints(state.clone());
+
         let addresses = tokio::select! {
             taken = endpoints.within(request.timeout, self.take_all(&mut record, &request)) => taken?,
             () = cancelled => return Err(RequestError::Cancelled.into()),
@@ -345,38 +341,48 @@ impl Attaching {
         if let Some(plan) = request.routes {
             record.interface.routes = plan(&record.networks());
         }
+
         // The interface of the container's previous run must not keep its addresses.
         if self.port.is_none()
             && let Some(stale) = self.slot.port().await?
         {
             state.deleter.delete(&stale).await?;
         }
+
         let (saved, plugged) = tokio::join!(
             self.slot.store(Some(record.clone())),
             self.plug_in(&record, request.veth.as_ref(), request.is_explicit)
         );
         let mut notes = plugged?;
+
         let unsaved = std::mem::take(&mut *locked(&self.unsaved));
         try_join_all(unsaved).await?;
-        let unsaved =
-            |why| format!("this host may forget the container when weave restarts: {why}");
-        notes.extend(saved.err().map(unsaved));
+        notes.extend(
+            saved.err().map(|why| {
+                format!("this host may forget the container when weave restarts: {why}")
+            }),
+        );
+
         state.succeed(&record).await;
         if self.port.is_none() || request.is_explicit {
             FORMER_ADDRESS.record(&record.port, degraded::outcome(&locked(&self.lost)));
         }
+
         let unregistered = self.register(&record, request.is_explicit).await;
         NAMES.record(&record.port, degraded::outcome(&unregistered));
         notes.extend(unregistered);
+
         let shared = state.not_isolated(&addresses).into_iter();
         notes.extend(shared.map(|text| {
             format!("{text}: use a named network ('weave network create'); see docs/reference/isolation.md")
         }));
+
         if let Some(ns) = &self.ns
             && record.options.nameserver
         {
             notes.extend(state.add_nameserver(&record, ns).await);
         }
+
         Ok(Attached {
             record,
             addresses,
@@ -398,6 +404,7 @@ impl Attaching {
             record.network_names.clear();
         }
         let outdated = self.release_outdated(record).await?;
+
         let mut addresses = Vec::new();
         for (position, wanted) in request.wanted.iter().enumerate() {
             let taken = self.fulfil(record, wanted, request).await.map_err(Box::new);
@@ -406,6 +413,7 @@ impl Attaching {
                 addresses.push(taken.cidr);
             }
         }
+
         for address in inherited {
             if outdated.contains(&address.cidr) {
                 self.replace(record, address.cidr).await?;
@@ -413,7 +421,8 @@ impl Attaching {
                 self.take_again(record, address).await?;
             }
         }
-        // Docker tells its plugin the container only after the address.
+
+        // Docker identifies the container only after its plugin has allocated an address, so the predecessor's addresses can only be added now.
         let is_described_now = self
             .before
             .as_ref()
@@ -424,9 +433,11 @@ impl Attaching {
         {
             self.inherit_second(record).await?;
         }
+
         if record.addresses.is_empty() && self.port.is_none() && record.runtime != Runtime::Plugin {
             return Err(NetError::NotAttached.into());
         }
+
         Ok(addresses)
     }
 
@@ -444,18 +455,21 @@ impl Attaching {
         if self.port.is_some() || record.runtime.owns_interface() {
             return Ok(Vec::new());
         }
+
         let networks = self.slot.state.control.node.networks();
         let mut outdated = before.networks();
         outdated.retain(|address| before.is_outdated(*address, &networks));
         if outdated.is_empty() {
             return Ok(outdated);
         }
+
         for address in &outdated {
             // The network may end with this address. If it has no successor, the request for a new address says so.
             if let Some(name) = before.network_of(*address) {
                 let _ = self.slot.state.control.subnet_of(name).await;
             }
         }
+
         self.slot.unplug(before, None).await?;
         self.slot
             .release(Some(before), Some(outdated.clone()))
@@ -472,6 +486,7 @@ impl Attaching {
     ) -> Result<(), Error> {
         let ip = address.cidr.ip();
         check_network(&self.slot.state.control.node.networks(), ip, meant.as_ref())?;
+
         record.assign(address);
         record.network_names.extend(meant.map(|name| (ip, name)));
         Ok(())
@@ -491,6 +506,7 @@ impl Attaching {
             Some(before) if is_repeated => before.fulfilling(wanted).first().copied(),
             _ => None,
         };
+
         let meant = match earlier {
             // A running container stays where it is.
             Some(own) if self.port.is_some() && record.is_outdated(own.cidr, &networks) => {
@@ -502,6 +518,7 @@ impl Attaching {
             }
             None => wanted.network(&networks),
         };
+
         let taken = self.take(record, wanted).await?;
         self.assign(record, taken, meant)?;
         Ok(taken)
@@ -519,6 +536,7 @@ impl Attaching {
                 return Ok(());
             }
         };
+
         self.assign(record, taken, self.earlier_network(address.cidr))
     }
 
@@ -528,6 +546,7 @@ impl Attaching {
             locked(&self.lost).push(format!("{outdated} now belongs to a named network"));
             return Ok(());
         };
+
         let taken = self.take(record, &Wanted::Network(name.clone())).await?;
         self.assign(record, taken, Some(name))
     }
@@ -550,6 +569,7 @@ impl Attaching {
         let Some(own) = ipv4(&record.networks()).next() else {
             return Ok(());
         };
+
         for addr in self.inherited(record, own.network()).await? {
             let node = &self.slot.state.control.node;
             let cidr = Cidr { addr, ..own };
@@ -563,16 +583,19 @@ impl Attaching {
                 record.note_networks(&node.networks());
             }
         }
+
         Ok(())
     }
 
     /// Claims or allocates one address. An earlier address of the container is preferred to a new one.
     async fn take(&self, record: &Record, wanted: &Wanted) -> Result<Assigned, Error> {
         let state = &self.slot.state;
+
         // A running container keeps what Weave Net has given it.
         if !matches!(wanted, Wanted::Exact(cidr) if record.networks().contains(cidr)) {
             wanted.check()?;
         }
+
         let subnet = match wanted {
             Wanted::Exact(cidr) => {
                 return self
@@ -586,6 +609,7 @@ impl Attaching {
                 subnet.unwrap_or(default)
             }
         };
+
         let earlier = self
             .before
             .as_ref()
@@ -598,6 +622,7 @@ impl Attaching {
         let earlier = ipv4(&earlier)
             .find(|earlier| !is_owner && earlier.network() == subnet)
             .map(IpNetwork::from);
+
         let cidr = match earlier {
             Some(cidr) if self.claim(record, cidr).await.is_ok() => cidr,
             _ => {
@@ -619,6 +644,7 @@ impl Attaching {
                 allocated.cidr.into()
             }
         };
+
         Ok(Assigned {
             cidr,
             allocated: true,
@@ -651,7 +677,10 @@ impl Attaching {
         }
 
         let earlier = self.changed();
-        let mut notes = Vec::from_iter(earlier.and_then(|before| lost_labels(before, record)));
+        let mut notes: Vec<_> = earlier
+            .and_then(|before| lost_labels(before, record))
+            .into_iter()
+            .collect();
         let has_other_sources = earlier.map_or(&Sources::None, Record::sources) != record.sources();
         match (&self.ns, &self.port) {
             (Some(ns), Some(port)) if record.runtime == Runtime::Plugin => {
@@ -704,20 +733,26 @@ impl Attaching {
                 notes.extend(state.enforce(record).await?);
             }
         }
+
         if has_other_sources {
             state.control.host.settle().await?;
         }
+
         Ok(notes)
     }
 
     /// Returns the entries for WeaveDNS, including those that follow from being on a named network.
     fn dns_entries(&self, record: &Record) -> BTreeSet<(IpAddr, String)> {
         let state = &self.slot.state;
-        let given = record.dns_entries().into_iter();
-        let mut entries = BTreeSet::from_iter(given.map(|(ip, name)| (ip, name.to_owned())));
+        let mut entries: BTreeSet<_> = record
+            .dns_entries()
+            .into_iter()
+            .map(|(ip, name)| (ip, name.to_owned()))
+            .collect();
         let Some(domain) = &state.settings.domain else {
             return entries;
         };
+
         let networks = state.control.node.networks();
         for ip in record.addresses_at(None) {
             if networks.at(ip).is_some() {
@@ -725,6 +760,7 @@ impl Attaching {
                 entries.extend(names.map(|name| (ip, crate::qualify(name, domain))));
             }
         }
+
         entries
     }
 
@@ -738,11 +774,13 @@ impl Attaching {
             .map(|before| self.dns_entries(before))
             .unwrap_or_default();
         let new = self.dns_entries(record);
+
         let removals = old.difference(&new).map(|(ip, name)| {
             control
                 .remove_names(&record.owner, Some(*ip), Some(name))
                 .boxed()
         });
+
         let scope = record.scope();
         let if_removed = if before.is_some() && !is_explicit {
             IfRemoved::Skip
@@ -753,9 +791,12 @@ impl Attaching {
         let additions = new
             .iter()
             .map(|(ip, name)| control.node.add_name(owner, *ip, name, if_removed).boxed());
-        let changes = Vec::from_iter(removals.chain(additions));
-        let errors = join_all(changes).await.into_iter().filter_map(Result::err);
-        errors
+
+        let changes: Vec<_> = removals.chain(additions).collect();
+        join_all(changes)
+            .await
+            .into_iter()
+            .filter_map(Result::err)
             .map(|error| format!("cannot register {}: {error}", record.container.name))
             .collect()
     }
@@ -764,22 +805,58 @@ impl Attaching {
     async fn undo(&self) -> Result<(), Error> {
         let slot = &self.slot;
         let control = &self.slot.state.control;
-        let is_changed = |record: &Record| Some(record) != self.changed();
-        if let Some(failed) = slot.record().filter(is_changed) {
+
+        if let Some(failed) = slot
+            .record()
+            .filter(|record| Some(record) != self.changed())
+        {
             slot.unplug(&failed, self.changed()).await?;
         }
-        // The disk gets the change later if it fails now.
+
+        // If saving fails now, the change is written to the disk later.
         let _ = slot.store(self.before.clone()).await;
+
         let second = std::mem::take(&mut *locked(&self.second));
         for addr in second {
             control.release_anonymous(addr).await?;
         }
+
         let owned = control.lookup(&slot.key).await?;
         for new in owned.into_iter().filter(|cidr| !self.owned.contains(cidr)) {
             control.release(&slot.key, Some(new.addr)).await?;
         }
+
         Ok(())
     }
+}
+
+/// Completes a record from the earlier one of the same interface, which keeps its port and addresses.
+fn keep_interface(record: &mut Record, same: &Record) {
+    record.port = same.port.clone();
+    record.interface = same.interface.clone();
+
+    record.container.labels = record
+        .container
+        .labels
+        .take()
+        .or(same.container.labels.clone());
+    record.container.limits = record.container.limits.or(same.container.limits);
+    record.options.bandwidth = record.options.bandwidth.or(same.options.bandwidth);
+
+    record.addresses.clone_from(&same.addresses);
+    record.inherited.clone_from(&same.inherited);
+    record.network_names.clone_from(&same.network_names);
+}
+
+/// Completes the record of a new interface. The addresses and the bandwidth that the user has chosen for a Docker container also apply to its next run.
+fn keep_user_choices(record: &mut Record, before: Option<&Record>) {
+    let chosen = before.filter(|before| before.runtime == Runtime::Docker);
+    record.addresses = chosen
+        .map(|chosen| chosen.addresses.clone())
+        .unwrap_or_default();
+
+    let bandwidth = chosen.and_then(|chosen| chosen.options.bandwidth);
+    record.options.bandwidth = record.options.bandwidth.or(bandwidth);
 }
 
 /// Returns a warning if a container loses labels, as that may take it out of policies.
@@ -787,8 +864,13 @@ fn lost_labels(before: &Record, after: &Record) -> Option<String> {
     let [old, new] =
         [before, after].map(|record| Some(&record.container.labels.as_ref()?.workload.labels));
     let (old, new) = old.zip(new)?;
-    let lost = old.iter().filter(|(key, _)| !new.contains_key(*key));
-    let lost = Vec::from_iter(lost.map(|(key, value)| format!("{key}={value}"))).join(", ");
+
+    let lost = old
+        .iter()
+        .filter(|(key, _)| !new.contains_key(*key))
+        .map(|(key, value)| format!("{key}={value}"))
+        .collect::<Vec<_>>()
+        .join(", ");
     let why = "--namespace and --label replace all earlier ones";
     (!lost.is_empty()).then(|| format!("the container no longer has {lost}: {why}"))
 }
@@ -838,8 +920,13 @@ impl State {
 
     /// Waits until source validation and network policy apply to a port. Returns warnings.
     pub(crate) async fn admit(&self, record: &Record, port: Link) -> Result<Vec<String>, Error> {
-        let addresses = Vec::from_iter(self.complete(&record.networks()).iter().map(IpNetwork::ip));
+        let addresses: Vec<_> = self
+            .complete(&record.networks())
+            .iter()
+            .map(IpNetwork::ip)
+            .collect();
         let mut warnings = Vec::new();
+
         let labelling = match record.container.labels.clone() {
             Some(labels) => {
                 // If the records are lost, the container must not pass for one without labels, which no policy selects.
@@ -858,6 +945,7 @@ impl State {
             None if self.settings.is_kubernetes => Labelling::PodAt(addresses),
             None => Labelling::Unknown(NOT_DESCRIBED),
         };
+
         warnings.extend(self.control.admit(port, labelling).await?);
         Ok(warnings)
     }
@@ -871,20 +959,25 @@ impl Endpoints {
     /// Names the user of the address: this host, one of its containers, or, as far as it is known, one of another host.
     pub async fn check_unused(&self, id: &str, address: IpAddr) -> Result<(), Error> {
         let State { nl, control, .. } = &*self.0;
-        let has_address = |record: &Record| {
-            let all = self.0.complete(&record.networks());
-            record.container.id != id && all.iter().any(|own| own.ip() == address)
-        };
-        let others = self.records(has_address).await;
+
+        let others = self
+            .records(|record: &Record| {
+                let all = self.0.complete(&record.networks());
+                record.container.id != id && all.iter().any(|own| own.ip() == address)
+            })
+            .await;
         let links = if others.is_empty() {
             Vec::new()
         } else {
             nl.links().await?
         };
-        let is_attached = |other: &Record| links.iter().any(|port| other.has(port));
-        if others.iter().any(is_attached) || control.node.is_used_remotely(address).await? {
+        let is_attached = others
+            .iter()
+            .any(|other| links.iter().any(|port| other.has(port)));
+        if is_attached || control.node.is_used_remotely(address).await? {
             return Err(Error::InUse("another container"));
         }
+
         let of_host = underlay::addresses(nl).await?;
         if of_host.iter().any(|(_, own)| *own == address) {
             Err(Error::InUse("this host"))

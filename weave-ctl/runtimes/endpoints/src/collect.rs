@@ -48,6 +48,7 @@ impl Endpoints {
             tracing::warn!(%error, "cannot look for attached containers");
         }
         self.0.is_adopted.send_replace(true);
+
         let mut missing = Missing::default();
         loop {
             let checked = async {
@@ -60,6 +61,7 @@ impl Endpoints {
                 tracing::info!(%error, "cannot check for containers that ended without being detached");
             }
             missing.earlier = std::mem::take(&mut missing.current);
+
             let vanished = self.0.port_vanished.notified();
             if tokio::time::timeout_at(weave_linux::ticks::next(INTERVAL), vanished)
                 .await
@@ -73,13 +75,14 @@ impl Endpoints {
     /// Finds new paths for namespaces: a runtime with its own mounts starts their processes after the attachment, and the
     /// process of `pid:N` may end before the others.
     async fn find_hidden(&self) {
-        let may_hide =
-            |record: &Record| matches!(record.runtime, Runtime::Cni | Runtime::Namespace);
-        let mut hidden = self.0.select(may_hide);
+        let mut hidden = self
+            .0
+            .select(|record| matches!(record.runtime, Runtime::Cni | Runtime::Namespace));
         hidden.retain(|record| record.container.is_lost());
         if hidden.is_empty() {
             return;
         }
+
         let all = namespaces::all().await;
         for slot in hidden
             .iter()
@@ -89,7 +92,7 @@ impl Endpoints {
                 && let Some(own) = &mut record.container.namespace
                 && own.find_among(&all)
             {
-                // The disk gets the change later if it fails now.
+                // If saving fails now, the change is written to the disk later.
                 let _ = slot.store(Some(record)).await;
             }
         }
@@ -97,12 +100,13 @@ impl Endpoints {
 
     async fn check_records(&self, missing: &mut Missing) -> Result<(), Error> {
         let links = self.0.nl.links().await?;
-        let ports = BTreeMap::from_iter(links.iter().map(|link| (&link.name, link)));
-        let lacks_port = |record: &Record| {
+        let ports: BTreeMap<_, _> = links.iter().map(|link| (&link.name, link)).collect();
+        let without_port = self.0.select(|record| {
             !record.port.is_empty() && !ports.get(&record.port).is_some_and(|port| record.has(port))
-        };
+        });
+
         let mut has_repaired = false;
-        for found in self.0.select(lacks_port) {
+        for found in without_port {
             // A request may be working on the interface, or have done so since the links were listed.
             let Some(slot) = self.try_lock(found.key()) else {
                 continue;
@@ -113,6 +117,7 @@ impl Endpoints {
             let Some(record) = slot.record() else {
                 continue;
             };
+
             if let Some(namespace) = &record.container.namespace
                 && namespace.open().await.is_some()
             {
@@ -120,22 +125,26 @@ impl Endpoints {
                 tokio::spawn(slot.restore(record));
                 continue;
             }
+
             self.0.remember(&record).await;
             if missing.has_lasted(format!("{} {:?}", slot.key, record.interface.mac), GRACE) {
                 tokio::spawn(slot.collect(Some(record)));
             }
         }
+
         self.0.release_secondary_ports(&links).await?;
         if has_repaired {
             tokio::time::sleep(PAUSE).await;
         }
+
         Ok(())
     }
 
     /// Checks the owners that have addresses but no record: the daemon was killed in between, or a client of the HTTP
     /// interface has asked for them. Only those are released whose name shows when they are no longer needed.
     async fn check_owners(&self, missing: &mut Missing) -> Result<(), Error> {
-        let recorded = BTreeSet::from_iter(crate::locked(&self.0.records).keys().cloned());
+        let recorded: BTreeSet<_> = crate::locked(&self.0.records).keys().cloned().collect();
+
         // Listing the namespaces reads all of `/proc`, so it is done at most once, and only if an owner needs it.
         let listed = tokio::sync::OnceCell::new();
         for (owner, _) in self.control().owners().await? {
@@ -151,6 +160,7 @@ impl Endpoints {
                 }
                 _ => false,
             };
+
             if is_gone
                 && missing.has_lasted(owner.clone(), GRACE)
                 && let Some(slot) = self.try_lock(&owner).filter(|slot| slot.record().is_none())
@@ -158,6 +168,7 @@ impl Endpoints {
                 tokio::spawn(slot.collect(None));
             }
         }
+
         Ok(())
     }
 }
@@ -169,7 +180,8 @@ impl Slot {
             self.state.remember(&record).await;
         }
         self.state.forget_choices(|id| id == self.key).await;
-        // The disk gets the change later if it fails now.
+
+        // If saving fails now, the change is written to the disk later.
         let _ = self.store(None).await;
     }
 
@@ -180,6 +192,7 @@ impl Slot {
             timeout: Some(GRACE),
             ..record.into()
         };
+
         host.repairs()
             .add("container", &fault, self.attach(request).await.map(drop));
     }
@@ -189,6 +202,7 @@ impl Slot {
         if self.release(record.as_ref(), None).await.is_err() {
             return;
         }
+
         // Docker may start the container again, which then gets the same addresses if they are still free.
         let mut stopped = record
             .filter(|record| record.runtime.follows_docker() && self.state.settings.follows_docker);
@@ -202,6 +216,7 @@ impl Slot {
                 "a container ended without being detached; released its addresses and names"
             );
         }
+
         let _ = self.store(stopped).await;
     }
 }

@@ -1,4 +1,6 @@
 //! Requests of `weave attach`, `weave detach` and other commands that name a container (cli.md 4.8, 4.9).
+//!
+//! A command names a container by a `Target`, and may concern several of its interfaces. This module finds their records, and turns the command into one request for each.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -111,6 +113,18 @@ operation!(Attach => Changed, route("/v1/endpoints/attach"));
 operation!(Detach => Changed, route("/v1/endpoints/detach"));
 operation!(Name => Named, route("/v1/endpoints/name"));
 
+/// Returns whether a record is that of a plugin interface whose network namespace is not known yet.
+fn lacks_namespace(record: &Record) -> bool {
+    record.runtime == Runtime::Plugin && record.container.namespace.is_none()
+}
+
+/// Returns whether a container gets its labels from Docker or Kubernetes, so that a command cannot set them.
+fn has_runtime_labels(record: &Record) -> bool {
+    let is_pod = matches!(&record.container.labels, Some(labels) if labels.pod.is_some());
+
+    is_pod || record.runtime.follows_docker() || record.runtime == Runtime::Plugin
+}
+
 impl Endpoints {
     /// Returns the records of a container's interfaces.
     ///
@@ -122,9 +136,11 @@ impl Endpoints {
             Target::Running(running) => return self.find_running(running).await,
             Target::Named(name) => name,
         };
+
         let mut found = self
             .records(|record| record.container.is_called(name))
             .await;
+
         // A container's own name counts for more than another one's alias, and a running container for more than one
         // that has ended.
         let is_named: &dyn Fn(&Record) -> bool = &|record| record.container.name == *name;
@@ -133,31 +149,36 @@ impl Endpoints {
                 found.retain(is_preferred);
             }
         }
-        let containers =
-            BTreeSet::from_iter(found.iter().map(|record| record.container.name.clone()));
+
+        let containers: BTreeSet<_> = found
+            .iter()
+            .map(|record| record.container.name.clone())
+            .collect();
         match containers.len() {
             0 | 1 => Ok(found),
-            _ => Err(Error::Ambiguous(name.clone(), Vec::from_iter(containers))),
+            _ => Err(Error::Ambiguous(
+                name.clone(),
+                containers.into_iter().collect(),
+            )),
         }
     }
 
     async fn find_running(&self, running: &Record) -> Result<Vec<Record>, Error> {
         // Docker does not tell its plugin the namespace, so the kernel is asked.
-        let is_unplaced = |record: &Record| {
-            record.runtime == Runtime::Plugin && record.container.namespace.is_none()
-        };
         let ports = match running.container.namespace.clone() {
-            Some(mut namespace) if !self.records(is_unplaced).await.is_empty() => {
+            Some(mut namespace) if !self.records(lacks_namespace).await.is_empty() => {
                 ps::host_ends(&self.0.nl, &namespace.locate().await?).await?
             }
             _ => Vec::new(),
         };
-        let is_inside = |record: &Record| {
+
+        let records = self.records(|record: &Record| {
             record.container.shares_namespace(&running.container)
                 || ports.iter().any(|port| record.has(port))
-        };
-        let is_meant = |record: &Record| is_inside(record) || record.key() == running.owner;
-        Ok(self.records(is_meant).await)
+                || record.key() == running.owner
+        });
+
+        Ok(records.await)
     }
 
     /// Executes `weave attach`. Limits and labels apply to all interfaces of the container. One that its runtime has
@@ -171,46 +192,51 @@ impl Endpoints {
             mut wanted,
             labels,
         } = request;
+
         let mut present = self.find_running(&record).await?;
         present.retain(|other| {
             other.container.shares_namespace(&record.container) || other.key() != record.owner
         });
+
         let name = record.container.name.clone();
         if record.options.rewrite_hosts && record.container.files.hosts.is_none() {
             return Err(Error::NoHostsFile(name));
         }
-        let has_runtime_labels = |one: &Record| {
-            let is_pod = matches!(&one.container.labels, Some(labels) if labels.pod.is_some());
-            is_pod || one.runtime.follows_docker() || one.runtime == Runtime::Plugin
-        };
         if labels.is_some() && present.iter().chain([&record]).any(has_runtime_labels) {
             return Err(Error::LabelledByRuntime(name));
         }
+
         // A further interface must not escape the container's rules and limits.
         if let Some(other) = present.iter().find(|other| other.runtime.owns_interface()) {
             record.container.labels = other.container.labels.clone().or(record.container.labels);
             record.container.limits = record.container.limits.or(Some(other.limits()));
         }
+
         if let Some(sources) = labels
             .as_ref()
             .and_then(|labels| labels.get(sources::LABEL))
         {
             record.chosen.sources.get_or_insert(sources.parse()?);
         }
+
         // A container that is attached to other subnets must not join the default one by a change of its settings.
         let has_settings = labels.is_some() || record.options.bandwidth.is_some();
         let is_change = (has_settings || record.chosen.sources.is_some())
             && present.iter().any(|own| !own.port.is_empty());
         let is_of_runtime = present.iter().any(|other| other.runtime.owns_interface());
         let is_temporary = has_settings && is_of_runtime;
+
         let mut requests = Vec::new();
         if !wanted.is_empty() || !is_of_runtime {
             if wanted.is_empty() && !is_change {
                 wanted.push(Wanted::Any(None));
             }
+
             // The container may have been attached under another name, such as `pid:N`.
-            let is_own = |other: &mut Record| !other.runtime.owns_interface();
-            let own = match present.extract_if(.., is_own).next() {
+            let own = match present
+                .extract_if(.., |other| !other.runtime.owns_interface())
+                .next()
+            {
                 Some(own) if own.owner != record.owner => Record {
                     options: record.options.clone(),
                     ..own
@@ -222,6 +248,7 @@ impl Endpoints {
                 ..own.into()
             });
         }
+
         for mut other in present {
             if other.container.namespace.is_none() && record.runtime == Runtime::Docker {
                 other.owner = record.owner.clone();
@@ -230,6 +257,7 @@ impl Endpoints {
             other.options.bandwidth = record.options.bandwidth;
             requests.push(other.into());
         }
+
         for request in &mut requests {
             request.is_explicit = true;
             request
@@ -242,6 +270,7 @@ impl Endpoints {
                 container.set_labels(labels.clone(), &BTreeSet::new())?;
             }
         }
+
         let mut changed = self.attach_all(requests).await?;
         changed
             .notes
@@ -254,10 +283,12 @@ impl Endpoints {
     async fn attach_all(&self, requests: Vec<Request>) -> Result<Changed, Error> {
         let mut changed = Changed::default();
         let mut done = Vec::<Record>::new();
+
         for request in requests.into_iter().rev() {
             let slot = self.lock(request.record.key()).await;
             let before = slot.record();
             let wanted = request.wanted.clone();
+
             let attached = match slot.attach(request).await {
                 Ok(attached) => attached,
                 Err(error) => {
@@ -270,6 +301,7 @@ impl Endpoints {
                     return Err(error);
                 }
             };
+
             done.extend(before);
             changed.notes.extend(attached.notes);
             changed
@@ -281,6 +313,7 @@ impl Endpoints {
                 changed.addresses = attached.addresses;
             }
         }
+
         Ok(changed)
     }
 
@@ -289,15 +322,16 @@ impl Endpoints {
     async fn leave_outdated(&self, record: &Record, wanted: &[Wanted]) -> Vec<String> {
         let networks = self.control().node.networks();
         let mut outdated = Vec::new();
-        for one in wanted {
-            if matches!(one, Wanted::Network(_)) {
-                outdated.extend(record.fulfilling(one).iter().map(|own| own.cidr));
+        for request in wanted {
+            if matches!(request, Wanted::Network(_)) {
+                outdated.extend(record.fulfilling(request).iter().map(|own| own.cidr));
             }
         }
         outdated.retain(|address| record.is_outdated(*address, &networks));
         if outdated.is_empty() {
             return Vec::new();
         }
+
         let detached = self.lock(record.key()).await.detach(Some(outdated)).await;
         detached.unwrap_or_else(|error| {
             vec![format!(
@@ -315,23 +349,30 @@ impl Endpoints {
         let addresses = request.addresses;
         let name = request.name;
         let is_removal = request.is_removal;
+
         let records = self.find(&request.target).await?;
-        let own = Vec::from_iter(records.iter().flat_map(Record::networks));
-        // An address of the container may be another one in its next run.
-        let subnet = |ip: IpAddr| own.iter().copied().find(|own| own.ip() == ip);
-        let mut places = Vec::from_iter(
-            addresses
-                .iter()
-                .map(|ip| subnet(*ip).or(Some((*ip).into()))),
-        );
+
+        // An address of the container may change in its next run, so the name is tied to its subnet.
+        let own: Vec<_> = records.iter().flat_map(Record::networks).collect();
+        let mut places: Vec<Option<IpNetwork>> = addresses
+            .iter()
+            .map(|ip| {
+                own.iter()
+                    .copied()
+                    .find(|own| own.ip() == *ip)
+                    .or(Some((*ip).into()))
+            })
+            .collect();
         if addresses.is_empty() {
             places.push(None);
         }
+
         for found in &records {
             let slot = self.lock(found.key()).await;
             let Some(mut record) = slot.record() else {
                 continue;
             };
+
             let mut names = std::mem::take(&mut record.chosen.names);
             match &name {
                 Some(_) if !is_removal && names.len() >= MAX_ADDED_NAMES => {
@@ -365,14 +406,17 @@ impl Endpoints {
                             .is_none_or(|name| name.eq_ignore_ascii_case(added)))
                 }),
             }
+
             record.chosen.names = names;
             slot.store(Some(record)).await?;
         }
+
         if is_removal && let Target::Named(container) = &request.target {
             return Ok(
                 self.0.remove_past_names(container, name.as_deref()).await || !records.is_empty()
             );
         }
+
         Ok(!records.is_empty())
     }
 
@@ -414,45 +458,57 @@ impl Endpoints {
         if let (None, Some(other)) = (own, records.first()) {
             return Err(Error::OwnedByRuntime(other.container.name.clone()));
         }
+
         let owner = match (own, target) {
             (Some(own), _) => own.owner.clone(),
             (None, Target::Running(running)) => running.owner.clone(),
             (None, Target::Named(name)) => {
                 let mut owners = control.owners().await?.into_iter().map(|(owner, _)| owner);
-                let is_meant = |owner: &String| {
-                    name.len() >= 12 && is_runtime_id(owner) && owner.starts_with(name)
-                };
                 if name.starts_with("netns:") {
                     name.clone()
                 } else {
-                    owners.find(is_meant).unwrap_or_default()
+                    owners
+                        .find(|owner| {
+                            name.len() >= 12 && is_runtime_id(owner) && owner.starts_with(name)
+                        })
+                        .unwrap_or_default()
                 }
             }
             (None, Target::All) => return Ok(Changed::default()),
         };
+
         let slot = self.lock(&owner).await;
         let owned = control.lookup(&owner).await?;
         if !owned.is_empty() {
             // The container would be disconnected, but keep its addresses.
             control.check_disk().map_err(Error::CannotSave)?;
         }
-        let is_by_name = wanted.iter().any(|one| matches!(one, Wanted::Network(_)));
+
+        let is_by_name = wanted
+            .iter()
+            .any(|request| matches!(request, Wanted::Network(_)));
         if !matches!(target, Target::Running(_)) && !is_by_name {
-            let owned = || owned.into_iter().map(IpNetwork::from).collect();
-            let addresses = own.map_or_else(owned, Record::networks);
+            let addresses = match own {
+                Some(own) => own.networks(),
+                None => owned.into_iter().map(IpNetwork::from).collect(),
+            };
             let notes = slot.detach(None).await?;
             return Ok(Changed { addresses, notes });
         }
+
         if wanted.is_empty() {
             wanted.push(Wanted::Any(None));
         }
+
         let mut addresses = Vec::new();
         for wanted in wanted {
-            // What Weave Net has accepted can be removed.
-            if matches!(wanted, Wanted::Exact(address) if own.is_none_or(|own| own.networks().iter().all(|cidr| cidr.ip() != address.ip())))
+            // Addresses that the interface has are not validated, because Weave Net may have accepted ones that are now invalid.
+            if let Wanted::Exact(address) = &wanted
+                && own.is_none_or(|own| own.networks().iter().all(|cidr| cidr.ip() != address.ip()))
             {
                 wanted.check()?;
             }
+
             match wanted {
                 Wanted::Exact(address)
                     if own.is_none() && owned.iter().all(|cidr| cidr.ip() != address.ip()) =>
@@ -475,6 +531,7 @@ impl Endpoints {
                 }
             }
         }
+
         let notes = slot.detach(Some(addresses.clone())).await?;
         Ok(Changed { addresses, notes })
     }

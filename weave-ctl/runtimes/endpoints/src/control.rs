@@ -1,4 +1,6 @@
-//! Border to the rest of the daemon: addresses, names, network policy and the disk.
+//! Interface to the rest of the daemon: addresses, names, network policy and the disk.
+//!
+//! `ControlPlane` wraps the handles of the node, the host and the store, and turns their messages into the requests that attaching and detaching need.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddrV4};
 use std::sync::Arc;
@@ -94,6 +96,7 @@ impl ControlPlane {
             early: true,
         };
         let cidr = node.allocate(owner, allocation).await?;
+
         let owner = owner.to_owned();
         let saved = Box::pin(async move { node.confirm(&owner, cidr).await });
         Ok(Allocated { cidr, saved })
@@ -116,6 +119,7 @@ impl ControlPlane {
         if let Some(active) = active.filter(|active| !networks.is_external(active.network.subnet)) {
             return Ok(active.network.subnet);
         }
+
         let known = active.or_else(|| {
             networks
                 .all()
@@ -123,6 +127,7 @@ impl ControlPlane {
                 .find(|entry| entry.network.name == *name)
         });
         let known = known.ok_or_else(|| Error::NoNetwork(name.clone()))?;
+
         let spec = NetworkSpec {
             internal: Some(known.network.internal),
             ..NetworkSpec::from(name.clone())
@@ -175,20 +180,22 @@ impl ControlPlane {
             attached: record.addresses.iter().map(|own| own.cidr.ip()).collect(),
             ..containers::Container::default()
         });
+
         self.node.zone().write().containers.set(key, client);
     }
 
     /// Makes WeaveDNS forget the lookups from the addresses that are new in a record, which were another container's.
     pub(crate) fn forget_lookups(&self, before: Option<&Record>, after: Option<&Record>) {
         let Some(dns) = &self.dns else { return };
+
         let [old, new] = [before, after].map(|record| {
-            Vec::from_iter(
-                record
-                    .iter()
-                    .flat_map(|record| &record.addresses)
-                    .map(|own| own.cidr.ip()),
-            )
+            record
+                .iter()
+                .flat_map(|record| &record.addresses)
+                .map(|own| own.cidr.ip())
+                .collect::<Vec<_>>()
         });
+
         for address in new.into_iter().filter(|address| !old.contains(address)) {
             dns.lookups().forget(address);
         }
@@ -268,15 +275,18 @@ impl State {
         if self.settings.default_subnet.is_none() {
             return Ok(());
         }
+
         self.settings
             .ipv6
             .map_or(Ok(()), |range| range.check_given(address))?;
+
         for cidr in ipv4(&[address]) {
             self.control
                 .claim(owner, cidr, lifetime)
                 .await
                 .map_err(Error::Claim)?;
         }
+
         Ok(())
     }
 }
@@ -294,11 +304,13 @@ impl Endpoints {
     ) -> Result<T, Error> {
         let mut request = std::pin::pin!(request);
         let mut waited = Duration::ZERO;
+
         loop {
             let step = limit.map_or(Duration::MAX, |limit| WAIT_FOR_PEER.min(limit - waited));
             if let Ok(answer) = tokio::time::timeout(step, &mut request).await {
                 return answer.map_err(Into::into);
             }
+
             waited += step;
             let Wait { reason, needs_peer } = self.control().address_wait().await?;
             if needs_peer || Some(waited) == limit {

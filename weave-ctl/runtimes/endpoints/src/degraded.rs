@@ -73,12 +73,15 @@ impl Endpoints {
 
     /// Returns the name of the container behind a port of any kind, or else that of the port.
     fn name_behind(&self, port: &Link, links: &[Link]) -> String {
-        let is_sibling =
-            |link: &&Link| link.peer_nsid.is_some() && link.peer_nsid == port.peer_nsid;
-        let ports = Vec::from_iter(links.iter().filter(is_sibling).map(|link| &link.name));
+        let ports: Vec<_> = links
+            .iter()
+            .filter(|link| link.peer_nsid.is_some() && link.peer_nsid == port.peer_nsid)
+            .map(|link| &link.name)
+            .collect();
         let mut records = self
             .0
             .select(|record| ports.contains(&&record.port) && !record.container.name.is_empty());
+
         records
             .pop()
             .map_or_else(|| port.name.clone(), |record| record.container.name)

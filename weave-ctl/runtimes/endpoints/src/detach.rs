@@ -1,5 +1,7 @@
 //! The one sequence that removes addresses, and with the last one the interface (control.md 4.5).
 
+use std::net::IpAddr;
+
 use futures_util::future::{join_all, try_join_all};
 use tracing::Instrument as _;
 use weave_linux::identity::Identity;
@@ -8,6 +10,11 @@ use weave_types::address::{IpNetwork, ipv4};
 
 use crate::{Error, Record, Runtime, Slot};
 use weave_node::RequestError;
+
+/// Returns whether an address stays on the interface when the addresses `gone` are removed; `None` removes all.
+fn stays(ip: IpAddr, gone: Option<&[IpNetwork]>) -> bool {
+    gone.is_some_and(|gone| gone.iter().all(|address| address.ip() != ip))
+}
 
 impl Slot {
     /// Removes the addresses `gone`, or all, from the interface, and releases them with their names. When this returns,
@@ -26,25 +33,31 @@ impl Slot {
         let Some(before) = self.record() else {
             return self.release(None, gone).await.map(|()| Vec::new());
         };
+
         let mut after = before.clone();
-        let stays = |own: IpNetwork| matches!(&gone, Some(gone) if gone.iter().all(|one| one.ip() != own.ip()));
-        after.addresses.retain(|own| stays(own.cidr));
+        after
+            .addresses
+            .retain(|own| stays(own.cidr.ip(), gone.as_deref()));
         after
             .network_names
-            .retain(|ip, _| stays(IpNetwork::from(*ip)));
+            .retain(|ip, _| stays(*ip, gone.as_deref()));
         let after = Some(after).filter(|after| !after.addresses.is_empty());
+
         self.unplug(&before, after.as_ref()).await?;
         if after.is_none() && before.runtime.owns_interface() {
             self.state.remember(&before).await;
         }
+
         let files = &before.container.files;
         let note = if after.is_none() {
             files.remove_nameserver()
         } else {
             None
         };
+
         // A record that cannot be saved now is saved later, but an address stays allocated.
         let (_, released) = tokio::join!(self.store(after), self.release(Some(&before), gone));
+
         // Runtimes detach containers that have ended. If this fails, the periodic check tries again.
         if before.runtime != Runtime::Cni
             && before.container.may_run()
@@ -52,6 +65,7 @@ impl Slot {
         {
             let _ = self.state.release_secondary_ports(&links).await;
         }
+
         released.map(|()| note.into_iter().collect())
     }
 
@@ -65,12 +79,14 @@ impl Slot {
         let Some(port) = self.port().await? else {
             return Ok(());
         };
+
         let ns = match &before.container.namespace {
             Some(namespace) if after.is_some() || before.interface.multicast_filter => {
                 namespace.open().await
             }
             _ => None,
         };
+
         let Some(after) = after else {
             state.deleter.delete(&port).await?;
             if let Some(ns) = ns {
@@ -78,17 +94,18 @@ impl Slot {
             }
             return Ok(());
         };
+
         let mut gone = state.complete(&before.networks());
         let kept = state.complete(&after.networks());
         gone.retain(|address| !kept.contains(address));
         if !gone.is_empty() || before.sources() != after.sources() {
             let mac = after.interface.mac.unwrap_or_default();
-            let identity = Identity::new(mac, kept.iter().map(IpNetwork::ip));
-            let identity = identity
+            let identity = Identity::new(mac, kept.iter().map(IpNetwork::ip))
                 .seen_as(after.interface.substitute_mac)
                 .allowing(after.sources().clone());
             detach::remove_addresses(&state.nl, &port, ns.as_ref(), &identity, &gone).await?;
         }
+
         match state.enforce(after).await {
             // Source validation has changed, even if network policy cannot be enforced.
             Err(Error::Control(RequestError::Internal(why))) => tracing::warn!(
@@ -97,6 +114,7 @@ impl Slot {
             ),
             enforced => drop(enforced?),
         }
+
         Ok(())
     }
 
@@ -108,16 +126,21 @@ impl Slot {
     ) -> Result<(), Error> {
         let control = &self.state.control;
         let owner = record.map_or(&self.key, |record| &record.owner);
+
         // Docker releases the addresses of its plugin itself, and the container may have further interfaces.
         let of_plugin = record.filter(|record| record.runtime == Runtime::Plugin);
         let (addresses, named): (Vec<_>, Vec<_>) = match (of_plugin.map(Record::networks), gone) {
-            (Some(own), _) => (Vec::new(), own.iter().map(|one| Some(one.ip())).collect()),
+            (Some(own), _) => (
+                Vec::new(),
+                own.iter().map(|address| Some(address.ip())).collect(),
+            ),
             (None, Some(gone)) => (
-                ipv4(&gone).map(|one| Some(one.addr)).collect(),
-                gone.iter().map(|one| Some(one.ip())).collect(),
+                ipv4(&gone).map(|address| Some(address.addr)).collect(),
+                gone.iter().map(|address| Some(address.ip())).collect(),
             ),
             (None, None) => (vec![None], vec![None]),
         };
+
         let names = join_all(
             named
                 .into_iter()
@@ -128,10 +151,12 @@ impl Slot {
                 .into_iter()
                 .map(|addr| control.release(owner, addr)),
         );
+
         for second in ipv4(record.map_or(&[][..], |record| &record.inherited)).collect::<Vec<_>>() {
             control.release_anonymous(second.addr).await?;
         }
-        // Names fail only with the disk, and then so do the addresses.
+
+        // Removing names fails only if the disk does. Releasing the addresses then fails too, so that error is enough.
         Ok(tokio::join!(names, addresses).1.map(drop)?)
     }
 }

@@ -52,6 +52,7 @@ impl Files {
         let Some(path) = self.hosts.as_deref().map(on_host) else {
             return Ok(());
         };
+
         let present = hosts_file::read(&path).unwrap_or_default();
         let parse = |line: &String| match line.strip_suffix(":host-gateway") {
             // Docker has written the address into the present file.
@@ -60,10 +61,12 @@ impl Files {
                 .ok(),
             None => line.parse::<StaticHost>().ok(),
         };
-        let given = Vec::from_iter(given.iter().filter_map(parse));
-        let mut hosts = Vec::from_iter(self.extra_hosts.iter().filter_map(parse));
+
+        let given: Vec<_> = given.iter().filter_map(parse).collect();
+        let mut hosts: Vec<_> = self.extra_hosts.iter().filter_map(parse).collect();
         hosts.retain(|host| given.iter().all(|other| other.name != host.name));
         hosts.extend(given);
+
         let addresses: Vec<IpAddr> = addresses.iter().map(IpNetwork::ip).collect();
         let text = hosts_file::text(&addresses, self.fqdn.as_deref(), &self.hostname, &hosts);
         hosts_file::rewrite(&path, &text)
@@ -87,8 +90,9 @@ impl State {
         if !server.is_unspecified() {
             return Some(server).filter(|server| !server.is_loopback());
         }
-        let own = Vec::from_iter(ipv4(&self.control.host.addresses(Use::Service)));
-        expose::reachable_from(&own, &Vec::from_iter(ipv4(addresses)))
+
+        let own: Vec<_> = ipv4(&self.control.host.addresses(Use::Service)).collect();
+        expose::reachable_from(&own, &ipv4(addresses).collect::<Vec<_>>())
     }
 
     /// Makes WeaveDNS the container's first nameserver. Returns a message for the user if the container keeps its
@@ -98,6 +102,7 @@ impl State {
         let files = &record.container.files;
         let path = on_host(files.resolv_conf.as_ref()?);
         let server = self.nameserver(&record.networks())?;
+
         if !files.nameservers.is_empty() {
             return (!files.nameservers.contains(&server.to_string())).then(|| {
                 format!(
@@ -106,14 +111,17 @@ impl State {
                 )
             });
         }
+
         let route = async { underlay::path_to(&Netlink::open(ns).await?, server).await };
         if !route.await.is_ok_and(|route| !route.local) {
             return Some(format!(
                 "{name} keeps its nameservers: it has no route to WeaveDNS at {server}"
             ));
         }
+
         let added = resolv_conf::add(&path, server, self.settings.domain.as_ref()?);
         crate::degraded::NAMESERVER.record(&record.port, added.as_ref().map(|_| ()));
+
         match added {
             Ok(Addition::Added) => None,
             Ok(Addition::Embedded) => Some(format!(

@@ -1,5 +1,7 @@
 //! The host's own addresses on the network, which are those of the bridge (control.md 7.4). Commands, CNI and Kubernetes all get
 //! them here.
+//!
+//! An address may have several uses: as a service address, as a gateway, or for `weave expose`. It stays on the bridge until its last use is removed.
 
 use std::time::Duration;
 
@@ -61,7 +63,7 @@ fn use_of(purpose: AddressUse) -> Use {
 
 /// Returns whether a list has an address, with any prefix length.
 fn has(list: &[IpNetwork], address: IpNetwork) -> bool {
-    list.iter().any(|one| one.ip() == address.ip())
+    list.iter().any(|listed| listed.ip() == address.ip())
 }
 
 impl Endpoints {
@@ -76,13 +78,13 @@ impl Endpoints {
         limit: Option<Duration>,
     ) -> Result<HostAddresses, Error> {
         let control = self.control();
-        let owned = Vec::from_iter(
-            control
-                .lookup(OWNER)
-                .await?
-                .into_iter()
-                .map(IpNetwork::from),
-        );
+        let owned: Vec<_> = control
+            .lookup(OWNER)
+            .await?
+            .into_iter()
+            .map(IpNetwork::from)
+            .collect();
+
         let mut addresses = Vec::new();
         let Err(error) = self.take_and_expose(&request, limit, &mut addresses).await else {
             if request.with_dns {
@@ -90,7 +92,8 @@ impl Endpoints {
             }
             return Ok(HostAddresses { addresses });
         };
-        // The first error is reported.
+
+        // Undo what was done. Errors are ignored here, so that the first one is reported.
         let exposed = control.host.addresses(Use::Service);
         for address in addresses
             .into_iter()
@@ -105,6 +108,7 @@ impl Endpoints {
                 let _ = self.release_host_address(address).await;
             }
         }
+
         Err(error)
     }
 
@@ -117,6 +121,7 @@ impl Endpoints {
     ) -> Result<(), Error> {
         let control = self.control();
         let exposed = control.host.addresses(Use::Service);
+
         for wanted in &request.wanted {
             taken.push(match wanted {
                 // Weave Net's route `/expose` adds addresses that the allocator might refuse.
@@ -128,6 +133,7 @@ impl Endpoints {
                 _ => self.within(limit, self.take_host_address(wanted)).await?,
             });
         }
+
         if let Some(name) = &request.name
             && self.settings().domain.is_some()
         {
@@ -138,6 +144,7 @@ impl Endpoints {
                     .await?;
             }
         }
+
         let masquerade = if request.masquerade {
             Masquerade::On
         } else {
@@ -161,11 +168,13 @@ impl Endpoints {
             Wanted::Network(name) => Some(self.control().subnet_of(name).await?),
             Wanted::Any(subnet) => *subnet,
         };
+
         self.settings().default_subnet.ok_or(Error::NoAllocation)?;
         let allocation = Allocation {
             subnet,
             ..Allocation::default()
         };
+
         Ok(self
             .control()
             .node
@@ -196,6 +205,7 @@ impl Endpoints {
         for wanted in &request.wanted {
             addresses.extend(self.find_host_addresses(wanted).await?);
         }
+
         let gateways = control.host.gateways();
         // An address is removed with its prefix length on the bridge, whatever the request says.
         let mut exposed = self.addresses_of_bridge().await?;
@@ -206,6 +216,7 @@ impl Endpoints {
                 .hide(&exposed, request.purpose.map(use_of))
                 .await?;
         }
+
         let left = self.addresses_of_bridge().await?;
         for &address in addresses.iter().filter(|address| !has(&left, **address)) {
             if self.settings().domain.is_some() {
@@ -213,11 +224,13 @@ impl Endpoints {
                     .remove_names(OWNER, Some(address.ip()), None)
                     .await?;
             }
+
             // Containers go on sending to their gateway, so no other container may get its address.
             if !has(&gateways, address) {
                 self.release_host_address(address).await?;
             }
         }
+
         Ok(HostAddresses { addresses })
     }
 
@@ -233,17 +246,19 @@ impl Endpoints {
             Wanted::Network(name) => {
                 // A partition can leave several networks with one name.
                 let networks = node.networks();
-                let named = networks
+                let subnets: Vec<_> = networks
                     .all()
                     .iter()
-                    .filter(|entry| entry.network.name == *name);
-                let subnets = Vec::from_iter(named.map(|entry| Some(entry.network.subnet)));
+                    .filter(|entry| entry.network.name == *name)
+                    .map(|entry| Some(entry.network.subnet))
+                    .collect();
                 if subnets.is_empty() {
                     return Err(Error::NoNetwork(name.clone()));
                 }
                 subnets
             }
         };
+
         self.settings().default_subnet.ok_or(Error::NoAllocation)?;
         let mut found = Vec::new();
         for subnet in subnets {
@@ -254,6 +269,7 @@ impl Endpoints {
                     .map(IpNetwork::from),
             );
         }
+
         Ok(found)
     }
 

@@ -129,12 +129,14 @@ impl Endpoints {
         control: ControlPlane,
         mut saved: BTreeMap<String, Value>,
     ) -> Self {
-        let past = saved.extract_if(.., |key, _| key.starts_with(past::PREFIX));
-        let past = past.filter_map(|(key, value)| {
-            let entry = serde_json::from_value(value).ok()?;
-            Some((key.strip_prefix(past::PREFIX)?.to_owned(), entry))
-        });
+        let past = saved
+            .extract_if(.., |key, _| key.starts_with(past::PREFIX))
+            .filter_map(|(key, value)| {
+                let entry = serde_json::from_value(value).ok()?;
+                Some((key.strip_prefix(past::PREFIX)?.to_owned(), entry))
+            });
         let past = Mutex::new(past.collect());
+
         let mut records = BTreeMap::new();
         for (key, value) in saved {
             match Record::from_saved(&key, value) {
@@ -146,6 +148,7 @@ impl Endpoints {
                 Err(error) => tracing::warn!(%error, %key, "ignoring a damaged record"),
             }
         }
+
         let nl = control.host.netlink().clone();
         Self(Arc::new(State {
             settings,
@@ -193,20 +196,25 @@ impl Endpoints {
     /// Returns the addresses of the attached containers that are called `name`.
     #[must_use]
     pub fn addresses_of(&self, name: &str) -> Vec<IpAddr> {
-        let is_called =
-            |record: &Record| record.container.is_called(name) && record.container.may_run();
-        let records = self.0.select(is_called).into_iter();
-        let addresses = records.flat_map(|record| self.0.complete(&record.networks()));
-        addresses.map(|address| address.ip()).collect()
+        self.0
+            .select(|record| record.container.is_called(name) && record.container.may_run())
+            .into_iter()
+            .flat_map(|record| self.0.complete(&record.networks()))
+            .map(|address| address.ip())
+            .collect()
     }
 
     /// Returns a warning for each subnet of attached containers that overlaps the default subnet.
     #[must_use]
     pub fn not_isolated(&self) -> BTreeSet<String> {
         let records = locked(&self.0.records);
-        let attached = records.values().filter(|record| !record.port.is_empty());
-        self.0
-            .not_isolated(&Vec::from_iter(attached.flat_map(Record::networks)))
+        let addresses: Vec<_> = records
+            .values()
+            .filter(|record| !record.port.is_empty())
+            .flat_map(Record::networks)
+            .collect();
+
+        self.0.not_isolated(&addresses)
     }
 
     /// Handles the deletion of a port.
@@ -261,8 +269,9 @@ impl State {
     }
 
     fn not_isolated(&self, addresses: &[IpNetwork]) -> BTreeSet<String> {
-        let warning = |cidr| usable::not_isolated(cidr, self.settings.default_subnet?);
-        ipv4(addresses).filter_map(warning).collect()
+        ipv4(addresses)
+            .filter_map(|cidr| usable::not_isolated(cidr, self.settings.default_subnet?))
+            .collect()
     }
 
     /// Returns the addresses together with the IPv6 addresses that they imply.
@@ -287,18 +296,22 @@ impl Slot {
         let Some(record) = self.record().filter(|record| !record.port.is_empty()) else {
             return Ok(None);
         };
+
         let nl = &self.state.nl;
         if let Some(port) = nl.find_link(&record.port).await? {
             return Ok(Some(port).filter(|port| record.has(port)));
         }
+
         let links = nl.links().await?;
         let Some(renamed) = links.into_iter().find(|link| record.had_as_port(link)) else {
             return Ok(None);
         };
+
         nl.rename(&renamed, &record.port).await?;
         let fault = format!("{} had been renamed to {}", record.port, renamed.name);
         let repairs = self.state.control.host.repairs();
         repairs.add("container", &fault, Ok::<_, NetError>(()));
+
         nl.find_link(&record.port).await
     }
 
@@ -311,6 +324,7 @@ impl Slot {
         if before == record {
             return Ok(());
         }
+
         self.state.control.set_client(&self.key, record.as_ref());
         self.state
             .control
@@ -320,6 +334,7 @@ impl Slot {
         {
             await_description(&self.state.settings, &self.state.control, new);
         }
+
         let value = record.and_then(|record| serde_json::to_value(record).ok());
         self.state.control.save(&self.key, value).await
     }

@@ -64,20 +64,25 @@ impl Namespace {
             .find(|found| found.id.ino == self.inode)
             .and_then(Found::open);
         let Some(found) = found else { return false };
+
         self.path = found.path;
         true
     }
 
     pub(crate) fn at_path(&self) -> Option<Netns> {
-        let is_same = |ns: &Netns| ns.id().ino == self.inode;
-        let below = |root: &str| {
-            Netns::open_below(root.as_ref(), &self.path)
-                .ok()
-                .filter(is_same)
-        };
-        let own = Netns::open(Path::new(&self.path)).ok().filter(is_same);
-        own.or_else(|| below(HOST_ROOT))
-            .or_else(|| below(&format!("/proc/{}/root", self.seen_by)))
+        let own = Netns::open(Path::new(&self.path))
+            .ok()
+            .filter(|ns| ns.id().ino == self.inode);
+
+        own.or_else(|| self.below(HOST_ROOT))
+            .or_else(|| self.below(&format!("/proc/{}/root", self.seen_by)))
+    }
+
+    /// Opens the path below another root directory, if it leads to a namespace with the same inode number.
+    fn below(&self, root: &str) -> Option<Netns> {
+        Netns::open_below(root.as_ref(), &self.path)
+            .ok()
+            .filter(|ns| ns.id().ino == self.inode)
     }
 
     /// Opens the namespace, and corrects a path that is valid only in the mount or PID namespace of a command.
@@ -85,6 +90,7 @@ impl Namespace {
         if !self.may_exist() {
             self.find_among(&namespaces::all().await);
         }
+
         self.open()
             .await
             .ok_or_else(|| Error::NoNamespace(self.path.clone()))

@@ -29,15 +29,17 @@ pub fn check_network(
     if found == meant {
         return Ok(());
     }
-    let text = |name: Option<&NetworkName>| {
-        name.map_or(network::DEFAULT, NetworkName::as_str)
-            .to_owned()
-    };
+
     Err(Error::OtherNetwork {
         ip,
-        found: text(found),
-        meant: text(meant),
+        found: display_name(found),
+        meant: display_name(meant),
     })
+}
+
+fn display_name(name: Option<&NetworkName>) -> String {
+    name.map_or(network::DEFAULT, NetworkName::as_str)
+        .to_owned()
 }
 
 impl Wanted {
@@ -67,6 +69,7 @@ impl Wanted {
                 }
                 Self::Any(None) | Self::Network(_) => false,
             });
+
         is_in_pool || self.network(networks).is_some()
     }
 }
@@ -79,12 +82,15 @@ impl Record {
 
     /// Returns the addresses that fulfil a request for a certain address, subnet or network.
     pub(crate) fn fulfilling(&self, wanted: &Wanted) -> Vec<Assigned> {
-        let fulfils = |own: &Assigned| match wanted {
-            Wanted::Exact(address) => own.cidr == *address,
-            Wanted::Any(subnet) => ipv4(&[own.cidr]).any(|own| Some(own.network()) == *subnet),
-            Wanted::Network(name) => self.network_of(own.cidr) == Some(name),
-        };
-        self.addresses.iter().copied().filter(fulfils).collect()
+        self.addresses
+            .iter()
+            .copied()
+            .filter(|own| match wanted {
+                Wanted::Exact(address) => own.cidr == *address,
+                Wanted::Any(subnet) => ipv4(&[own.cidr]).any(|own| Some(own.network()) == *subnet),
+                Wanted::Network(name) => self.network_of(own.cidr) == Some(name),
+            })
+            .collect()
     }
 
     /// Returns whether an address no longer leads to the active network that it was given for.
@@ -97,9 +103,11 @@ impl Record {
 
     /// Records the networks that the addresses are on now.
     pub(crate) fn note_networks(&mut self, networks: &Networks) {
-        let named =
-            |own: &Assigned| Some((own.cidr.ip(), name_at(networks, own.cidr.ip())?.clone()));
-        self.network_names = self.addresses.iter().filter_map(named).collect();
+        self.network_names = self
+            .addresses
+            .iter()
+            .filter_map(|own| Some((own.cidr.ip(), name_at(networks, own.cidr.ip())?.clone())))
+            .collect();
     }
 }
 

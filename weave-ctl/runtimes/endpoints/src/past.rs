@@ -1,5 +1,7 @@
 //! Records of detached interfaces: the address, for a container that replaces the old one, and the user's choices, for the
 //! next run of the same container (control.md 4.11).
+//!
+//! A container with the same name and namespace counts as the successor of one that has ended, and gets its address if it starts within ten minutes. The entries are saved among the records, so they survive a restart of the daemon.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, UNIX_EPOCH};
@@ -50,27 +52,33 @@ impl Past {
     fn of(record: &Record) -> Option<Self> {
         let container = &record.container;
         let labels = container.labels.as_ref()?;
+
         // Pods are found through Services, and a container without a name has no successor.
         let is_named = labels.pod.is_none()
             && !(record.runtime == Runtime::Cni && container.id.starts_with(&container.name));
-        let is_chosen_by_weave = |allocated| {
-            allocated || record.runtime == Runtime::Plugin && !container.has_fixed_address
-        };
-        let named = record.named_addresses();
-        let addresses = named.filter(|one| is_named && is_chosen_by_weave(one.allocated));
+        let is_allocated_for_docker =
+            record.runtime == Runtime::Plugin && !container.has_fixed_address;
+
         // Of the inherited addresses only the oldest is passed on, so that they do not pile up.
         let oldest = record.inherited.last().copied();
-        let addresses = addresses.map(|one| one.cidr).chain(oldest);
+        let addresses: Vec<_> = record
+            .named_addresses()
+            .filter(|address| is_named && (address.allocated || is_allocated_for_docker))
+            .map(|address| address.cidr)
+            .chain(oldest)
+            .collect();
+
         // The records of the other runtimes stay as long as their containers.
         let keeps_choices = record.runtime.owns_interface() && is_runtime_id(&container.id);
         let chosen = keeps_choices.then_some(&record.chosen);
+
         Some(Self {
             id: container.id.clone(),
             name: name_of(&labels.workload),
             owner: record.owner.clone(),
             port: record.port.clone(),
             is_of_docker: record.runtime == Runtime::Plugin,
-            addresses: ipv4(&Vec::from_iter(addresses)).collect(),
+            addresses: ipv4(&addresses).collect(),
             chosen: chosen.cloned().unwrap_or_default(),
             ended: now(),
         })
@@ -86,12 +94,13 @@ impl Past {
     }
 
     fn is_useful(&self) -> bool {
-        self.has_choices() || !self.addresses.is_empty() && !self.time_left().is_zero()
+        self.has_choices() || (!self.addresses.is_empty() && !self.time_left().is_zero())
     }
 
     fn addresses_in(&self, subnet: Cidr) -> Vec<Address> {
-        let addresses = self.addresses.iter().map(|cidr| cidr.addr);
-        addresses
+        self.addresses
+            .iter()
+            .map(|cidr| cidr.addr)
             .filter(|addr| subnet.range().contains(*addr) && !self.time_left().is_zero())
             .collect()
     }
@@ -117,7 +126,7 @@ impl State {
 
     /// Tells the allocator of the entries that an earlier daemon has saved.
     pub(crate) async fn spare_all(&self) {
-        let all = Vec::from_iter(locked(&self.past).values().cloned());
+        let all: Vec<_> = locked(&self.past).values().cloned().collect();
         for entry in &all {
             self.spare(entry).await;
         }
@@ -130,24 +139,28 @@ impl State {
         else {
             return;
         };
+
         let evicted = {
             let mut all = locked(&self.past);
             if matches!(all.get(record.key()), Some(known) if known.port == entry.port) {
                 return;
             }
             all.insert(record.key().to_owned(), entry.clone());
+
             let mut evicted = None;
             if all.len() > MAX_ENTRIES {
                 let least = all
                     .iter()
-                    .min_by_key(|(_, one)| (one.has_choices(), one.ended));
+                    .min_by_key(|(_, known)| (known.has_choices(), known.ended));
                 evicted = least.map(|(key, _)| key.clone());
             }
             if let Some(key) = &evicted {
                 all.remove(key);
             }
+
             evicted
         };
+
         self.spare(&entry).await;
         self.save_past(record.key(), Some(entry)).await;
         if let Some(key) = evicted {
@@ -166,6 +179,7 @@ impl State {
             changed.push((key.clone(), entry.is_useful().then(|| entry.clone())));
             entry.is_useful()
         });
+
         for (key, entry) in changed {
             self.save_past(&key, entry).await;
         }
@@ -178,38 +192,47 @@ impl State {
 
     /// Drops the choices for the containers that Docker has removed.
     pub(crate) async fn forget_choices(&self, is_removed: impl Fn(&str) -> bool) {
-        let is_meant =
-            |entry: &Past| entry.is_of_docker && entry.has_choices() && is_removed(&entry.id);
-        self.change_past(is_meant, |entry| entry.chosen = Choices::default())
-            .await;
+        self.change_past(
+            |entry| entry.is_of_docker && entry.has_choices() && is_removed(&entry.id),
+            |entry| entry.chosen = Choices::default(),
+        )
+        .await;
     }
 
     /// Takes one added name, or all, from a stopped container that has this name or ID. Returns whether there is one.
     pub(crate) async fn remove_past_names(&self, container: &str, name: Option<&str>) -> bool {
-        let is_kept =
-            |(added, _): &(String, _)| name.is_some_and(|name| !name.eq_ignore_ascii_case(added));
         let is_meant = |entry: &Past| entry.name.0 == container || entry.id == container;
         let is_known = locked(&self.past).values().any(is_meant);
-        self.change_past(is_meant, |entry| entry.chosen.names.retain(is_kept))
-            .await;
+
+        self.change_past(is_meant, |entry| {
+            entry
+                .chosen
+                .names
+                .retain(|(added, _)| name.is_some_and(|name| !name.eq_ignore_ascii_case(added)));
+        })
+        .await;
+
         is_known
     }
 
     /// Returns the choices for a container that has this ID, from its other interfaces or from its previous run.
     pub(crate) fn choices_for(&self, id: &str) -> Choices {
-        let is_sibling =
-            |other: &Record| other.container.id == id && other.chosen != Choices::default();
-        let earlier = || {
-            let all = locked(&self.past);
-            let own = all
-                .values()
-                .filter(|entry| entry.id == id && entry.has_choices());
-            own.max_by_key(|entry| entry.ended)
-                .map(|entry| entry.chosen.clone())
-        };
-        let of_sibling = || self.select(is_sibling).pop().map(|other| other.chosen);
-        let found = || of_sibling().or_else(earlier);
-        is_runtime_id(id).then(found).flatten().unwrap_or_default()
+        if !is_runtime_id(id) {
+            return Choices::default();
+        }
+
+        let mut siblings =
+            self.select(|other| other.container.id == id && other.chosen != Choices::default());
+        if let Some(sibling) = siblings.pop() {
+            return sibling.chosen;
+        }
+
+        locked(&self.past)
+            .values()
+            .filter(|entry| entry.id == id && entry.has_choices())
+            .max_by_key(|entry| entry.ended)
+            .map(|entry| entry.chosen.clone())
+            .unwrap_or_default()
     }
 
     /// Removes from the entries what an attached interface has taken over, or has no use for.
@@ -217,18 +240,23 @@ impl State {
         let Some(labels) = &record.container.labels else {
             return;
         };
+
         let name = name_of(&labels.workload);
-        let subnets = Vec::from_iter(ipv4(&record.networks()).map(Cidr::range));
-        let take_over = |entry: &mut Past| {
-            let is_elsewhere = |old: &Cidr| subnets.iter().all(|subnet| !subnet.contains(old.addr));
-            entry.addresses.retain(is_elsewhere);
-            entry.port.clear();
-            if entry.id == record.container.id {
-                entry.chosen = Choices::default();
-            }
-        };
-        let is_meant = |entry: &Past| entry.name == name || entry.id == record.container.id;
-        self.change_past(is_meant, take_over).await;
+        let subnets: Vec<_> = ipv4(&record.networks()).map(Cidr::range).collect();
+
+        self.change_past(
+            |entry| entry.name == name || entry.id == record.container.id,
+            |entry| {
+                entry
+                    .addresses
+                    .retain(|old| subnets.iter().all(|subnet| !subnet.contains(old.addr)));
+                entry.port.clear();
+                if entry.id == record.container.id {
+                    entry.chosen = Choices::default();
+                }
+            },
+        )
+        .await;
     }
 }
 
@@ -236,11 +264,11 @@ impl Endpoints {
     /// Returns the names of the containers whose addresses in a subnet wait for successors.
     #[must_use]
     pub fn awaited_names(&self, subnet: Cidr) -> BTreeSet<String> {
-        let all = locked(&self.0.past);
-        let waiting = all
+        locked(&self.0.past)
             .values()
-            .filter(|entry| !entry.addresses_in(subnet).is_empty());
-        waiting.map(|entry| entry.name.0.clone()).collect()
+            .filter(|entry| !entry.addresses_in(subnet).is_empty())
+            .map(|entry| entry.name.0.clone())
+            .collect()
     }
 
     /// Returns the addresses in `subnet` of the container that this one replaces, its own first, and takes them from that
@@ -255,41 +283,48 @@ impl Endpoints {
     ) -> Result<Vec<Address>, Error> {
         let state = &self.0;
         let name = name_of(workload);
-        let has_ended = |other: &Record| {
+
+        let predecessors = state.select(|other| {
             let own = other.container.labels.as_ref().map(|own| &own.workload);
             own.is_some_and(|own| (&own.name, &own.namespace) == (&name.0, &name.1))
                 && other.container.is_lost()
-        };
-        for ended in state.select(has_ended) {
+        });
+        for ended in predecessors {
             state.remember(&ended).await;
         }
-        let latest = {
-            let all = locked(&state.past);
-            let same = all.values().filter(|entry| entry.name == name);
-            let same = same.filter_map(|entry| Some((*entry.addresses_in(subnet).first()?, entry)));
-            same.max_by_key(|(_, entry)| entry.ended)
-                .map(|(addr, entry)| (addr, entry.clone()))
-        };
+
+        let latest = locked(&state.past)
+            .values()
+            .filter(|entry| entry.name == name)
+            .filter_map(|entry| Some((*entry.addresses_in(subnet).first()?, entry)))
+            .max_by_key(|(_, entry)| entry.ended)
+            .map(|(addr, entry)| (addr, entry.clone()));
         let Some((addr, entry)) = latest else {
             return Ok(Vec::new());
         };
+
         let all = entry.addresses_in(subnet);
         let Past { owner, port, .. } = entry;
+
         // An owner that is locked is being attached again, or is the one who asks.
         let Some(slot) = self.try_lock(&owner) else {
             return Ok(all);
         };
+
         for _ in 0..PORT_CHECKS.1 {
             let exists = !port.is_empty() && state.nl.find_link(&port).await?.is_some();
             let has_it = slot
                 .record()
                 .is_some_and(|record| ipv4(&record.networks()).any(|own| own.addr == addr));
-            if !(exists || has_it && slot.port().await?.is_some()) {
+            let is_in_use = exists || (has_it && slot.port().await?.is_some());
+            if !is_in_use {
                 state.control.release(&owner, Some(addr)).await?;
                 return Ok(all);
             }
+
             tokio::time::sleep(PORT_CHECKS.0).await;
         }
+
         // Another container shares the network namespace, and still uses the address.
         Ok(Vec::new())
     }

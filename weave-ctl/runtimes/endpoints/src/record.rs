@@ -1,4 +1,6 @@
 //! Record of one interface of a container. No I/O.
+//!
+//! A `Record` has all that is needed to make the interface again: its `Container`, its addresses, and the user's `Options` and `Choices`. Its `Runtime` decides who may change the interface, and how long it keeps its addresses.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -245,7 +247,7 @@ impl Record {
     /// Returns whether the container has stopped, and gets this interface again when Docker starts it.
     #[must_use]
     pub fn is_stopped(&self) -> bool {
-        self.port.is_empty() || self.runtime.follows_docker() && self.container.is_lost()
+        self.port.is_empty() || (self.runtime.follows_docker() && self.container.is_lost())
     }
 
     /// Describes the first interface for a running container, of which only the namespace is known.
@@ -366,13 +368,16 @@ impl Record {
         if !self.options.dns || !is_runtime_id(&container.id) {
             return Vec::new();
         }
+
         let mut names = vec![container.name.as_str()];
         names.extend(container.id.get(..SHORT_ID));
+
         // The other runtimes tell the aliases for each network.
         if self.runtime.follows_docker() {
             names.push(&container.files.hostname);
             names.extend(container.aliases.iter().map(String::as_str));
         }
+
         names.retain(|name| name.parse::<Hostname>().is_ok());
         names
     }
@@ -385,6 +390,7 @@ impl Record {
             &[]
         };
         let added = self.chosen.names.iter().map(|(name, place)| (name, *place));
+
         let mut entries = BTreeSet::new();
         for (name, place) in own.iter().map(|name| (name, None)).chain(added) {
             entries.extend(
@@ -393,6 +399,7 @@ impl Record {
                     .map(|ip| (ip, name.as_str())),
             );
         }
+
         entries
     }
 }

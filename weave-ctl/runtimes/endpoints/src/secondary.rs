@@ -21,10 +21,12 @@ impl Endpoints {
         let State { nl, control, .. } = &*self.0;
         let port = nl.link(port).await?;
         let ifindex = port.index;
+
         control.host.adopt_secondary_ports(port, pending).await?;
         if control.host.policy().may_have_rules() {
             control.node.admit_secondary_ports(ifindex).await?;
         }
+
         Ok(())
     }
 }
@@ -50,18 +52,22 @@ impl State {
         let Some(ns) = namespace.open().await else {
             return Ok(());
         };
+
         let nsid = self.nl.nsid_of(&ns).await?;
         let mut links = self.nl.links().await?;
         links.retain(|link| nsid.is_some() && link.peer_nsid == nsid);
         if links.iter().any(|link| bridge::is_port(&link.name)) {
             return Ok(());
         }
+
         for port in links.into_iter().filter(secondary::is_secondary) {
             self.control.host.release_secondary_port(port).await?;
         }
+
         if container_guard::exists(&ns).await {
             container_guard::remove(&ns).await?;
         }
+
         Ok(())
     }
 
@@ -71,6 +77,7 @@ impl State {
         if !container_guard::exists(ns).await {
             return;
         }
+
         let removed = async {
             let port = self.nl.link(&record.port).await?;
             let world = self.control.host.policy().enforced().borrow().clone();
@@ -79,6 +86,7 @@ impl State {
             }
             Ok::<_, NetError>(())
         };
+
         if let Err(error) = removed.await {
             container_guard::FEATURE.record(&record.port, Err(error));
         }
@@ -95,6 +103,7 @@ impl State {
                     .await?;
             }
         }
+
         Ok(())
     }
 
@@ -116,6 +125,7 @@ impl State {
                 return Ok(true);
             }
         }
+
         Ok(false)
     }
 }
