@@ -69,11 +69,13 @@ async fn follow_nodes(
             view.nodes.apply(change);
             false
         });
+
         let members = view.borrow().nodes.members(&settings.external_peers);
         // This fails only if the daemon stops.
         let own = daemon.set_nodes(members).await.ok();
         view.send_modify(|view| view.own = own);
     }
+
     std::future::pending().await
 }
 
@@ -88,6 +90,7 @@ async fn keep_in_sync(
         fields: format!("metadata.name={CONFIG_MAP}"),
         ..Resource::at(&api.config_maps())
     });
+
     let mut agent = Agent {
         api,
         settings,
@@ -99,6 +102,7 @@ async fn keep_in_sync(
         bridge: None,
         candidate: None,
     };
+
     let mut host_ready = std::pin::pin!(host_ready);
     let mut list = None;
     let mut due = None;
@@ -133,6 +137,7 @@ async fn keep_in_sync(
                 continue;
             }
         }
+
         due.get_or_insert_with(|| Instant::now() + BATCH_DELAY);
     }
 }
@@ -171,16 +176,19 @@ impl Agent<'_> {
         let Some((identity, mut list)) = own.zip(list) else {
             return Ok(Progress::Done);
         };
+
         // A deleted node must not change the peer list.
         if !self.nodes.contains(node) {
             return Ok(Progress::Done);
         }
+
         if self.nodes.identity(node) != Some(identity) {
             self.api.set_identity(node, identity).await?;
             // The other nodes have refused this one so far, so it dials them again when the watches report the change.
             self.targets = None;
             return Ok(Progress::Done);
         }
+
         let targets = self.nodes.peers_of(node);
         if self.settings.peers.is_none() && self.targets.as_ref() != Some(&targets) {
             self.daemon
@@ -188,6 +196,7 @@ impl Agent<'_> {
                 .await?;
             self.targets = Some(targets);
         }
+
         if self.peer.is_none() {
             let report = self.daemon.report(Detail::Metrics).await?.report;
             if let Some(ipam) = report.ipam.filter(|ipam| ipam.entries.is_empty()) {
@@ -202,6 +211,7 @@ impl Agent<'_> {
             }
             self.peer = Some(report.router.name);
         }
+
         let own = Entry {
             peer: self.peer.clone().unwrap_or_default(),
             node: node.clone(),
@@ -209,15 +219,18 @@ impl Agent<'_> {
         if list.register(&own) {
             list = self.api.save(&list).await?;
         }
+
         if let Some(bridge) = self.bridge.as_deref()
             && self.nodes.network(node) != Some(bridge)
         {
             self.api.set_network_available(node, bridge).await?;
         }
+
         if list.orphans(&self.nodes).next().is_none() {
             self.candidate = None;
             return Ok(Progress::Done);
         }
+
         self.reclaim(list, &own.peer).await?;
         Ok(Progress::Unfinished)
     }
@@ -233,6 +246,7 @@ impl Agent<'_> {
             .peers;
         let reachable = peers.into_iter().map(|peer| peer.name).collect();
         let found = list.reclaimable(own, &self.nodes, &reachable);
+
         // Waiting for one step lets the latest changes of the ring arrive, also over new connections.
         let waited = std::mem::replace(&mut self.candidate, found.clone()).is_some();
         if !waited {
@@ -241,12 +255,15 @@ impl Agent<'_> {
         let Some(Entry { peer, node }) = found else {
             return Ok(());
         };
+
         // The node may be so new that only the peer list shows it yet, so the API server is asked directly.
         if !node.is_empty() && self.api.get(NODES, &node).await?.is_some() {
             return Ok(());
         }
+
         list.lock(&peer, own);
         self.api.save(&list).await?;
+
         let count = self
             .daemon
             .remove_peer(&peer, Removal::Checked)
@@ -258,6 +275,7 @@ impl Agent<'_> {
             %node,
             "reclaimed the addresses of a peer whose node was deleted or reinstalled"
         );
+
         let mut list = self.api.peer_list().await?;
         list.remove(&peer);
         self.api.save(&list).await.map(drop)

@@ -1,5 +1,7 @@
 //! Requests to the Kubernetes API server. Objects are plain JSON, so that one program works with all versions of
 //! Kubernetes.
+//!
+//! `Api` wraps the client of the `kube` crate with the few requests that weave needs: for the peer list, for the status of its node, and for Events. Each request has a timeout.
 
 use std::time::Duration;
 
@@ -59,6 +61,7 @@ impl Api {
             "cannot find the API server of Kubernetes: run this command in a pod with a service account, as \
              contrib/kubernetes/weave.yaml does, or set KUBECONFIG to a valid file",
         )?;
+
         // A connection that was opened before kube-proxy had installed its rules never succeeds.
         config.connect_timeout = Some(Duration::from_secs(3));
         Ok(Self(config.try_into()?))
@@ -68,11 +71,13 @@ impl Api {
     pub(crate) async fn list(&self, path: &str, fields: &str) -> Result<(Vec<Value>, String)> {
         let mut params = ListParams::default().fields(fields).limit(PAGE_SIZE);
         let mut objects = Vec::new();
+
         loop {
             let mut page = with_timeout(self.0.request(Request::new(path).list(&params)?)).await?;
             if let Some(Value::Array(items)) = page.get_mut("items").map(Value::take) {
                 objects.extend(items.into_iter().map(prune));
             }
+
             match metadata(&page, "continue") {
                 "" => return Ok((objects, metadata(&page, "resourceVersion").to_owned())),
                 token => params = params.continue_token(token),
@@ -130,6 +135,7 @@ impl Api {
         let all = Request::new(path);
         let params = PostParams::default();
         let body = serde_json::to_vec(object)?;
+
         let request = match metadata(object, "resourceVersion") {
             "" => all.create(&params, body),
             _ => all.replace(metadata(object, "name"), &params, body),
@@ -142,24 +148,22 @@ impl Api {
     /// # Errors
     /// If the API server does not answer.
     pub async fn other_ready_node(&self, own: &str) -> Result<Option<String>> {
-        let is_ready = |object: &Value| {
-            let mut conditions = object["status"]["conditions"]
-                .as_array()
-                .into_iter()
-                .flatten();
-            conditions.any(|one| one["type"] == "Ready" && one["status"] == "True")
-        };
-        let pods = Request::new(self.own_pods());
-        let request = pods.list(&ListParams::default().labels("name=weave-net"))?;
+        let request =
+            Request::new(self.own_pods()).list(&ListParams::default().labels("name=weave-net"))?;
         let pods = with_timeout(self.0.request(request)).await?;
-        let pods = pods["items"].as_array().into_iter().flatten();
-        let ready = pods.filter(|pod| is_ready(pod));
-        let nodes = ready.filter_map(|pod| pod["spec"]["nodeName"].as_str());
+
+        let nodes = pods["items"]
+            .as_array()
+            .into_iter()
+            .flatten()
+            .filter(|pod| is_ready(pod))
+            .filter_map(|pod| pod["spec"]["nodeName"].as_str());
         for node in nodes.filter(|node| *node != own) {
             if self.get(NODES, node).await?.as_ref().is_some_and(is_ready) {
                 return Ok(Some(node.to_owned()));
             }
         }
+
         Ok(None)
     }
 
@@ -179,14 +183,19 @@ impl Api {
                 json!({"kind": "Pod", "namespace": namespace, "name": name, "uid": uid}),
             ),
         };
-        let words = id.split('-').filter_map(|word| word.split_at_checked(1));
-        let reason = String::from_iter(words.map(|(first, rest)| first.to_uppercase() + rest));
+
+        let reason: String = id
+            .split('-')
+            .filter_map(|word| word.split_at_checked(1))
+            .map(|(first, rest)| first.to_uppercase() + rest)
+            .collect();
         let now = Time(Timestamp::now());
         let event = json!({
             "apiVersion": "v1", "kind": "Event", "metadata": {"generateName": "weave-"}, "involvedObject": object,
             "type": "Warning", "reason": format!("Weave{reason}"), "message": text, "count": 1,
             "firstTimestamp": now, "lastTimestamp": now, "source": {"component": "weave", "host": node},
         });
+
         let path = format!("/api/v1/namespaces/{namespace}/events");
         self.put(&path, &event).await.map(drop)
     }
@@ -272,6 +281,15 @@ impl Api {
     }
 }
 
+/// Returns whether a pod or a node has the condition `Ready`.
+fn is_ready(object: &Value) -> bool {
+    object["status"]["conditions"]
+        .as_array()
+        .into_iter()
+        .flatten()
+        .any(|condition| condition["type"] == "Ready" && condition["status"] == "True")
+}
+
 /// Returns the field selector for the pods of a node.
 fn on_node(node: &str) -> String {
     format!("spec.nodeName={node}")
@@ -316,15 +334,18 @@ pub(crate) fn prune(mut object: Value) -> Value {
             &["containerStatuses", "initContainerStatuses", "images"],
         ),
     ];
+
     for (part, fields) in unused {
         if let Some(Value::Object(part)) = object.get_mut(part) {
             part.retain(|field, _| !fields.contains(&field.as_str()));
         }
     }
+
     if let Some(Value::Array(containers)) = object.pointer_mut("/spec/containers") {
         for container in containers.iter_mut().filter_map(Value::as_object_mut) {
             container.retain(|field, _| field == "ports");
         }
     }
+
     object
 }

@@ -57,8 +57,12 @@ impl Nodes {
 
     /// Returns the peers of the cluster, with the `external` ones that are not nodes.
     pub(crate) fn members(&self, external: &[IpNetwork]) -> NodeList {
-        let keyless = self.0.values().flat_map(|node| &node.keyless);
-        let keyless = keyless.map(|address| IpNetwork::from(*address));
+        let keyless = self
+            .0
+            .values()
+            .flat_map(|node| &node.keyless)
+            .map(|address| IpNetwork::from(*address));
+
         NodeList {
             identities: self.0.values().filter_map(|node| node.identity).collect(),
             keyless: keyless.chain(external.iter().copied()).collect(),
@@ -69,35 +73,55 @@ impl Nodes {
     /// names, because the Node object of a deleted machine may still have the same address.
     pub(crate) fn peers_of(&self, own: &str) -> Vec<String> {
         let own = self.0.get(own).and_then(|node| node.address);
-        let addresses = self.0.values().filter_map(|node| node.address);
-        let others = addresses.filter(|address| Some(*address) != own);
-        others.map(|address| address.to_string()).collect()
+
+        self.0
+            .values()
+            .filter_map(|node| node.address)
+            .filter(|address| Some(*address) != own)
+            .map(|address| address.to_string())
+            .collect()
     }
 }
 
+/// Returns the items of one type in a list of a node's status.
+fn status_items<'a>(
+    object: &'a Value,
+    list: &'static str,
+    kind: &'static str,
+) -> impl Iterator<Item = &'a Value> {
+    object["status"][list]
+        .as_array()
+        .into_iter()
+        .flatten()
+        .filter(move |item| item["type"] == kind)
+}
+
+fn addresses(object: &Value, kind: &'static str) -> impl Iterator<Item = IpAddr> {
+    status_items(object, "addresses", kind)
+        .filter_map(|item| item["address"].as_str()?.parse::<IpAddr>().ok())
+}
+
+/// Returns a node's first address of one type. IPv4 is preferred, because Weave Net peers do not support IPv6.
+fn preferred_address(object: &Value, kind: &'static str) -> Option<IpAddr> {
+    addresses(object, kind).min_by_key(IpAddr::is_ipv6)
+}
+
 fn parse(object: &Value) -> (String, Node) {
-    let items = |list: &str, kind: &'static str| {
-        let all = object["status"][list].as_array().into_iter().flatten();
-        all.filter(move |item| item["type"] == kind)
-    };
-    let addresses = |kind| {
-        items("addresses", kind).filter_map(|item| item["address"].as_str()?.parse::<IpAddr>().ok())
-    };
-    // IPv4 is preferred, because Weave Net peers do not support IPv6.
-    let address = |kind| addresses(kind).min_by_key(IpAddr::is_ipv6);
     let is_windows = object["metadata"]["labels"]["kubernetes.io/os"] == "windows";
-    let is_available =
-        items("conditions", "NetworkUnavailable").any(|item| item["status"] == "False");
+    let is_available = status_items(object, "conditions", "NetworkUnavailable")
+        .any(|item| item["status"] == "False");
     let bridge = object["metadata"]["annotations"][BRIDGE_ANNOTATION].as_str();
     let identity = object["metadata"]["annotations"][IDENTITY_ANNOTATION].as_str();
-    // The address of a node that has never run a peer must be no way in.
-    let has_peer =
-        items("conditions", "NetworkUnavailable").any(|item| item["reason"] == WEAVE_IS_UP);
+
+    // A node without a key is admitted by its address alone, so only allow that for nodes that have run a peer.
+    let has_peer = status_items(object, "conditions", "NetworkUnavailable")
+        .any(|item| item["reason"] == WEAVE_IS_UP);
+
     let node = Node {
         identity: identity.and_then(NodeIdentity::parse),
         keyless: if has_peer && identity.is_none() {
-            addresses("InternalIP")
-                .chain(addresses("ExternalIP"))
+            addresses(object, "InternalIP")
+                .chain(addresses(object, "ExternalIP"))
                 .collect()
         } else {
             Vec::new()
@@ -105,7 +129,8 @@ fn parse(object: &Value) -> (String, Node) {
         address: if is_windows {
             None
         } else {
-            address("InternalIP").or_else(|| address("ExternalIP"))
+            preferred_address(object, "InternalIP")
+                .or_else(|| preferred_address(object, "ExternalIP"))
         },
         network: if is_available {
             bridge.map(str::to_owned)
@@ -113,6 +138,7 @@ fn parse(object: &Value) -> (String, Node) {
             None
         },
     };
+
     (metadata(object, "name").to_owned(), node)
 }
 

@@ -210,10 +210,10 @@ fn is_ready(conditions: &[Condition]) -> bool {
 
 /// Parses a quantity such as `10M`, `1.5Gi` or `1e6`, and rounds it up as Kubernetes does.
 fn parse_quantity(text: &str) -> Option<u64> {
-    let mut suffixes = QUANTITY_SUFFIXES.iter();
-    let with_suffix =
-        suffixes.find_map(|(suffix, factor)| Some((text.strip_suffix(suffix)?, *factor)));
-    let (number, factor) = with_suffix.unwrap_or((text, 1));
+    let (number, factor) = QUANTITY_SUFFIXES
+        .iter()
+        .find_map(|(suffix, factor)| Some((text.strip_suffix(suffix)?, *factor)))
+        .unwrap_or((text, 1));
 
     let number: f64 = number.parse().ok()?;
     Some((number * factor as f64).ceil() as u64)
@@ -237,8 +237,11 @@ impl Pod {
     /// Returns whether the DaemonSet with this name has created the pod, and is not deleting it.
     #[must_use]
     pub fn belongs_to(&self, daemon_set: &str) -> bool {
-        let mut owners = self.metadata.owner_references.iter();
-        let is_owned = owners.any(|owner| owner.kind == "DaemonSet" && owner.name == daemon_set);
+        let is_owned = self
+            .metadata
+            .owner_references
+            .iter()
+            .any(|owner| owner.kind == "DaemonSet" && owner.name == daemon_set);
 
         is_owned && self.metadata.deletion_timestamp.is_none()
     }
@@ -365,8 +368,11 @@ impl NetworkPolicy {
     /// Returns whether the policy limits the connections of a pod in one direction.
     #[must_use]
     pub fn isolates(&self, pod: &Pod, direction: Direction) -> bool {
-        let mut types = self.spec.policy_types.iter();
-        let has_direction = types.any(|name| name.eq_ignore_ascii_case(direction.name()));
+        let has_direction = self
+            .spec
+            .policy_types
+            .iter()
+            .any(|name| name.eq_ignore_ascii_case(direction.name()));
         if !has_direction || self.metadata.namespace != pod.metadata.namespace {
             return false;
         }

@@ -36,16 +36,16 @@ pub(crate) struct PeerList {
 impl PeerList {
     /// Parses the ConfigMap. A missing or malformed list counts as empty: running peers add themselves again.
     pub(crate) fn new(config_map: Option<Value>) -> Self {
-        let empty =
-            || json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": CONFIG_MAP}});
         let object = config_map
             .filter(|object| object["metadata"].is_object())
-            .unwrap_or_else(empty);
+            .unwrap_or_else(|| json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": CONFIG_MAP}}));
+
         let annotations: BTreeMap<String, String> =
             Deserialize::deserialize(&object["metadata"]["annotations"]).unwrap_or_default();
         let list = annotations
             .get(PEERS)
             .and_then(|text| text.parse::<Value>().ok());
+
         Self {
             entries: Deserialize::deserialize(&list.unwrap_or_default()["Peers"])
                 .unwrap_or_default(),
@@ -89,14 +89,19 @@ impl PeerList {
     /// Adds a peer as the only one of its node: earlier peers of that node lose their node name, and a lock on the peer
     /// is removed. Returns whether the list has changed.
     pub(crate) fn register(&mut self, own: &Entry) -> bool {
-        let related = |entry: &&Entry| entry.peer == own.peer || entry.node == own.node;
-        if self.entries.iter().filter(related).eq([own]) {
+        let related = self
+            .entries
+            .iter()
+            .filter(|entry| entry.peer == own.peer || entry.node == own.node);
+        if related.eq([own]) {
             return false;
         }
+
         self.entries.retain(|entry| entry.peer != own.peer);
         self.annotations.remove(&lock_name(&own.peer));
         self.make_orphans(|node| node == own.node);
         self.entries.push(own.clone());
+
         true
     }
 
@@ -120,22 +125,24 @@ impl PeerList {
         reachable: &BTreeSet<String>,
     ) -> Option<Entry> {
         let members: BTreeSet<&String> = self.members(nodes).map(|entry| &entry.peer).collect();
+
         // The ring of a minority may be outdated.
-        if 2 * members
+        let reachable_members = members
             .iter()
             .filter(|peer| reachable.contains(**peer))
-            .count()
-            <= members.len()
-        {
+            .count();
+        if 2 * reachable_members <= members.len() {
             return None;
         }
-        let is_free = |entry: &&Entry| {
-            // A lock is ignored if its holder is no longer a member of the cluster.
-            let holder = self.annotations.get(&lock_name(&entry.peer));
-            !reachable.contains(&entry.peer)
-                && holder.is_none_or(|holder| holder == own || !members.contains(holder))
-        };
-        self.orphans(nodes).find(is_free).cloned()
+
+        self.orphans(nodes)
+            .find(|entry| {
+                // A lock is ignored if its holder is no longer a member of the cluster.
+                let holder = self.annotations.get(&lock_name(&entry.peer));
+                !reachable.contains(&entry.peer)
+                    && holder.is_none_or(|holder| holder == own || !members.contains(holder))
+            })
+            .cloned()
     }
 
     pub(crate) fn lock(&mut self, peer: &str, holder: &str) {

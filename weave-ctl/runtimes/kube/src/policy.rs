@@ -9,8 +9,9 @@ use crate::watch::Resource;
 /// Returns the changes to objects of all kinds. Each kind begins with a complete list, and the stream never ends.
 #[must_use]
 pub fn changes(api: &Api) -> BoxStream<'static, (Kind, Change)> {
-    let watch = |kind| api.watch(resource(kind)).map(move |change| (kind, change));
-    stream::select_all(Kind::ALL.map(watch)).boxed()
+    let watches = Kind::ALL.map(|kind| api.watch(resource(kind)).map(move |change| (kind, change)));
+
+    stream::select_all(watches).boxed()
 }
 
 fn resource(kind: Kind) -> Resource {

@@ -45,12 +45,18 @@ impl Found {
     }
 }
 
+/// Returns the decoded value of a key in a Secret.
+fn data_value(object: &Value, key: &str) -> Option<Vec<u8>> {
+    Some(ByteString::deserialize(&object["data"][key]).ok()?.0)
+}
+
 impl Shared {
     fn read(object: &Value) -> Option<Self> {
-        let value = |key: &str| Some(ByteString::deserialize(&object["data"][key]).ok()?.0);
         Some(Self {
-            password: Password::new(value("password").filter(|bytes| !bytes.is_empty())?),
-            encrypts: value("encrypt").is_some_and(|text| text == b"true"),
+            password: Password::new(
+                data_value(object, "password").filter(|bytes| !bytes.is_empty())?,
+            ),
+            encrypts: data_value(object, "encrypt").is_some_and(|text| text == b"true"),
         })
     }
 
@@ -90,6 +96,7 @@ impl Api {
         let Some(mut object) = object.filter(Value::is_object) else {
             return Ok(Found::Missing);
         };
+
         let found = Shared::read(&object);
         let Some(new) = update(found.as_ref()).filter(|new| found.as_ref() != Some(new)) else {
             return Ok(Found::read(&object));
@@ -109,12 +116,14 @@ impl Api {
             may_be_forbidden: name == SECRET,
             ..Resource::at(&self.secrets())
         });
-        let state = |change| match change {
-            Change::ReplaceAll(objects) => objects.first().map_or(Found::Missing, Found::read),
-            Change::Upsert(object) => Found::read(&object),
-            Change::Delete(_) => Found::Missing,
-        };
-        changes.map(state).boxed()
+
+        changes
+            .map(|change| match change {
+                Change::ReplaceAll(objects) => objects.first().map_or(Found::Missing, Found::read),
+                Change::Upsert(object) => Found::read(&object),
+                Change::Delete(_) => Found::Missing,
+            })
+            .boxed()
     }
 }
 

@@ -45,21 +45,77 @@ impl Settings {
     }
 
     pub(crate) fn from_lookup(lookup: impl Fn(&str) -> Option<String>) -> Result<Self> {
-        let set = |name: &str| lookup(name).filter(|value| !value.trim().is_empty());
-        let split_args =
-            |name: &str| Some(set(name)?.split_whitespace().map(str::to_owned).collect());
-        let switch = |name: &str| set(name).map(|value| !["0", "false"].contains(&value.trim()));
-        // Weave Net turns these off only with `0`. A cluster that has `EXPECT_NPC=false` therefore enforces its policies.
-        let is_on = |name: &str| lookup(name).is_none_or(|value| value != "0");
-        let node = set("HOSTNAME").context("set the variable HOSTNAME to the name of this node")?;
-        let policies = is_on("EXPECT_NPC");
-        let mut flags: Vec<String> = split_args("EXTRA_ARGS").unwrap_or_default();
+        let variables = Variables(lookup);
+        let node = variables
+            .text("HOSTNAME")
+            .context("set the variable HOSTNAME to the name of this node")?;
+        let policies = variables.is_on("EXPECT_NPC");
+        let flags = variables.launch_flags(&node);
+        let external_peers = variables.text("WEAVE_EXTERNAL_PEERS").unwrap_or_default();
+
+        Ok(Self {
+            external_peers: external_peers
+                .split_whitespace()
+                .map(parse_external_peer)
+                .collect::<Result<_>>()?,
+            node,
+            policies,
+            expose: variables.words("WEAVE_EXPOSE_IP").unwrap_or_default(),
+            peers: variables.words("KUBE_PEERS"),
+            init: variables.text("IPALLOC_INIT"),
+            encrypts: variables.switch("WEAVE_ENCRYPT"),
+            password_secret: variables.text("WEAVE_PASSWORD_SECRET"),
+            data_dir: variables
+                .text("DB_PREFIX")
+                .and_then(|prefix| Some(Path::new(&prefix).parent()?.display().to_string()))
+                .filter(|dir| dir != WEAVE_NET_DATA_DIR),
+            flags,
+        })
+    }
+}
+
+/// Environment variables, which a function looks up by name.
+struct Variables<F>(F);
+
+impl<F: Fn(&str) -> Option<String>> Variables<F> {
+    /// Returns the value of a variable, unless it is unset or blank.
+    fn text(&self, name: &str) -> Option<String> {
+        (self.0)(name).filter(|value| !value.trim().is_empty())
+    }
+
+    fn words(&self, name: &str) -> Option<Vec<String>> {
+        Some(
+            self.text(name)?
+                .split_whitespace()
+                .map(str::to_owned)
+                .collect(),
+        )
+    }
+
+    /// Returns a switch that `0` or `false` turns off, or `None` if it is not set.
+    fn switch(&self, name: &str) -> Option<bool> {
+        self.text(name)
+            .map(|value| !["0", "false"].contains(&value.trim()))
+    }
+
+    /// Returns a switch of Weave Net, which only `0` turns off. A cluster that has `EXPECT_NPC=false` therefore enforces its policies.
+    fn is_on(&self, name: &str) -> bool {
+        (self.0)(name).is_none_or(|value| value != "0")
+    }
+
+    /// Returns the options of `weave launch` for the node with this name.
+    fn launch_flags(&self, node: &str) -> Vec<String> {
+        let mut flags = self.words("EXTRA_ARGS").unwrap_or_default();
         flags.extend(
             ["--foreground", "--kubernetes", "--no-dns", "--docker-api="].map(str::to_owned),
         );
         flags.push(format!("--nickname={node}"));
-        flags.push(format!("--no-masq-local={}", is_on("NO_MASQ_LOCAL")));
-        flags.extend(switch("WEAVE_IP_ANNOTATION").map(|on| format!("--ip-annotation={on}")));
+        flags.push(format!("--no-masq-local={}", self.is_on("NO_MASQ_LOCAL")));
+        flags.extend(
+            self.switch("WEAVE_IP_ANNOTATION")
+                .map(|on| format!("--ip-annotation={on}")),
+        );
+
         for (flag, variable, default) in [
             ("ipalloc-range", "IPALLOC_RANGE", None),
             // Pods of a cluster without IPv6 must not get an IPv6 default route.
@@ -68,35 +124,17 @@ impl Settings {
             ("metrics-addr", "WEAVE_METRICS_ADDR", Some(METRICS)),
             ("status-addr", "WEAVE_STATUS_ADDR", Some("")),
         ] {
-            let value = set(variable).or(default.map(str::to_owned));
+            let value = self.text(variable).or(default.map(str::to_owned));
             flags.extend(value.map(|value| format!("--{flag}={value}")));
         }
-        let directory = |prefix: String| Some(Path::new(&prefix).parent()?.display().to_string());
-        let network = |word: &str| {
-            let parsed = word.parse::<IpNetwork>();
-            parsed.with_context(|| {
-                format!("WEAVE_EXTERNAL_PEERS takes addresses and subnets, not '{word}'")
-            })
-        };
-        let external_peers = set("WEAVE_EXTERNAL_PEERS").unwrap_or_default();
-        Ok(Self {
-            external_peers: external_peers
-                .split_whitespace()
-                .map(network)
-                .collect::<Result<_>>()?,
-            node,
-            policies,
-            expose: split_args("WEAVE_EXPOSE_IP").unwrap_or_default(),
-            peers: split_args("KUBE_PEERS"),
-            init: set("IPALLOC_INIT"),
-            encrypts: switch("WEAVE_ENCRYPT"),
-            password_secret: set("WEAVE_PASSWORD_SECRET"),
-            data_dir: set("DB_PREFIX")
-                .and_then(directory)
-                .filter(|dir| dir != WEAVE_NET_DATA_DIR),
-            flags,
-        })
+
+        flags
     }
+}
+
+fn parse_external_peer(word: &str) -> Result<IpNetwork> {
+    word.parse::<IpNetwork>()
+        .with_context(|| format!("WEAVE_EXTERNAL_PEERS takes addresses and subnets, not '{word}'"))
 }
 
 #[cfg(test)]

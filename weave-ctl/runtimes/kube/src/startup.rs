@@ -63,11 +63,13 @@ pub async fn prepare(
     warn: impl Fn(&str),
 ) -> Start {
     let until = Instant::now() + API_SERVER_TIMEOUT;
+
     loop {
         match attempt(api, settings, local, password).await {
             Ok(start) => return start,
             Err(error) => warn(&format!("Waiting for Kubernetes: {}", cause(&error))),
         }
+
         if local.has_pods && Instant::now() >= until {
             warn("Starting with the peers and addresses of the last run");
             return Start {
@@ -80,6 +82,7 @@ pub async fn prepare(
                 shared: None,
             };
         }
+
         tokio::time::sleep(RETRY).await;
     }
 }
@@ -98,12 +101,15 @@ async fn attempt(
         nodes.contains(own),
         "there is no node {own}; HOSTNAME must be the name of this node"
     );
+
     let shared = share_password(api, password, &before, local).await?;
+
     let mut list = before.clone();
     let start = decide(&mut list, &nodes, settings, local);
     if list != before {
         api.save(&list).await?;
     }
+
     Ok(Start { shared, ..start })
 }
 
@@ -114,8 +120,9 @@ async fn share_password(
     list: &PeerList,
     local: LocalState,
 ) -> Result<Option<Shared>> {
-    // A node that has filled the Secret is listed only afterwards. So with peers and an empty one, the cluster has no password.
+    // A node fills the Secret before it joins the peer list. So if there are peers and the Secret is empty, the cluster has no password.
     let is_new = list.is_new() && !local.has_data && !local.has_pods;
+
     let found = match source {
         Source::Options => return Ok(None),
         Source::Given(password) => {
@@ -126,15 +133,16 @@ async fn share_password(
             api.share(|_| Some(given)).await?
         }
         Source::Secret { saved } => {
-            let fill = |found: Option<&Shared>| match found {
+            api.share(|found| match found {
                 None if is_new => Some(Shared::generate()),
                 // The manifest was deleted and applied again.
                 None if list.is_new() => saved.clone(),
                 _ => None,
-            };
-            api.share(fill).await?
+            })
+            .await?
         }
     };
+
     match found {
         Found::Filled(shared) => Ok(Some(shared)),
         Found::Empty => Ok(None),
@@ -150,14 +158,17 @@ async fn share_password(
 
 fn decide(list: &mut PeerList, nodes: &Nodes, settings: &Settings, local: LocalState) -> Start {
     let own = settings.node.as_str();
+
     // Running pods keep their addresses in any case; the allocator claims them back if necessary.
-    let is_new = !(local.has_pods || local.has_data && list.has_node(own));
+    let has_valid_data = local.has_data && list.has_node(own);
+    let is_new = !(local.has_pods || has_valid_data);
     let ring_exists = list.members(nodes).any(|entry| entry.node != own);
     if is_new {
         // Earlier peers of this node are obsolete. If a new ring is to be created, so are all other peers: a deleted
         // node that returns must discard its old ring.
         list.make_orphans(|node| node == own || !ring_exists);
     }
+
     let mode = if ring_exists { "observer" } else { "consensus" };
     Start {
         discard: is_new && local.has_data,

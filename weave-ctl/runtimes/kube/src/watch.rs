@@ -63,6 +63,7 @@ impl Api {
             next_request: Instant::now(),
             has_listed: false,
         };
+
         stream::unfold(watch, |mut watch| async {
             Some((watch.next().await, watch))
         })
@@ -80,9 +81,16 @@ struct Watch {
     has_listed: bool,
 }
 
+/// Moves the position of a watch to the resource version of an object, and returns the object without its unused fields.
+fn advance_to(object: Value, version: &mut String) -> Value {
+    metadata(&object, "resourceVersion").clone_into(version);
+    prune(object)
+}
+
 impl Watch {
     async fn next(&mut self) -> Change {
         let mut delay = MIN_DELAY;
+
         loop {
             let error = match self.step().await {
                 Ok(Some(change)) => return change,
@@ -92,14 +100,17 @@ impl Watch {
                 }
                 Err(error) => error,
             };
+
             self.events = None;
             if status(&error).is_some() {
                 self.position = None;
             }
+
             if status(&error) != Some(GONE) {
                 let paths = self.resource.paths.join(" or ");
                 tracing::warn!(error = %cause(&error), %paths, "cannot watch a resource, trying again");
             }
+
             // The random part keeps all nodes from returning at the same moment.
             sleep(delay.mul_f64(rand::random_range(0.5..1.0))).await;
             delay = MAX_DELAY.min(2 * delay);
@@ -113,11 +124,13 @@ impl Watch {
             self.has_listed = true;
             return Ok(Some(Change::ReplaceAll(objects)));
         };
+
         let events = match &mut self.events {
             Some(events) => events,
             None => {
                 sleep_until(self.next_request).await;
                 self.next_request = Instant::now() + MIN_DELAY;
+
                 let params = WatchParams::default()
                     .fields(&self.resource.fields)
                     .timeout(LIFETIME_S);
@@ -126,19 +139,17 @@ impl Watch {
                 self.events.insert(events.context(silent)??.boxed())
             }
         };
+
         let Some(event) = timeout(IDLE_TIMEOUT, events.next()).await.context(silent)? else {
             self.events = None;
             return Ok(None);
         };
-        let mut seen = |object: Value| {
-            metadata(&object, "resourceVersion").clone_into(version);
-            prune(object)
-        };
+
         match event? {
             WatchEvent::Added(object) | WatchEvent::Modified(object) => {
-                Ok(Some(Change::Upsert(seen(object))))
+                Ok(Some(Change::Upsert(advance_to(object, version))))
             }
-            WatchEvent::Deleted(object) => Ok(Some(Change::Delete(seen(object)))),
+            WatchEvent::Deleted(object) => Ok(Some(Change::Delete(advance_to(object, version)))),
             WatchEvent::Bookmark(bookmark) => {
                 *version = bookmark.metadata.resource_version;
                 Ok(None)
@@ -150,6 +161,7 @@ impl Watch {
     async fn list(&mut self) -> Result<Vec<Value>> {
         let mut is_confirmed =
             self.resource.optional && !self.has_listed && self.api.has_started().await;
+
         loop {
             for path in &self.resource.paths {
                 match self.api.list(path, &self.resource.fields).await {
@@ -163,15 +175,18 @@ impl Watch {
                     }
                 }
             }
+
             anyhow::ensure!(
                 self.resource.optional,
                 "the API server does not know this kind"
             );
+
             // A starting API server briefly answers 404 for custom kinds. So that no objects are dropped by mistake, a kind
             // counts as missing only at the second 404, except in the first list of a server that has started.
             if is_confirmed {
                 return Ok(Vec::new());
             }
+
             is_confirmed = true;
             sleep(MAX_DELAY).await;
         }
