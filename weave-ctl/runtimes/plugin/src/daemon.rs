@@ -30,11 +30,13 @@ pub(crate) fn request(body: &[u8]) -> io::Result<Response> {
     let mut stream =
         UnixStream::connect(directory("WEAVE_RUN_DIR", "/run/weave").join("control.sock"))?;
     stream.set_read_timeout(Some(TIMEOUT))?;
+
     let length = body.len();
     let head = format!(
         "POST /v1/cni HTTP/1.1\r\nHost: weave\r\nConnection: close\r\nContent-Length: {length}\r\n\r\n"
     );
     stream.write_all(&[head.as_bytes(), body].concat())?;
+
     let mut response = String::new();
     stream.read_to_string(&mut response)?;
     parse(&response)
@@ -49,6 +51,7 @@ fn parse(response: &str) -> Option<Response> {
         name.eq_ignore_ascii_case("content-length")
             .then(|| value.trim().parse::<usize>().ok())?
     });
+
     (body.len() == length.unwrap_or(0)).then(|| Response {
         status,
         body: body.to_owned(),

@@ -56,6 +56,7 @@ fn main() -> ExitCode {
             ExitCode::FAILURE,
         ),
     };
+
     match io::stdout().write_all(text.as_bytes()) {
         Ok(()) => code,
         Err(_) => ExitCode::FAILURE,
@@ -69,6 +70,7 @@ impl Call {
         let args: Vec<_> = env::args_os().collect();
         let program = args.first().and_then(|path| Path::new(path).file_name());
         let mut variables = vec![("WEAVE_PROGRAM", program.unwrap_or_default().to_owned())];
+
         let cni = env::var_os("CNI_COMMAND");
         let is_netavark = cni.is_none();
         let command = if let Some(command) = cni {
@@ -88,6 +90,7 @@ impl Call {
             variables.extend(args.get(2).map(|netns| ("NETAVARK_NETNS", netns.clone())));
             command.clone()
         };
+
         let mut body = Vec::new();
         for (name, value) in &variables {
             body.extend(name.as_bytes());
@@ -96,9 +99,11 @@ impl Call {
             body.push(0);
         }
         body.push(0);
+
         if command != "info" {
             io::stdin().read_to_end(&mut body)?;
         }
+
         Ok(Some(Self {
             command: command.to_string_lossy().into_owned(),
             is_netavark,
@@ -119,6 +124,7 @@ impl Call {
         if response.status == 503 || is_postponed {
             return Err(io::Error::other(response.body));
         }
+
         Ok(response)
     }
 
@@ -127,6 +133,7 @@ impl Call {
             Ok(response) => return self.finish(response),
             Err(error) => error,
         };
+
         let unavailable = format!("weave is not running on this host, or does not answer: {error}");
         if self.is_detach() {
             return match pending::save(&self.body) {
@@ -143,6 +150,7 @@ impl Call {
                 ),
             };
         }
+
         let code = if self.command == "STATUS" {
             NOT_AVAILABLE
         } else {

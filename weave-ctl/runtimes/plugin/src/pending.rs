@@ -14,10 +14,12 @@ pub(crate) fn save(body: &[u8]) -> io::Result<()> {
         .recursive(true)
         .mode(0o700)
         .create(&directory)?;
+
     let mut hasher = DefaultHasher::new();
     body.hash(&mut hasher);
     let file = directory.join(format!("{:016x}.detach", hasher.finish()));
     let new = file.with_extension(format!("{}.new", std::process::id()));
+
     fs::write(&new, body)?;
     // Containers often end because the host shuts down.
     File::open(&new)?.sync_all()?;
