@@ -12,30 +12,35 @@ const NOT_FOUND: &str = "executable file not found in $PATH";
 
 /// Returns the path of a program: the name itself if it contains a slash, else the first match in `$PATH`.
 pub(crate) fn find_program(name: &[u8]) -> Result<CString, String> {
-    let failed = |why: &str| format!("exec: {}: {why}", quote(name));
     if name.contains(&b'/') {
         check(name).map_err(|error| match error {
-            Some(error) => failed(&format!(
-                "stat {}: {}",
-                String::from_utf8_lossy(name),
-                format_error(&error)
-            )),
-            None => failed("permission denied"),
+            Some(error) => exec_error(
+                name,
+                &format!(
+                    "stat {}: {}",
+                    String::from_utf8_lossy(name),
+                    format_error(&error)
+                ),
+            ),
+            None => exec_error(name, "permission denied"),
         })?;
-        return CString::new(name).map_err(|_| failed(NOT_FOUND));
+        return CString::new(name).map_err(|_| exec_error(name, NOT_FOUND));
     }
+
     let path = std::env::var_os("PATH").unwrap_or_default();
 
     // An empty `$PATH` has no directories; an empty entry in a list is the working directory.
     if path.is_empty() {
-        return Err(failed(NOT_FOUND));
+        return Err(exec_error(name, NOT_FOUND));
     }
+
     for directory in path.as_bytes().split(|b| *b == b':') {
         let directory = if directory.is_empty() {
             b"."
         } else {
             directory
         };
+
         let file = [directory, b"/", name].concat();
         if check(&file).is_ok()
             && let Ok(file) = CString::new(file)
@@ -43,7 +48,12 @@ pub(crate) fn find_program(name: &[u8]) -> Result<CString, String> {
             return Ok(file);
         }
     }
-    Err(failed(NOT_FOUND))
+
+    Err(exec_error(name, NOT_FOUND))
+}
+
+fn exec_error(name: &[u8], why: &str) -> String {
+    format!("exec: {}: {why}", quote(name))
 }
 
 /// Checks that a file is executable. The error is `None` if the file exists but is not executable.
@@ -59,6 +69,7 @@ fn check(file: &[u8]) -> Result<(), Option<io::Error>> {
 /// Formats a system error as Go does.
 pub(crate) fn format_error(error: &io::Error) -> String {
     let text = error.to_string();
+
     // Go omits the error number and starts with a lower-case letter.
     let text = text.split(" (os error").next().unwrap_or_default();
     let mut letters = text.chars();
@@ -70,6 +81,7 @@ pub(crate) fn format_error(error: &io::Error) -> String {
 /// Quotes a name and escapes special characters.
 fn quote(name: &[u8]) -> String {
     let mut quoted = "\"".to_owned();
+
     for chunk in name.utf8_chunks() {
         for c in chunk.valid().chars() {
             match c {
@@ -83,10 +95,12 @@ fn quote(name: &[u8]) -> String {
                 c => quoted.push(c),
             }
         }
+
         for byte in chunk.invalid() {
             let _ = write!(quoted, "\\x{byte:02x}");
         }
     }
+
     quoted.push('"');
     quoted
 }

@@ -37,10 +37,12 @@ enum Condition {
 #[unsafe(no_mangle)]
 extern "C" fn main(argc: c_int, argv: *const *const c_char) -> c_int {
     let given = usize::try_from(argc).unwrap_or(0);
+
     // SAFETY: the C library gives `argc` strings that live as long as the process.
     let args: Vec<&CStr> = (0..given)
         .map(|n| unsafe { CStr::from_ptr(*argv.add(n)) })
         .collect();
+
     let (argv0, command) = match args.split_first() {
         Some((argv0, command)) => (argv0.to_bytes(), command),
         None => (&b""[..], &[][..]),
@@ -48,18 +50,22 @@ extern "C" fn main(argc: c_int, argv: *const *const c_char) -> c_int {
     let Some(name) = command.first() else {
         return fail("No command specified");
     };
+
     if let Err(error) = wait(&condition(argv0)) {
         return fail(&error);
     }
+
     let program = match lookup::find_program(name.to_bytes()) {
         Ok(program) => program,
         Err(error) => return fail(&error),
     };
+
     // SAFETY: `argc` is at least 2 and `argv` ends with a null pointer, so `argv.add(1)` is a valid list; both lists
     // belong to the C library.
     unsafe {
         libc::execve(program.as_ptr(), argv.add(1), environ);
     }
+
     fail(&lookup::format_error(&std::io::Error::last_os_error()))
 }
 
@@ -78,15 +84,19 @@ fn wait(condition: &Condition) -> Result<(), String> {
     if *condition == Condition::Nothing {
         return Ok(());
     }
+
     signals::exit_on_signals();
+
     // Subscribes before the first check, so that no change is missed.
     let network = Network::subscribe().map_err(|e| format!("cannot watch the network: {e}"))?;
+
     loop {
         let is_ready = network::is_up()
             && (*condition == Condition::InterfaceOnly || network.has_multicast_route()?);
         if is_ready {
             return Ok(());
         }
+
         network.wait_for_change()?;
     }
 }

@@ -53,10 +53,12 @@ pub(crate) fn is_up() -> bool {
             return false;
         }
         let socket = OwnedFd::from_raw_fd(socket);
+
         let mut request: libc::ifreq = zeroed();
         for (to, from) in request.ifr_name.iter_mut().zip(INTERFACE) {
             *to = *from as libc::c_char;
         }
+
         let status = libc::ioctl(socket.as_raw_fd(), libc::SIOCGIFFLAGS, &raw mut request);
         status == 0 && i32::from(request.ifr_ifru.ifru_flags) & libc::IFF_UP != 0
     }
@@ -71,9 +73,11 @@ fn netlink(groups: u32) -> io::Result<OwnedFd> {
             return Err(io::Error::last_os_error());
         }
         let socket = OwnedFd::from_raw_fd(socket);
+
         let mut address: libc::sockaddr_nl = zeroed();
         address.nl_family = libc::AF_NETLINK as libc::sa_family_t;
         address.nl_groups = groups;
+
         let length = size_of::<libc::sockaddr_nl>() as libc::socklen_t;
         match libc::bind(socket.as_raw_fd(), (&raw const address).cast(), length) {
             0 => Ok(socket),
@@ -97,6 +101,7 @@ fn receive(socket: &OwnedFd, buffer: &mut [u8]) -> io::Result<usize> {
 
 fn multicast_route() -> io::Result<bool> {
     let socket = netlink(0)?;
+
     // Header of 16 bytes, then a route message of 12 bytes in which only the family is set.
     let mut request = [0; 28];
     let length = u32::try_from(request.len()).unwrap_or_default();
@@ -105,6 +110,7 @@ fn multicast_route() -> io::Result<bool> {
     put(&mut request, 4, &libc::RTM_GETROUTE.to_ne_bytes());
     put(&mut request, 6, &flags.to_ne_bytes());
     put(&mut request, 16, &[libc::AF_INET as u8]);
+
     // SAFETY: the request has the given length and outlives the call.
     let sent = unsafe {
         libc::send(
@@ -117,6 +123,7 @@ fn multicast_route() -> io::Result<bool> {
     if sent < 0 {
         return Err(io::Error::last_os_error());
     }
+
     let mut buffer = vec![0; BUFFER];
     let mut found = false;
     loop {
@@ -124,6 +131,7 @@ fn multicast_route() -> io::Result<bool> {
             Err(e) if e.kind() == io::ErrorKind::Interrupted => continue,
             got => got?,
         };
+
         let mut rest = buffer.get(..got).unwrap_or_default();
         while let Some((kind, message, after)) = next_message(rest) {
             rest = after;
@@ -133,6 +141,7 @@ fn multicast_route() -> io::Result<bool> {
                 _ => {}
             }
         }
+
         if got == 0 {
             return Ok(found);
         }
@@ -164,6 +173,7 @@ fn is_multicast_route(route: &[u8]) -> bool {
         }
         rest = after;
     }
+
     false
 }
 

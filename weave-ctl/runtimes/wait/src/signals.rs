@@ -12,10 +12,12 @@ pub(crate) fn exit_on_signals() {
         unsafe {
             let mut old: libc::sigaction = std::mem::zeroed();
             let is_known = libc::sigaction(signal, std::ptr::null(), &raw mut old) == 0;
+
             // A signal that the parent process ignores stays ignored, also for the command.
             if !is_known || old.sa_sigaction == libc::SIG_IGN {
                 continue;
             }
+
             let mut new: libc::sigaction = std::mem::zeroed();
             new.sa_sigaction = exit_handler as *const () as libc::sighandler_t;
             libc::sigaction(signal, &raw const new, std::ptr::null_mut());
