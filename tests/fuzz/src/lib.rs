@@ -8,7 +8,7 @@ use weave_testkit::vector;
 /// Name, function and first inputs of a target.
 pub type Target = (&'static str, fn(&[u8]), fn() -> Vec<Vec<u8>>);
 
-/// All targets. The functions stand in the crates, because they use what is private there.
+/// All targets. The functions are defined in the crates under test, because they use private items.
 pub const TARGETS: [Target; 15] = [
     ("gob", weave_mesh::fuzzing::gob, || {
         ["ipam-ring", "db-owned", "features"].map(vector).into()

@@ -15,10 +15,12 @@ static TARGET: LazyLock<fn(&[u8])> = LazyLock::new(|| {
         TARGETS.iter().for_each(|(name, ..)| println!("{name}"));
         process::exit(0);
     };
+
     let corpus = PathBuf::from(env::var_os("WEAVE_FUZZ_CORPUS").unwrap());
     for (number, input) in inputs().iter().enumerate() {
         fs::write(corpus.join(format!("first-{number}")), input).unwrap();
     }
+
     *target
 });
 
