@@ -19,6 +19,7 @@ impl World<Daemon> {
         let Some((first, others)) = up.split_first() else {
             return Ok(());
         };
+
         let ring = self.nodes[*first].allocator().ring();
         for other in others {
             let theirs = self.nodes[*other].allocator().ring();
@@ -33,6 +34,7 @@ impl World<Daemon> {
                 ));
             }
         }
+
         Ok(())
     }
 
@@ -44,12 +46,14 @@ impl World<Daemon> {
                 .iter()
                 .flat_map(|(id, cidrs)| cidrs.iter().map(move |cidr| (cidr.addr, id.as_str())))
                 .collect();
+
             for user in self.ledger.addresses_owned_at(node) {
                 if !owned.contains(&user) {
                     return Err(format!("peer {node} has lost {:#x} of {}", user.0, user.1));
                 }
             }
         }
+
         Ok(())
     }
 
@@ -64,6 +68,7 @@ impl World<Daemon> {
                 {
                     continue;
                 }
+
                 let via = self.nodes[from]
                     .mesh()
                     .unicast_next_hop(name(to))
@@ -80,6 +85,7 @@ impl World<Daemon> {
                         }
                     }
                 }
+
                 let is_fast = [from, via]
                     .iter()
                     .all(|node| self.nodes[*node].launch.has_fast_path);
@@ -88,6 +94,7 @@ impl World<Daemon> {
                 } else {
                     Overlay::Sleeve
                 };
+
                 let overlay = self.overlay(from, to);
                 if overlay != Some(best) {
                     return Err(format!(
@@ -96,6 +103,7 @@ impl World<Daemon> {
                 }
             }
         }
+
         Ok(())
     }
 
@@ -123,6 +131,7 @@ impl World<Daemon> {
                 ));
             }
         }
+
         Ok(())
     }
 
@@ -152,6 +161,7 @@ impl World<Daemon> {
         let Some(&first) = hosts.first() else {
             return Ok(());
         };
+
         for (name, (_, promised)) in &self.ledger.documents {
             if promised.is_some_and(|edition| !self.enforces(first, name, edition)) {
                 return Err(format!(
@@ -159,45 +169,49 @@ impl World<Daemon> {
                 ));
             }
         }
+
         let ports = hosts
             .iter()
             .flat_map(|node| &self.nodes[*node].containers.ports);
         let holders: BTreeMap<IpAddr, &String> = ports
             .map(|(id, (_, addr))| (Ipv4Addr::from(*addr).into(), id))
             .collect();
-        let documents = |node: usize| {
-            self.nodes[node]
-                .containers
-                .enforced
-                .as_ref()
-                .map(|world| &world.documents)
-        };
+
+        let first_rules = self.nodes[first].containers.enforced.as_ref();
+
         for node in hosts {
-            if documents(node) != documents(first) {
+            let rules = self.nodes[node].containers.enforced.as_ref();
+            if rules.map(|world| &world.documents) != first_rules.map(|world| &world.documents) {
                 return Err(format!(
                     "peers {first} and {node} enforce different documents"
                 ));
             }
+
             let containers = &self.nodes[node].containers;
             let Some(world) = &containers.enforced else {
                 continue;
             };
-            let known = world
+            let known: BTreeMap<_, _> = world
                 .holders
                 .iter()
-                .map(|(addr, holder)| (*addr, &holder.workload.name));
-            let known = BTreeMap::from_iter(known);
+                .map(|(addr, holder)| (*addr, &holder.workload.name))
+                .collect();
             if known != holders {
                 return Err(format!(
                     "peer {node} enforces rules for {known:?} instead of {holders:?}"
                 ));
             }
-            let indexes =
-                BTreeSet::from_iter(containers.ports.values().map(|(ifindex, _)| ifindex));
+
+            let indexes: BTreeSet<_> = containers
+                .ports
+                .values()
+                .map(|(ifindex, _)| ifindex)
+                .collect();
             if !world.ports.keys().eq(indexes) {
                 return Err(format!("peer {node} enforces rules at the wrong ports"));
             }
         }
+
         Ok(())
     }
 }

@@ -59,6 +59,7 @@ impl<A: Application> Process for BareMesh<A> {
             (reconcile::FEATURE, reconcile::FEATURE_VALUE),
             (FEATURE_IMPLEMENTATION, "weave-ctl"),
         ];
+
         Features {
             name: own.name,
             nickname: own.nickname.clone(),
@@ -118,6 +119,7 @@ impl<A: Application> MeshWorld<A> {
             });
             world.start(node);
         }
+
         world
     }
 
@@ -137,6 +139,7 @@ impl<A: Application> MeshWorld<A> {
             discovery: self.settings.discovery,
             seed: self.rng.random(),
         };
+
         Mesh::new(config, self.now)
     }
 
@@ -146,6 +149,7 @@ impl<A: Application> MeshWorld<A> {
             let first = self.rng.random_range(0..every.as_millis() as u64);
             self.post(node, Duration::from_millis(first), Event::Tick);
         }
+
         self.carry_out(node, Vec::new());
     }
 
@@ -203,6 +207,7 @@ impl<A: Application> MeshWorld<A> {
                 | Output::OwnShortIdChanged(_) => {}
             }
         }
+
         if let Some(at) = self.nodes[node].mesh.next_deadline() {
             self.wake_at(node, at);
         }

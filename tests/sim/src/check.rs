@@ -41,6 +41,7 @@ impl<P: Process> World<P> {
                     expected.len()
                 ));
             }
+
             for &there in group {
                 let own = self.nodes[there].mesh().own().unwrap();
                 let seen = self.nodes[here].mesh().peer(own.name).unwrap();
@@ -52,6 +53,7 @@ impl<P: Process> World<P> {
                 }
             }
         }
+
         for &here in group {
             for &there in group {
                 let own = self.nodes[there].mesh().own().unwrap();
@@ -69,16 +71,19 @@ impl<P: Process> World<P> {
                     "two peers have different entries with the same version"
                 );
             }
+
             for link in &self.nodes[here].mesh().own().unwrap().connections {
                 let back = self.nodes[here].mesh().peer(link.name).unwrap();
-                let mirrored = back.connections.iter().find(|l| l.name == name(here));
+                let mirrored = back.connections.iter().find(|link| link.name == name(here));
                 // Both ends publish a connection over UDP as inbound.
                 let mesh = self.nodes[here].mesh();
                 let is_over_udp = mesh
                     .connection_to(link.name)
                     .is_some_and(|conn| mesh.is_over_udp(conn));
                 let is_outbound_there = !link.outbound && !is_over_udp;
-                if !link.established || mirrored.is_none_or(|l| l.outbound != is_outbound_there) {
+                if !link.established
+                    || mirrored.is_none_or(|mirror| mirror.outbound != is_outbound_there)
+                {
                     return Err(format!(
                         "peer {here} and {} do not agree on their connection",
                         link.name
@@ -86,6 +91,7 @@ impl<P: Process> World<P> {
                 }
             }
         }
+
         Ok(())
     }
 
@@ -97,6 +103,7 @@ impl<P: Process> World<P> {
                 return Err(format!("{other} and {} have the same short ID", own.name));
             }
         }
+
         for &here in group {
             for (id, owner) in &owners {
                 assert_eq!(
@@ -107,6 +114,7 @@ impl<P: Process> World<P> {
                 assert_eq!(self.nodes[here].mesh().short_id_of(*owner), Some(*id));
             }
         }
+
         Ok(())
     }
 
@@ -123,6 +131,7 @@ impl<P: Process> World<P> {
                         .ok_or(format!("peer {at} has no route to {to}"))?;
                     mesh.connection_to(hop)
                         .ok_or(format!("peer {at} is not connected to its next hop"))?;
+
                     at = index[&hop];
                     hops += 1;
                     if hops > group.len() {
@@ -131,12 +140,14 @@ impl<P: Process> World<P> {
                 }
             }
         }
+
         Ok(())
     }
 
     fn broadcast_covers(&mut self, group: &[usize]) -> Result<(), String> {
         let index: BTreeMap<PeerName, usize> = group.iter().map(|n| (name(*n), *n)).collect();
         let step = group.len().div_ceil(BROADCAST_TREES).max(1);
+
         for &origin in group.iter().step_by(step) {
             let mut reached = BTreeSet::from([origin]);
             let mut worklist = vec![origin];
@@ -150,6 +161,7 @@ impl<P: Process> World<P> {
                     worklist.push(index[&hop]);
                 }
             }
+
             if reached.len() != group.len() {
                 return Err(format!(
                     "a broadcast from peer {origin} reaches {} of {} peers",
@@ -158,6 +170,7 @@ impl<P: Process> World<P> {
                 ));
             }
         }
+
         Ok(())
     }
 
@@ -173,6 +186,7 @@ impl<P: Process> World<P> {
                 return Err(format!("peer {node} has {links} connections"));
             }
         }
+
         self.converged()
     }
 }

@@ -40,6 +40,7 @@ impl Cluster {
                 .rng
                 .random_range(0..CLIENT_IDS[usize::from(node % 8 == 7)])
         );
+
         let request = match world.rng.random_range(0..10) {
             0..3 => ClientRequest::Release(id),
             _ if world.ledger.waiting_at(node).count() >= MAX_REQUESTS => return,
@@ -52,18 +53,12 @@ impl Cluster {
 
     fn use_names_or_policy(&mut self, node: usize) {
         let world = &mut self.world;
+
         // The state after two changes at once would depend on their order.
-        let is_change = |request: &ClientRequest| {
-            matches!(
-                request,
-                ClientRequest::Name { .. }
-                    | ClientRequest::Document(..)
-                    | ClientRequest::SaveDocument(..)
-            )
-        };
         if world.ledger.waiting_at(node).any(is_change) {
             return;
         }
+
         let exists = world.rng.random_ratio(2, 3);
         match world.rng.random_range(0..20) {
             0 | 1 => {
@@ -100,4 +95,12 @@ impl Cluster {
             });
         }
     }
+}
+
+/// Returns whether a request changes a DNS name or a policy document.
+fn is_change(request: &ClientRequest) -> bool {
+    matches!(
+        request,
+        ClientRequest::Name { .. } | ClientRequest::Document(..) | ClientRequest::SaveDocument(..)
+    )
 }

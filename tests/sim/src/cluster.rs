@@ -50,6 +50,7 @@ impl Cluster {
             addr: u32::from_be_bytes([10, 32, 0, 0]),
             prefix_len: 32 - size.trailing_zeros() as u8,
         };
+
         let voters = peers.min(MAX_VOTERS);
         let seeded = options.seed.is_multiple_of(3);
         let names: Vec<PeerName> = (0..voters).map(name).collect();
@@ -63,6 +64,7 @@ impl Cluster {
             has_password: options.seed % 5 >= 3,
             has_fast_path: node % 8 != 5,
         };
+
         let settings = Settings {
             seed: options.seed,
             peers,
@@ -77,6 +79,7 @@ impl Cluster {
                 world.rng.random_range(0..100) < options.weave_net_percent;
             world.launch(node, &[]);
         }
+
         let targets = (0..peers)
             .map(|node| choose_targets(node, &mut world.rng))
             .collect();
@@ -164,6 +167,7 @@ impl Cluster {
             world.names_agree()?;
             world.policies_agree()
         });
+
         if let Err(why) = self
             .world
             .check_addresses_kept()
@@ -171,6 +175,7 @@ impl Cluster {
         {
             self.world.fail(&format!("{what}: {why}"));
         }
+
         self.end_phase(what, agreed_after);
         self.log(&format!(
             "{what}: all peers agree after {} s",
@@ -195,6 +200,7 @@ impl Cluster {
     fn check_sizes(&self) -> Result<(), String> {
         let peers = self.world.nodes.len();
         let granted = self.world.ledger.granted as usize;
+
         for node in self.world.running_nodes() {
             let entry = &self.world.nodes[node];
             let mesh = entry.node().mesh().sizes();
@@ -213,19 +219,27 @@ impl Cluster {
                 // Each allocation splits at most one range, at up to two places.
                 ("ring entries", ipam.entries, self.voters + 2 * granted),
             ];
-            for (what, is, most) in bounds {
-                if is > most {
-                    return Err(format!("peer {node} has {is} {what}, more than {most}"));
+
+            for (what, actual, limit) in bounds {
+                if actual > limit {
+                    return Err(format!(
+                        "peer {node} has {actual} {what}, more than {limit}"
+                    ));
                 }
             }
         }
+
         let known = [
             "Multiple connections to ",
             "Connection limit reached (",
             "Found unknown remote name: ",
         ];
-        let expected = |reason: &&String| known.iter().any(|text| reason.starts_with(text));
-        match self.world.closed.keys().find(|reason| !expected(reason)) {
+        match self
+            .world
+            .closed
+            .keys()
+            .find(|reason| !known.iter().any(|text| reason.starts_with(text)))
+        {
             Some(reason) => Err(format!("a connection was closed unexpectedly: {reason}")),
             None => Ok(()),
         }
@@ -254,6 +268,7 @@ fn choose_targets(node: usize, rng: &mut SmallRng) -> Vec<usize> {
     if node == 0 {
         return vec![1];
     }
+
     let mut targets: Vec<usize> = (0..rng.random_range(1..=2))
         .map(|_| rng.random_range(0..node))
         .collect();

@@ -1,4 +1,7 @@
 //! Simulated daemon: drives a real [`Node`], and carries out its outputs on the simulated network, disk and kernel.
+//!
+//! `Daemon` holds the state of one host: the memory of its latest process, and the disk, kernel and containers that
+//! outlive the process. The submodules simulate these parts, and the requests of clients.
 
 mod containers;
 mod data_path;
@@ -134,7 +137,6 @@ impl Daemon {
         self.node().allocator().unwrap()
     }
 
-    /// Returns what the host's DNS server answers.
     /// Returns the table from which the DNS server answers.
     #[must_use]
     pub fn zone(&self) -> &SharedZone {
@@ -203,7 +205,8 @@ impl Process for Daemon {
         let remote = other.and_then(credentials);
         let uses_keys = [credentials(node), remote]
             .iter()
-            .all(|one| one.is_some_and(|one| one.own().is_some()));
+            .all(|side| side.is_some_and(|credentials| credentials.own().is_some()));
+
         let session = (uses_keys || passwords.is_some())
             .then(|| SessionKey::new([end_of(mesh.conn).0 as u8; 32]));
         let proofs = if uses_keys {
@@ -211,6 +214,7 @@ impl Process for Daemon {
         } else {
             session.as_ref().zip(passwords)
         };
+
         let node_key =
             other.and_then(|other| world.nodes[other].handshake_config().node_key.as_ref());
         if let Some(((session, passwords), key)) = proofs.zip(node_key)
@@ -221,12 +225,14 @@ impl Process for Daemon {
                 .extra
                 .insert(nodes::FEATURE.to_owned(), theirs.prove_key(key));
         }
+
         let key_holder = if uses_keys { remote } else { None };
         let local = if mesh.is_over_udp {
             Ipv4Addr::UNSPECIFIED.into()
         } else {
             world.underlay.source(node, mesh.remote.ip())
         };
+
         let handshake = Handshake {
             proofs: proofs
                 .map(|(key, passwords)| Proofs::new(key, mesh.outbound, &passwords.current)),
@@ -250,6 +256,7 @@ impl Process for Daemon {
         {
             return;
         }
+
         world.tell(node, Input::Mesh(input));
     }
 
@@ -283,6 +290,7 @@ impl World<Daemon> {
     pub fn with_daemons(settings: Settings, launch: impl Fn(usize) -> Launch) -> Self {
         log::listen();
         let mut world = Self::empty(settings);
+
         for node in 0..world.settings.peers {
             world.add_host(Daemon {
                 default_subnet: launch(node).range,
@@ -298,6 +306,7 @@ impl World<Daemon> {
                 transcript: None,
             });
         }
+
         world
     }
 
@@ -305,6 +314,7 @@ impl World<Daemon> {
     pub fn launch(&mut self, node: usize, to: &[usize]) {
         assert!(!self.nodes[node].up, "peer {node} is launched twice");
         self.ledger.drop_requests(node);
+
         let saved = self.open_disk(node);
         let config = self.config(node, to, &saved);
         let created = Node::new(self.time(node), config, saved);
@@ -319,6 +329,7 @@ impl World<Daemon> {
             stall: None,
             backlog: Vec::new(),
         });
+
         self.mark_started(node);
         self.start_data_path(node);
         self.start_containers(node);
@@ -326,6 +337,7 @@ impl World<Daemon> {
             node,
             Input::HostAddresses(self.underlay.addresses(node).into_iter().collect()),
         );
+
         self.flush(node);
     }
 
@@ -335,6 +347,7 @@ impl World<Daemon> {
         let credentials = host.saved_credentials();
         let launch = &host.launch;
         let sealed = host.launch.has_password || credentials.is_some();
+
         Config {
             nickname: format!("host{node}"),
             is_name_given: false,
@@ -472,8 +485,10 @@ impl World<Daemon> {
             memory.backlog.push(input);
             return;
         }
+
         memory.node.handle(time, input);
         memory.spins = 0;
+
         let at = self.now + self.delay(MAX_TURN);
         self.wake_at(node, at);
     }
@@ -484,10 +499,12 @@ impl World<Daemon> {
         if memory.stall.is_some() {
             return;
         }
+
         memory.node.flush(time);
         let outputs = memory.node.take_outputs();
         let deadline = memory.node.next_deadline();
         let has_ended = memory.node.has_ended();
+
         memory.spins = if deadline.is_some_and(|at| at <= time.now) {
             memory.spins + 1
         } else {
@@ -498,9 +515,11 @@ impl World<Daemon> {
                 "the deadline of peer {node} stays in the past, at {deadline:?}"
             ));
         }
+
         for reason in log::take_close_reasons() {
             self.count_closed(&reason);
         }
+
         for output in outputs {
             match &mut self.nodes[node].memory_mut().crash_after {
                 Some(0) => return self.crash(node),
@@ -509,6 +528,7 @@ impl World<Daemon> {
             }
             self.carry_out(node, output);
         }
+
         match deadline {
             _ if has_ended => {
                 if let Some(request) = self.ledger.waiting_at(node).next() {

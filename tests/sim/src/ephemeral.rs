@@ -53,6 +53,7 @@ impl World<Daemon> {
         full_mesh_limit: usize,
     ) -> Self {
         let mut world = Self::with_members(seed, (PERMANENT, ephemeral), full_mesh_limit);
+
         let invite = TrustRequest::Invite {
             projects: Vec::new(),
             networks: Vec::new(),
@@ -67,6 +68,7 @@ impl World<Daemon> {
             ClientRequest::Trust(serde_json::to_string(&invite).unwrap()),
         );
         world.run(1);
+
         world
     }
 
@@ -94,16 +96,19 @@ impl World<Daemon> {
         for host in &mut world.nodes {
             host.default_subnet = "10.32.0.0/13".parse().unwrap();
         }
+
         let created =
             Roster::create(&Hex([7; 32]).into(), (key(0).public(), applicant(0))).unwrap();
-        let admit = |node| {
-            key(0).sign(
-                Purpose::Roster,
-                &Statement::admit_member(key(node).public(), applicant(node)),
-            )
-        };
-        let admissions = Vec::from_iter((1..permanent).map(admit));
+        let admissions: Vec<_> = (1..permanent)
+            .map(|node| {
+                key(0).sign(
+                    Purpose::Roster,
+                    &Statement::admit_member(key(node).public(), applicant(node)),
+                )
+            })
+            .collect();
         let roster = created.with(admissions.iter().map(String::as_str)).unwrap();
+
         for node in 0..permanent {
             world.nodes[node].set_credentials(Credentials::new(key(node), roster.clone()));
             world.launch(node, &[0][..node.min(1)]);
@@ -111,16 +116,18 @@ impl World<Daemon> {
         for node in 0..permanent {
             world.start_container(node, "lasting");
         }
+
         world
     }
 
-    /// Has the admin admit a host with the token, and launches that.
+    /// Has the admin admit a host with the token, and launches that host.
     pub fn join_ephemeral(&mut self, node: usize) {
         self.apply(0, (key(node).public(), TOKEN, applicant(node)));
         let roster = |world: &Self| world.nodes[0].saved_credentials().unwrap().roster.clone();
         self.wait_briefly("an admission", |world| {
             roster(world).member(key(node).public()).map(drop)
         });
+
         let credentials = Credentials::new(key(node), roster(self));
         self.nodes[node].set_credentials(credentials);
         self.launch(node, &[0]);
@@ -135,6 +142,7 @@ impl World<Daemon> {
                 .find(|(_, owner)| *owner == id)
                 .map(|(address, _)| address)
         });
+
         self.attach(node, id, address);
         address
     }
@@ -147,6 +155,7 @@ impl World<Daemon> {
             }
             self.run_for(std::time::Duration::from_millis(100));
         }
+
         self.fail(&format!("no {what}"))
     }
 
@@ -181,13 +190,16 @@ impl World<Daemon> {
     fn come_and_go(&mut self, node: usize) {
         self.join_ephemeral(node);
         self.start_container(node, "job");
+
         let name = format!("job{node}");
         self.send_request(node, ClientRequest::Name { name, exists: true });
         self.run(2);
+
         if node.is_multiple_of(3) {
             self.send_request(node, ClientRequest::Leave);
             self.run(1);
         }
+
         self.crash(node);
         self.erase(node);
         // Handshakes that are under way still read the memory of more recent hosts.
@@ -197,6 +209,14 @@ impl World<Daemon> {
     }
 }
 
+/// Waits until vanished hosts have been removed, and returns what each permanent host stores then.
+fn settle(world: &mut World<Daemon>) -> Vec<Footprint> {
+    // Unused blocks return within two minutes.
+    world.run(u64::from(ABSENCE) + 150);
+
+    (0..PERMANENT).map(|node| world.footprint(node)).collect()
+}
+
 /// Lets this number of ephemeral hosts come and go in a row, after a first one. Returns a summary.
 ///
 /// # Panics
@@ -204,21 +224,20 @@ impl World<Daemon> {
 #[must_use]
 pub fn churn(seed: u64, hosts: usize) -> String {
     let mut world = World::with_ephemeral_token(seed, 1 + hosts);
-    let settle = |world: &mut World<Daemon>| {
-        // Unused blocks return within two minutes.
-        world.run(u64::from(ABSENCE) + 150);
-        Vec::from_iter((0..PERMANENT).map(|node| world.footprint(node)))
-    };
+
     world.come_and_go(PERMANENT);
     let before = settle(&mut world);
+
     let mut most = 0;
     for node in (PERMANENT + 1..).take(hosts) {
         world.come_and_go(node);
         most = most.max(world.footprint(0).ring_entries);
     }
+
     let after = settle(&mut world);
     assert_eq!(after, before, "seed {seed}");
     world.start_container(0, "last");
+
     let Footprint {
         ring_entries,
         roster_records,

@@ -137,6 +137,7 @@ impl Ledger {
             }
             _ => {}
         }
+
         self.next += 1;
         self.open.insert(
             self.next,
@@ -153,6 +154,7 @@ impl Ledger {
     fn release(&mut self, node: usize, is_released: impl Fn(&str) -> bool) {
         self.owners
             .retain(|_, (host, id)| *host != node || !is_released(id));
+
         for pending in self
             .open
             .values_mut()
@@ -204,6 +206,7 @@ impl Ledger {
                 "{addr:#x} was allocated to {id}, but is on the disk of peer {holder:?}"
             ));
         }
+
         let owner = (node, id);
         match self.owners.entry(addr).or_insert_with(|| owner.clone()) {
             first if *first != owner => Err(format!(
@@ -224,9 +227,11 @@ impl Ledger {
         self.release(node, |_| true);
         self.saved.remove(&node);
         self.disks.retain(|_, holder| *holder != node);
+
         for (_, exists) in self.names.values_mut().filter(|(host, _)| *host == node) {
             *exists = Some(false);
         }
+
         for (_, edition) in self
             .documents
             .values_mut()
@@ -246,6 +251,7 @@ impl Ledger {
         for addr in before.difference(&now) {
             self.disks.remove(addr);
         }
+
         for addr in now.difference(&before) {
             if let Some(other) = self.disks.insert(*addr, node) {
                 return Err(format!(
@@ -253,6 +259,7 @@ impl Ledger {
                 ));
             }
         }
+
         self.saved.insert(node, now);
         Ok(())
     }

@@ -1,4 +1,7 @@
 //! Simulated connections. They deliver all messages in order until they break, unless [`Faults`] are active.
+//!
+//! A `Pipe` is one connection with its two ends. On a routed underlay, each message must pass the links and routers between
+//! the hosts, and is retransmitted until it does or the connection times out.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -30,7 +33,7 @@ const HELLO_INTERVAL: u64 = 300;
 const KEEPALIVE: u64 = 10_000;
 /// Time after which a TCP connection ends whose packets get no answer.
 const TCP_TIMEOUT: Duration = Duration::from_secs(30);
-/// The same over UDP.
+/// Time after which a connection over UDP ends if its packets get no answer.
 pub(super) const UDP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Probabilities of faults for each gossip message, in thousandths. Real TCP connections have no such faults, but the
@@ -114,13 +117,15 @@ impl<P: Process> World<P> {
         let was_open = self
             .end(pipe, side)
             .is_some_and(|end| std::mem::replace(&mut end.open, false));
+
         if self
             .pipes
             .get(&pipe)
-            .is_some_and(|p| p.ends.iter().all(|end| !end.open))
+            .is_some_and(|pipe| pipe.ends.iter().all(|end| !end.open))
         {
             self.pipes.remove(&pipe);
         }
+
         was_open
     }
 
@@ -129,6 +134,7 @@ impl<P: Process> World<P> {
         if !self.nodes[node].up || self.nodes[node].incarnation != dial.incarnation {
             return;
         }
+
         let Header {
             protocol,
             to: target,
@@ -137,6 +143,7 @@ impl<P: Process> World<P> {
         dial.attempts += 1;
         let reached = self.underlay.connect(self.now, node, &dial.header);
         let is_silent = self.underlay.is_routed && (reached.is_err() || protocol == Protocol::Udp);
+
         match reached {
             Ok((other, source))
                 if self.nodes[other].up && self.nodes[other].group == self.nodes[node].group =>
@@ -180,6 +187,7 @@ impl<P: Process> World<P> {
         if protocol == Protocol::Tcp {
             source.set_port(source.port() + (self.next_pipe % 40_000) as u16);
         }
+
         let a = self.rng.random();
         let b = self.rng.random();
         let end = |node: usize, conn_id, incarnation, remote| End {
@@ -194,6 +202,7 @@ impl<P: Process> World<P> {
             remote,
             stalled: Vec::new(),
         };
+
         let interface = self.underlay.interface(dial.node, target.ip());
         let latency = if self.underlay.is_routed {
             self.underlay.link(dial.node, other, interface).delay
@@ -204,6 +213,7 @@ impl<P: Process> World<P> {
             end(dial.node, a, dial.incarnation, target),
             end(other, b, self.nodes[other].incarnation, source),
         ];
+
         let pipe = self.next_pipe;
         self.next_pipe += 1;
         self.pipes.insert(
@@ -216,6 +226,7 @@ impl<P: Process> World<P> {
                 interface,
             },
         );
+
         for side in 0..2 {
             let wait = self.rng.random_range(1..60);
             self.schedule_after(wait, Event::HandshakeDone { pipe, side });
@@ -247,10 +258,12 @@ impl<P: Process> World<P> {
         let other = &pipe.ends[1 - side];
         let mut features = self.nodes[other.node].features();
         features.conn_id = other.conn_id;
+
         // Weave Net peers neither announce further features nor support them.
         if self.nodes[end.node].is_weave_net || self.nodes[other.node].is_weave_net {
             features.extra.clear();
         }
+
         CompletedHandshake {
             conn: conn_id(number, side),
             outbound: side == 0,
@@ -273,6 +286,7 @@ impl<P: Process> World<P> {
                 .tcp_link(sender.node, receiver.node, pipe.interface)
                 .is_ok();
         }
+
         let header = Header::new(Protocol::Udp, sender.remote);
         self.underlay.connect(self.now, sender.node, &header)
             == Ok((receiver.node, receiver.remote))
@@ -282,6 +296,7 @@ impl<P: Process> World<P> {
         if !self.underlay.is_routed {
             return self.receive(pipe, side, body);
         }
+
         let now = self.now;
         if let Some(end) = self.end(pipe, side) {
             end.stalled.push((now, body));
@@ -295,6 +310,7 @@ impl<P: Process> World<P> {
         let Some(since) = self.end(pipe, side).map(|end| end.stalled[0].0) else {
             return;
         };
+
         if self.passes(pipe, side) {
             let stalled = std::mem::take(&mut self.end(pipe, side).unwrap().stalled);
             for (_, body) in stalled {
@@ -318,9 +334,11 @@ impl<P: Process> World<P> {
             }
             return;
         };
+
         if body.is_empty() {
             return;
         }
+
         let node = end.node;
         let added = end.added;
         if !added {
@@ -368,11 +386,13 @@ impl<P: Process> World<P> {
         let Some(end) = self.running_end(pipe, side) else {
             return;
         };
+
         let node = end.node;
         let added = end.added;
         let target = self.pipes[&pipe].target;
         let is_over_udp = self.pipes[&pipe].is_over_udp();
         self.close_end(pipe, side);
+
         let error = ConnectionError::other(error);
         let input = match (added, side) {
             (true, _) => Input::Closed {
@@ -403,6 +423,7 @@ impl<P: Process> World<P> {
                 self.pipes[&pipe].timeout()
             };
             self.close_end(pipe, side);
+
             let event = Event::Broken {
                 pipe,
                 side: 1 - side,
@@ -423,9 +444,11 @@ impl<P: Process> World<P> {
             .iter()
             .all(|end| end.added)
             .then(|| [ends[0].node, ends[1].node]);
+
         for body in inbox {
             self.schedule_after(0, Event::Arrived { pipe, side, body });
         }
+
         both
     }
 
@@ -451,11 +474,13 @@ impl<P: Process> World<P> {
         let Some(end) = self.running_end(pipe, side) else {
             return;
         };
+
         end.writing += 1;
         end.written = end.written.max(now)
             + Duration::from_micros(20 + body.len() as u64 * 1_000_000 / BANDWIDTH);
         let node = end.node;
         let written = end.written;
+
         self.nodes[node].sent += body.len() as u64;
         self.traffic.count(&body);
         self.send(pipe, 1 - side, written + self.pipes[&pipe].latency, body);
@@ -482,6 +507,7 @@ impl<P: Process> World<P> {
             if happens(faults.lost) {
                 return;
             }
+
             let duplicated = happens(faults.duplicated);
             let delayed = happens(faults.delayed);
             if duplicated {
@@ -492,6 +518,7 @@ impl<P: Process> World<P> {
                 arrives += Duration::from_millis(self.rng.random_range(0..MAX_DELAY));
             }
         }
+
         self.schedule_at(arrives, Event::Arrived { pipe, side, body });
     }
 }

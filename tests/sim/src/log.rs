@@ -42,6 +42,7 @@ impl Subscriber for Reader {
             "error" => reason = Some(format!("{value:?}")),
             _ => {}
         });
+
         if is_close {
             REASONS.with_borrow_mut(|reasons| reasons.extend(reason));
         }

@@ -77,6 +77,7 @@ impl Router {
             };
             now < mapping.used_at + lifetime
         });
+
         if protocol == Protocol::Esp && !self.passes_esp {
             return Err("the router drops protocol 50");
         }
@@ -101,6 +102,7 @@ impl Router {
         if self.nat == Nat::OneToOne || header.protocol == Protocol::Tcp {
             return Ok(own_port);
         }
+
         let inside = Some((host, own_port));
         let known = self
             .mappings
@@ -110,6 +112,7 @@ impl Router {
             mapping.used_at = now;
             return Ok(mapping.port);
         }
+
         let mut port = own_port + self.port_offset;
         if header.protocol == Protocol::Esp {
             port = 0;
@@ -120,6 +123,7 @@ impl Router {
             self.changed_ports = (self.changed_ports + 7) % 10_000;
             port = 30_000 + self.changed_ports;
         }
+
         self.mappings.push(Mapping {
             inside,
             port,
@@ -142,11 +146,13 @@ impl Router {
         if self.nat == Nat::OneToOne {
             return Ok((self.first_host, port));
         }
+
         if let Some(mapping) = self.mapping(port, source) {
             mapping.used_at = now;
             mapping.is_replied = mapping.inside.is_some();
             return mapping.inside.ok_or("keeps the router's port occupied");
         }
+
         if self.nat == Nat::Masquerade && header.protocol != Protocol::Tcp {
             self.mappings.push(Mapping {
                 inside: None,
@@ -157,6 +163,7 @@ impl Router {
             });
             return Err("too early: occupies the router's port");
         }
+
         Err("no NAT mapping")
     }
 }

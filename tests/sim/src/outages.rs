@@ -43,9 +43,11 @@ fn fail_over(world: &mut World<Daemon>, [a, b]: [usize; 2]) {
     let conn = world.nodes[a].mesh().connection_to(name(b));
     let (from, to) = if world.rng.random() { (a, b) } else { (b, a) };
     wait_overlay(world, [a, b], Overlay::Fastdp, 0);
+
     world.set_flow(from, to, true);
     let lead = world.rng.random_range(0..6000);
     world.run_for(Duration::from_millis(lead));
+
     let directions = [(a, b), (b, a)];
     let blocked = *[&directions[..1], &directions[1..], &directions]
         .choose(&mut world.rng)
@@ -54,17 +56,26 @@ fn fail_over(world: &mut World<Daemon>, [a, b]: [usize; 2]) {
         world.underlay.block(from, to, &Protocol::FAST_PATH);
     }
     wait_overlay(world, [a, b], Overlay::Sleeve, FAIL_OVER_LIMIT);
+
     let outage = world.rng.random_range(0..20);
     world.run(outage);
     wait_overlay(world, [a, b], Overlay::Sleeve, 0);
+
     world.underlay.repair();
     wait_overlay(world, [a, b], Overlay::Fastdp, RETURN_LIMIT);
     world.set_flow(from, to, false);
+
     if world.nodes[a].mesh().connection_to(name(b)) != conn {
         world.fail(&format!(
             "the connection between peers {a} and {b} has not survived a fail-over"
         ));
     }
+}
+
+/// Returns the number of probes and replies that two peers have exchanged on the fast path.
+fn count_fast_probes(world: &World<Daemon>, [a, b]: [usize; 2]) -> u64 {
+    let is_fast = |_, protocol| Protocol::FAST_PATH.contains(&protocol);
+    world.probes(a, b, is_fast).messages + world.probes(b, a, is_fast).messages
 }
 
 /// Blocks the fast path between two peers. Afterwards their idle path must have rare probes, and need no sleeve.
@@ -74,14 +85,12 @@ pub(crate) fn block_fast_path(cluster: &mut Cluster) {
         return;
     };
     fail_over(world, [a, b]);
+
     world.run(SLOW_DOWN_TIME);
-    let probes = |world: &World<Daemon>| {
-        let is_fast = |_, protocol| Protocol::FAST_PATH.contains(&protocol);
-        world.probes(a, b, is_fast).messages + world.probes(b, a, is_fast).messages
-    };
-    let before = probes(world);
+    let before = count_fast_probes(world, [a, b]);
     world.run(30);
-    let sent = probes(world) - before;
+    let sent = count_fast_probes(world, [a, b]) - before;
+
     world.underlay.block(a, b, &[Protocol::Udp]);
     world.underlay.block(b, a, &[Protocol::Udp]);
     world.run(30);
@@ -94,6 +103,7 @@ pub(crate) fn block_fast_path(cluster: &mut Cluster) {
             "peers {a} and {b} have sent {sent} probes and replies in 30 s on their idle fast path"
         ));
     }
+
     cluster.wait_agreement("path blocked");
 }
 
@@ -101,7 +111,7 @@ pub(crate) fn block_fast_path(cluster: &mut Cluster) {
 /// unsaved gets out.
 pub(crate) fn break_disks(cluster: &mut Cluster) {
     let pair = choose_pair(&mut cluster.world);
-    let mut broken = Vec::from_iter(pair.map(|[node, _]| node));
+    let mut broken: Vec<_> = pair.map(|[node, _]| node).into_iter().collect();
     // Peer 7 is short of addresses, so it changes the ring most often.
     broken.extend([
         cluster.random_peer(),
@@ -109,6 +119,7 @@ pub(crate) fn break_disks(cluster: &mut Cluster) {
         7 % cluster.world.nodes.len(),
     ]);
     broken.retain(|node| pair.is_none_or(|[_, healthy]| *node != healthy));
+
     for &node in &broken {
         let health = if cluster.world.rng.random() {
             DiskHealth::Fails
@@ -118,6 +129,7 @@ pub(crate) fn break_disks(cluster: &mut Cluster) {
         cluster.world.set_disk(node, health);
         cluster.log(&format!("disk of peer {node}: {health:?}"));
     }
+
     cluster.run_with_clients(BROKEN_TIME);
     if let Err(why) = cluster.world.converged() {
         cluster
@@ -128,6 +140,7 @@ pub(crate) fn break_disks(cluster: &mut Cluster) {
         gossip_goes_on(&mut cluster.world, pair);
         fail_over(&mut cluster.world, pair);
     }
+
     // Disks recover and fail again while saves are in progress, and some daemons do not live to see it.
     cluster.set_faults(true);
     for _ in 0..8 {
@@ -138,12 +151,14 @@ pub(crate) fn break_disks(cluster: &mut Cluster) {
         }
         cluster.run_with_clients(2);
     }
+
     for &node in &broken {
         if cluster.world.rng.random_ratio(1, 3) {
             cluster.start(node);
         }
         cluster.world.set_disk(node, DiskHealth::Works);
     }
+
     cluster.run_with_clients(5);
     cluster.wait_agreement("disks broken");
 }
@@ -158,6 +173,7 @@ fn gossip_goes_on(world: &mut World<Daemon>, [broken, healthy]: [usize; 2]) {
         },
     );
     world.send_request(broken, ClientRequest::Document("news".to_owned(), Some(1)));
+
     world.run_until("gossip despite a broken disk", 3, |world| {
         match [
             world.resolves(broken, "news"),

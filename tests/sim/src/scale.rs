@@ -121,6 +121,7 @@ impl Scale {
                 );
             }
         };
+
         let world = &mut self.world();
         for node in 0..self.hosts {
             world.launch(node, (node != CREATOR).then_some(CREATOR).as_slice());
@@ -128,8 +129,10 @@ impl Scale {
         }
         world.run_until("a cluster", LIMIT, World::knows_all_hosts);
         log(world, "all hosts have joined");
+
         self.start_containers(world);
         log(world, "all containers run");
+
         world.run(CALM_TIME);
         world.run_until("agreement", LIMIT, World::agrees);
         log(world, "the cluster is idle");
@@ -137,12 +140,15 @@ impl Scale {
         let before = world.sent_bytes();
         world.run(IDLE_TIME);
         let idle_bytes = (world.sent_bytes() - before) / IDLE_TIME / self.hosts as u64;
-        let counts = Vec::from_iter((0..self.hosts).map(|node| world.neighbours(node).len()));
+        let counts: Vec<_> = (0..self.hosts)
+            .map(|node| world.neighbours(node).len())
+            .collect();
         log(world, &format!("an idle host sends {idle_bytes} B/s"));
+
         let new_name = world.spread_name(self.hosts - 1, "news");
         log(world, &format!("a new name has spread in {new_name:.2?}"));
 
-        let mut others = Vec::from_iter(1..self.hosts);
+        let mut others: Vec<_> = (1..self.hosts).collect();
         others.shuffle(&mut world.rng);
         for node in std::iter::once(CREATOR).chain(others).take(self.hosts / 3) {
             world.crash(node);
@@ -156,6 +162,7 @@ impl Scale {
 
         world.partition(|node| node % 2);
         world.run(self.partition);
+
         // Each side has news for the other.
         for side in 0..2 {
             let node = world
@@ -165,6 +172,7 @@ impl Scale {
             world.add_name(node.unwrap(), &format!("side{side}"));
         }
         world.run(2);
+
         log(world, "the partition ends");
         world.partition(|_| 0);
         let after_partition = world.run_until("agreement after a partition", LIMIT, World::agrees);
@@ -172,6 +180,7 @@ impl Scale {
             world,
             &format!("both sides agree after {after_partition:?}"),
         );
+
         Figures {
             hosts: self.hosts,
             containers: self.containers,
@@ -190,14 +199,19 @@ impl Scale {
             world.send_request(container % self.hosts, request);
         }
         world.run_until("addresses", LIMIT, |world| world.ledger.all_answered());
+
         for node in 0..self.hosts {
-            let owned = world.ledger.addresses_owned_at(node);
-            for (address, id) in Vec::from_iter(owned.map(|(address, id)| (address, id.to_owned())))
-            {
+            let owned: Vec<_> = world
+                .ledger
+                .addresses_owned_at(node)
+                .map(|(address, id)| (address, id.to_owned()))
+                .collect();
+            for (address, id) in owned {
                 world.attach(node, &id, address);
                 world.add_name(node, &id);
             }
         }
+
         world.run_until("containers", LIMIT, |world| world.ledger.all_answered());
     }
 }
@@ -219,6 +233,7 @@ impl World<Daemon> {
     pub fn spread_name(&mut self, node: usize, name: &str) -> Duration {
         let start = self.now;
         self.add_name(node, name);
+
         for other in self.running_nodes() {
             while !self.resolves(other, name) {
                 if self.now > start + Duration::from_secs(LIMIT) {
@@ -227,6 +242,7 @@ impl World<Daemon> {
                 self.run_for(Duration::from_millis(10));
             }
         }
+
         self.now - start
     }
 
@@ -253,6 +269,7 @@ impl World<Daemon> {
                 ));
             }
         }
+
         Ok(())
     }
 
@@ -265,12 +282,18 @@ impl World<Daemon> {
         self.ledger.all_answered()?;
         self.knows_all_hosts()?;
         self.rings_agree()?;
+
         let up = self.running_nodes();
         let checksum = |node: usize| self.nodes[node].node().names().map(Reconcile::checksum);
         if let Some(node) = up.iter().find(|node| checksum(**node) != checksum(up[0])) {
             return Err(format!("peers {} and {node} have different names", up[0]));
         }
-        let witnesses = up.iter().step_by(up.len().div_ceil(WITNESSES));
-        self.names_agree_at(&Vec::from_iter(witnesses.copied()))
+
+        let witnesses: Vec<_> = up
+            .iter()
+            .step_by(up.len().div_ceil(WITNESSES))
+            .copied()
+            .collect();
+        self.names_agree_at(&witnesses)
     }
 }

@@ -23,6 +23,7 @@ const MAX_SKEW: i64 = 3600;
 pub fn run(options: &Options) -> RunStatistics {
     let mut cluster = Cluster::new(options);
     join(&mut cluster);
+
     if options.scenario == Scenario::Big {
         cluster.apply_lasting_document();
         leave_and_return(&mut cluster);
@@ -33,6 +34,7 @@ pub fn run(options: &Options) -> RunStatistics {
         lose_power(&mut cluster);
         skew_clocks(&mut cluster);
     }
+
     cluster.world.run(IDLE_TIME);
     cluster.wait_agreement("at rest");
     cluster.statistics()
@@ -44,6 +46,7 @@ fn join(cluster: &mut Cluster) {
     let mut order: Vec<usize> = (0..cluster.world.nodes.len()).collect();
     order.shuffle(&mut cluster.world.rng);
     let pause = Duration::from_secs(JOIN_TIME) / order.len() as u32;
+
     for node in order {
         let targets = cluster.targets[node].clone();
         cluster
@@ -52,6 +55,7 @@ fn join(cluster: &mut Cluster) {
         cluster.world.run_for(pause);
     }
     cluster.log("all peers have started");
+
     cluster.run_with_clients(20);
     cluster.wait_agreement("joined");
 }
@@ -62,11 +66,13 @@ fn leave_and_return(cluster: &mut Cluster) {
     cluster.set_faults(true);
     // Requests are open when the peers leave.
     cluster.run_with_clients(2);
+
     let peers = cluster.world.nodes.len();
     let mut victims: Vec<usize> = (0..peers).collect();
     victims.shuffle(&mut cluster.world.rng);
     victims.truncate((peers * 3).div_ceil(10));
     let (crashing, leaving) = victims.split_at(victims.len() / 2);
+
     let mut reset = Vec::new();
     for &node in leaving {
         cluster.leaving[node] = true;
@@ -85,6 +91,7 @@ fn leave_and_return(cluster: &mut Cluster) {
         leaving.len() - reset.len()
     ));
     cluster.run_with_clients(5);
+
     for &node in &reset {
         cluster.world.stop(node);
     }
@@ -93,8 +100,10 @@ fn leave_and_return(cluster: &mut Cluster) {
         cluster.world.crash_after_outputs(node, outputs);
     }
     cluster.log(&format!("{} crash", crashing.len()));
+
     let away = cluster.world.rng.random_range(20..90);
     cluster.run_with_clients(away);
+
     let mut back = victims.clone();
     back.shuffle(&mut cluster.world.rng);
     for node in back {
@@ -106,6 +115,7 @@ fn leave_and_return(cluster: &mut Cluster) {
         cluster.world.run_for(Duration::from_millis(300));
     }
     cluster.log("all peers have returned");
+
     cluster.run_with_clients(10);
     cluster.wait_agreement("left, back");
 }
@@ -120,6 +130,7 @@ fn partition(cluster: &mut Cluster, parts: usize) {
         .collect();
     cluster.world.partition(|node| sides[node]);
     cluster.log(&format!("network partitioned into {parts} groups"));
+
     for _ in 0..1 + peers / 20 {
         let node = cluster.random_peer();
         cluster.world.crash(node);
@@ -127,8 +138,10 @@ fn partition(cluster: &mut Cluster, parts: usize) {
         cluster.start(node);
     }
     cluster.world.lose_connections(20);
+
     let apart = cluster.world.rng.random_range(30..90);
     cluster.run_with_clients(apart);
+
     cluster.world.partition(|_| 0);
     cluster.log("partition ended");
     cluster.run_with_clients(10);
@@ -140,19 +153,23 @@ fn lose_power(cluster: &mut Cluster) {
     cluster.set_faults(true);
     let peers = cluster.world.nodes.len();
     cluster.run_with_clients(3);
+
     for node in (0..peers).step_by(2) {
         cluster.world.set_disk(node, DiskHealth::Hangs);
     }
     cluster.run_with_clients(3);
+
     for node in 0..peers {
         cluster.world.crash(node);
     }
     cluster.log("all peers have crashed");
+
     for node in 0..peers {
         cluster.world.set_disk(node, DiskHealth::Works);
         cluster.start(node);
         cluster.world.run_for(Duration::from_millis(100));
     }
+
     cluster.run_with_clients(5);
     cluster.wait_agreement("power lost");
 }
@@ -163,6 +180,7 @@ fn skew_clocks(cluster: &mut Cluster) {
     for node in 0..cluster.world.nodes.len() {
         cluster.world.nodes[node].skew = cluster.world.rng.random_range(-MAX_SKEW..=MAX_SKEW);
     }
+
     cluster.world.lose_connections(10);
     cluster.run_with_clients(40);
     cluster.wait_agreement("clocks skewed");

@@ -19,6 +19,7 @@ const LARGE_CLUSTER: usize = 40;
 pub fn soak(time: Duration, first: u64) -> Result<String> {
     let begin = Instant::now();
     let mut seed = first;
+
     while begin.elapsed() < time {
         let options = match seed % 10 {
             0 => Options {
@@ -27,12 +28,14 @@ pub fn soak(time: Duration, first: u64) -> Result<String> {
             },
             _ => Options::small(seed),
         };
+
         let repeat = options.to_string();
         std::thread::spawn(move || run(&options))
             .join()
             .map_err(|_| anyhow!("a simulated cluster failed; to repeat: {repeat}"))?;
         seed += 1;
     }
+
     Ok(format!(
         "simulated clusters: {} succeeded, seeds {first} to {}",
         seed - first,

@@ -6,7 +6,7 @@ use std::time::Duration;
 use super::Traffic;
 
 /// Part of a run.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, PartialEq)]
 pub struct Phase {
     /// Short description.
     pub what: &'static str,
@@ -45,7 +45,11 @@ impl RunStatistics {
     /// Returns the average number of bytes that each peer sent.
     #[must_use]
     pub fn bytes_per_peer(&self) -> u64 {
-        let bytes: u64 = self.phases.iter().map(|p| p.traffic.total().bytes).sum();
+        let bytes: u64 = self
+            .phases
+            .iter()
+            .map(|phase| phase.traffic.total().bytes)
+            .sum();
         bytes / self.peers as u64
     }
 }
@@ -53,16 +57,7 @@ impl RunStatistics {
 /// Compares only results that depend on the seed, without real time and memory.
 impl PartialEq for RunStatistics {
     fn eq(&self, other: &Self) -> bool {
-        let deterministic = |statistics: &Self| {
-            let phases = statistics.phases.iter();
-            let phases = phases.map(|p| (p.what, p.agreed_after, p.time, p.traffic.clone()));
-            (
-                phases.collect::<Vec<_>>(),
-                statistics.events,
-                statistics.answers,
-            )
-        };
-        deterministic(self) == deterministic(other)
+        self.events == other.events && self.answers == other.answers && self.phases == other.phases
     }
 }
 
@@ -70,11 +65,13 @@ impl fmt::Display for RunStatistics {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let peers = self.peers as f64;
         let each = |n: u64| n as f64 / peers;
+
         writeln!(
             f,
             "{:<14} {:>10} {:>8} {:>14} {:>14} {:>18}",
             "", "agreed s", "time s", "msgs/peer", "kB/peer", "kB/peer/minute"
         )?;
+
         for phase in &self.phases {
             let total = phase.traffic.total();
             let seconds = phase.time.as_secs_f64();
@@ -89,6 +86,7 @@ impl fmt::Display for RunStatistics {
                 kilobytes,
                 kilobytes / seconds * 60.0
             )?;
+
             for ((tag, channel), sent) in phase.traffic.iter().filter(|(_, sent)| sent.messages > 0)
             {
                 writeln!(
@@ -100,6 +98,7 @@ impl fmt::Display for RunStatistics {
                 )?;
             }
         }
+
         write!(
             f,
             "{} peers: {} addresses granted, {} claims refused, {} containers admitted, longest wait {:.0} s; {} ring entries; \

@@ -53,6 +53,7 @@ impl Channel for TestChannel {
     fn limits(&self) -> weave_mesh::records::Limits {
         weave_mesh::records::Limits::NO_RECORDS
     }
+
     fn on_unicast(
         &mut self,
         _: &mut dyn ChannelContext,
@@ -62,6 +63,7 @@ impl Channel for TestChannel {
         self.unicasts.push((from, payload.to_vec()));
         Ok(())
     }
+
     fn on_broadcast(
         &mut self,
         _: &mut dyn ChannelContext,
@@ -71,6 +73,7 @@ impl Channel for TestChannel {
         self.broadcasts.push((from, payload.to_vec()));
         Ok(Some(data(decode(payload))))
     }
+
     fn on_gossip(
         &mut self,
         _: &mut dyn ChannelContext,
@@ -79,19 +82,24 @@ impl Channel for TestChannel {
         if payload == POISON {
             return Err(Rejected("the test channel rejects this payload".to_owned()));
         }
+
         let new: BTreeSet<u64> = decode(payload).difference(&self.numbers).copied().collect();
         self.numbers.extend(&new);
         Ok((!new.is_empty()).then(|| data(new)))
     }
+
     fn full_state(&mut self, _: &mut dyn ChannelContext) -> Option<GossipData> {
         Some(data(self.numbers.iter().copied()))
     }
+
     fn merge(&self, old: GossipData, new: GossipData) -> GossipData {
         data(numbers(&old).union(numbers(&new)).copied())
     }
+
     fn encode(&mut self, _: i64, data: &GossipData) -> Vec<u8> {
         numbers(data).iter().flat_map(|n| n.to_be_bytes()).collect()
     }
+
     fn on_peer_removed(&mut self, _: &mut dyn ChannelContext, peer: PeerName, _: &str) {
         self.gone.push(peer);
     }
@@ -105,6 +113,7 @@ impl Channels for TestChannels {
     fn names(&self) -> Vec<&'static str> {
         self.test_channel.iter().map(|_| TEST_CHANNEL).collect()
     }
+
     fn get(&mut self, name: &str) -> Option<&mut dyn Channel> {
         if name != TEST_CHANNEL {
             return None;

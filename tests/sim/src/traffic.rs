@@ -47,15 +47,15 @@ impl Traffic {
     /// Returns the difference to earlier statistics.
     #[must_use]
     pub fn since(&self, earlier: &Self) -> Self {
-        let difference = |(kind, now): (&Kind, &Sent)| {
+        let mut difference = self.clone();
+
+        for (kind, sent) in &mut difference.0 {
             let before = earlier.0.get(kind).copied().unwrap_or_default();
-            let sent = Sent {
-                messages: now.messages - before.messages,
-                bytes: now.bytes - before.bytes,
-            };
-            (*kind, sent)
-        };
-        Self(self.0.iter().map(difference).collect())
+            sent.messages -= before.messages;
+            sent.bytes -= before.bytes;
+        }
+
+        difference
     }
 }
 
@@ -66,6 +66,7 @@ fn kind(body: &[u8]) -> Kind {
     if !(4..=6).contains(tag) {
         return (*tag, "");
     }
+
     let mut decoder = Decoder::new(payload);
     let value = decoder.require("channel").ok();
     let channel = value
@@ -79,5 +80,6 @@ fn kind(body: &[u8]) -> Kind {
     ]
     .into_iter()
     .find(|name| channel == Some(*name));
+
     (*tag, known.unwrap_or("other"))
 }

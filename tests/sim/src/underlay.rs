@@ -1,4 +1,7 @@
 //! Simulated IP network. It is one flat subnet, unless a test places hosts on the Internet or behind NAT.
+//!
+//! `Underlay` knows the addresses of all hosts, the routers of their sites, and the links between them. It decides whether
+//! a packet arrives, and which source address its receiver sees.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -169,6 +172,7 @@ impl Underlay {
         let ip = IpAddr::from([198, 51, hosts[0] as u8, 1]);
         self.routers.push(Router::new(nat, ip, hosts[0]));
         self.owners.insert(ip, Owner::Router(site));
+
         for &node in hosts {
             self.sites.insert(node, site);
             self.place(
@@ -217,6 +221,7 @@ impl Underlay {
         if interface == Interface::Vpn || self.share_lan(from, to) {
             return (from, to, interface);
         }
+
         let first = |node: usize| {
             self.sites
                 .get(&node)
@@ -229,11 +234,13 @@ impl Underlay {
         if let Some(link) = self.links.get(&self.link_key(from, to, interface)) {
             return link.clone();
         }
+
         let delay = if self.share_lan(from, to) {
             Duration::from_micros(200)
         } else {
             self.delays[from] + self.delays[to]
         };
+
         Link {
             delay,
             jitter: Duration::ZERO,
@@ -273,14 +280,14 @@ impl Underlay {
 
     /// Returns the targets that a user of one host gives for these peers.
     pub(crate) fn targets(&self, from: usize, nodes: &[usize]) -> Vec<ResolvedPeer> {
-        let resolved = |ip: IpAddr| ResolvedPeer {
-            text: ip.to_string(),
-            addr: SocketAddr::new(ip, 0),
-            port_given: false,
-        };
         nodes
             .iter()
-            .map(|to| resolved(self.target(from, *to)))
+            .map(|to| self.target(from, *to))
+            .map(|ip| ResolvedPeer {
+                text: ip.to_string(),
+                addr: SocketAddr::new(ip, 0),
+                port_given: false,
+            })
             .collect()
     }
 
@@ -312,6 +319,7 @@ impl Underlay {
         {
             return Err("the source address is not that of the route");
         }
+
         let (towards, site) = match self.owners.get(&header.to.ip()) {
             Some(Owner::Host(node, at)) if *at == interface => (*node, None),
             Some(Owner::Router(site)) => (self.routers[*site].first_host, Some(*site)),
@@ -321,10 +329,12 @@ impl Underlay {
         if shares_lan && site.is_some() {
             return Err("the router has no hairpinning");
         }
+
         if self.is_routed && interface == Interface::Primary && !shares_lan {
             if site.is_none() && self.sites.contains_key(&towards) {
                 return Err("private address of another site");
             }
+
             let mut ttl = header.ttl.unwrap_or(64);
             if let Some(own) = self.sites.get(&from)
                 && ttl > 1
@@ -334,14 +344,17 @@ impl Underlay {
                 source = SocketAddr::new(router.ip, port);
                 ttl -= 1;
             }
+
             if ttl <= INTERNET_ROUTERS {
                 return Err("TTL exceeded");
             }
         }
+
         let link = self.link(from, towards, interface);
         if link.blocked.contains(&header.protocol) {
             return Err("blocked");
         }
+
         Ok(Transit {
             source,
             link,
@@ -361,6 +374,7 @@ impl Underlay {
             Some(site) => self.routers[site].inbound(now, transit.source, header)?,
             None => (transit.towards, header.to.port()),
         };
+
         if port != header.protocol.listening_port() {
             return Err("closed port");
         }
@@ -376,6 +390,7 @@ impl Underlay {
     ) -> Result<(usize, SocketAddr), Dropped> {
         let transit = self.depart(now, from, header)?;
         let node = self.arrive(now, header, &transit)?;
+
         if header.protocol == Protocol::Tcp {
             self.tcp_link(from, node, self.interface(from, header.to.ip()))?;
         } else {
@@ -383,6 +398,7 @@ impl Underlay {
             let back = self.depart(now, node, &reply)?;
             self.arrive(now, &reply, &back)?;
         }
+
         Ok((node, transit.source))
     }
 

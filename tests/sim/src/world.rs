@@ -1,4 +1,7 @@
 //! Simulated network with its peers, events and time.
+//!
+//! `World` holds the hosts and a queue of events in simulated time. Each host runs a `Process`, to which the world passes
+//! messages and timers.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap};
@@ -221,14 +224,17 @@ impl<P: Process> World<P> {
     /// Ends a peer's process. The other ends of its TCP connections notice this within `within` milliseconds.
     pub(super) fn end_process(&mut self, node: usize, within: u64) {
         self.nodes[node].up = false;
+
         let ends = self.pipes.iter().flat_map(|(pipe, p)| {
             let sides = (0..2).filter(|side| p.ends[*side].node == node);
             sides.map(|side| (*pipe, side))
         });
+
         for (pipe, side) in ends.collect::<Vec<_>>() {
             // No kernel resets a connection over UDP.
             let is_over_udp = self.pipes.get(&pipe).is_some_and(Pipe::is_over_udp);
             self.close_end(pipe, side);
+
             let wait = if is_over_udp {
                 UDP_TIMEOUT.as_millis() as u64
             } else {
@@ -248,15 +254,18 @@ impl<P: Process> World<P> {
         for (n, node) in self.nodes.iter_mut().enumerate() {
             node.group = group(n);
         }
-        let apart = |ends: &[super::link::End; 2]| {
-            self.nodes[ends[0].node].group != self.nodes[ends[1].node].group
-        };
-        let cut = self
+
+        let cut: Vec<_> = self
             .pipes
             .iter()
-            .filter(|(_, p)| apart(&p.ends))
-            .map(|(n, _)| *n);
-        for pipe in cut.collect::<Vec<_>>() {
+            .filter(|(_, pipe)| {
+                let [a, b] = &pipe.ends;
+                self.nodes[a.node].group != self.nodes[b.node].group
+            })
+            .map(|(number, _)| *number)
+            .collect();
+
+        for pipe in cut {
             self.break_connection(pipe, 20_000, "i/o timeout");
         }
     }
@@ -299,6 +308,7 @@ impl<P: Process> World<P> {
             self.slots.push(None);
             self.slots.len() - 1
         };
+
         self.slots[slot] = Some(event);
         self.sequence += 1;
         self.queue.push(Reverse((when, self.sequence, slot)));
@@ -344,6 +354,7 @@ impl<P: Process> World<P> {
             }
             self.run(1);
         }
+
         match condition(self) {
             Ok(()) => self.now - start,
             Err(why) => self.fail(&format!(
@@ -379,10 +390,12 @@ impl<P: Process> World<P> {
             let Reverse((when, _, slot)) = self.queue.pop().unwrap();
             let event = self.slots[slot].take().unwrap();
             self.free_slots.push(slot);
+
             self.now = when;
             self.handled += 1;
             self.handle_event(event);
         }
+
         self.now = end;
     }
 

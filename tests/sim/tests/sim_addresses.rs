@@ -36,6 +36,7 @@ fn joined(settings: Settings) -> World {
 fn announced_addresses_reach_all_peers() {
     let mut world = joined(settings(1, 4));
     world.run_until("a full mesh", 120, World::full_mesh);
+
     let addresses =
         ["192.168.1.2:6783", "[fd00::2]:6783"].map(|text| text.parse::<SocketAddr>().unwrap());
     let own = OwnAddresses {
@@ -44,6 +45,7 @@ fn announced_addresses_reach_all_peers() {
     };
     world.input(3, Input::OwnAddresses(own));
     world.run_until("the announcement", 2, World::converged);
+
     assert!(
         world.nodes[1]
             .mesh
@@ -60,10 +62,12 @@ fn all_peers_around_a_hub_learn_of_a_restart_without_a_digest() {
             discovery: false,
             ..settings(seed, 20)
         });
+
         let conn = world.nodes[0].mesh.connection_to(name(1)).unwrap();
         let error = weave_types::connection::ConnectionError::other("reset");
         world.crash(1);
         world.input(0, Input::Closed { conn, error });
+
         world.restart(1, TestChannels::default(), &[0]);
         world.run_until("the new process", 5, World::converged);
     }
@@ -74,10 +78,12 @@ fn a_long_partition_heals_within_ten_seconds() {
     for seed in 0..8 {
         let mut world = joined(settings(seed, 5));
         world.run_until("a full mesh", 120, World::full_mesh);
+
         world.crash(0);
         world.run(30);
         world.partition(|node| node % 2);
         world.run(30);
+
         if seed % 2 == 1 {
             // Each peer then has only the reserve of its limit left.
             world.settings.conn_limit = 2;
@@ -89,6 +95,7 @@ fn a_long_partition_heals_within_ten_seconds() {
                 world.input(node, Input::Tick);
             }
         }
+
         world.run(7200);
         world.partition(|_| 0);
         world.run_until("a route across the partition", 10, |world| {

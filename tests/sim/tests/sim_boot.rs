@@ -71,6 +71,7 @@ impl Boot {
             has_fast_path: true,
         });
         world.replay = format!("shape {shape:?}, seed {seed}");
+
         let peers = world.nodes.len();
         let targets = (0..peers)
             .map(|node| shape.targets(node, peers, &mut world.rng))
@@ -96,6 +97,7 @@ impl Boot {
     fn is_connected(&self) -> bool {
         let mut reached = BTreeSet::from([0]);
         let mut todo = vec![0];
+
         while let Some(node) = todo.pop() {
             let own = self.world.nodes[node].node().mesh().own().unwrap();
             let new = own.connections.iter().map(|c| node_of(c.name));
@@ -105,6 +107,7 @@ impl Boot {
                 }
             }
         }
+
         reached.len() == self.world.nodes.len()
     }
 
@@ -121,6 +124,7 @@ impl Boot {
             let wait = self.world.rng.random_range(0..30);
             self.world.run_for(Duration::from_millis(wait * wait));
         }
+
         self.world
             .run_until("all requests to be answered from one ring", 60, |world| {
                 world.rings_agree()?;
@@ -148,20 +152,24 @@ fn requests_arrive_while_the_first_peer_is_down() {
     for seed in 0..SEEDS / 2 {
         let shape = ALL_TARGETS[seed as usize % 4];
         let mut boot = Boot::new(seed, shape);
+
         boot.world.launch(0, &[]);
         boot.world
             .send_request(0, ClientRequest::Allocate("first".to_owned()));
         boot.wait_for_answers();
+
         boot.world.crash(0);
         boot.launch(1);
         let away = boot.world.rng.random_range(0..8000);
         let others = boot.world.nodes.len() - 1;
+
         for _ in 0..20 {
             let node = 1 + boot.world.rng.random_range(0..others);
             boot.world
                 .send_request(node, ClientRequest::Allocate(format!("c{node}.0")));
             boot.world.run_for(Duration::from_millis(away / 20));
         }
+
         boot.world.launch(0, &[]);
         boot.request_until_served();
     }
@@ -206,6 +214,7 @@ impl Boot {
     fn return_to_cluster(&mut self, node: usize, how: Return) {
         let backup = self.world.nodes[node].saved_addresses();
         self.request_until_served();
+
         let others: Vec<usize> = (0..self.world.nodes.len()).filter(|n| *n != node).collect();
         if matches!(how, Return::Reset | Return::Removed) {
             for id in 0..4 {
@@ -214,11 +223,13 @@ impl Boot {
             }
             self.wait_for_answers();
         }
+
         if let Return::Reset = how {
             self.world.send_request(node, ClientRequest::Depart);
             self.wait_for_answers();
             self.world.run_for(Duration::from_millis(200));
         }
+
         self.world.crash(node);
         self.world.run(60);
         if let Return::Removed = how {
@@ -227,18 +238,21 @@ impl Boot {
                 .send_request(successor, ClientRequest::Remove(node));
             self.world.run(3);
         }
+
         for _ in 0..20 {
             let other = others[self.world.rng.random_range(0..others.len())];
             let id = format!("late{other}.{}", self.world.rng.random_range(0..40));
             self.world.send_request(other, ClientRequest::Allocate(id));
             self.world.run_for(Duration::from_millis(100));
         }
+
         match how {
             Return::Reset => self.world.erase(node),
             Return::Backup => self.world.restore_addresses(node, backup),
             Return::Resumed | Return::Removed => {}
         }
         self.world.launch(node, &others);
+
         // The daemon claims the addresses of containers that are still attached.
         let attached: Vec<(u32, String)> = self
             .world
@@ -250,10 +264,12 @@ impl Boot {
             self.world
                 .send_request(node, ClientRequest::Claim(id, addr));
         }
+
         for id in 0..8 {
             self.world
                 .send_request(node, ClientRequest::Allocate(format!("c{node}.{id}")));
         }
+
         self.request_until_served();
     }
 }
@@ -267,6 +283,7 @@ fn requests_arrive_when_a_peer_returns() {
         boot.world.replay += &format!(", {how:?}");
         boot.launch(0);
         boot.request_until_served();
+
         let node = boot.world.rng.random_range(0..boot.world.nodes.len());
         boot.return_to_cluster(node, how);
     }

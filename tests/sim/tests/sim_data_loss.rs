@@ -10,10 +10,8 @@ const START: u32 = 0x0a20_0000;
 
 /// Launches a host of a chain, in which each one knows only the next.
 fn launch(world: &mut World<Daemon>, node: usize) {
-    world.launch(
-        node,
-        &Vec::from_iter(Some(node + 1).filter(|next| *next < PEERS)),
-    );
+    let next = Some(node + 1).filter(|next| *next < PEERS);
+    world.launch(node, next.as_slice());
 }
 
 /// Returns a cluster whose daemons have crashed. Its containers have the addresses that a new ring would give out first.
@@ -36,10 +34,12 @@ fn crashed_cluster(seed: u64) -> World<Daemon> {
         has_password: false,
         has_fast_path: true,
     });
+
     for node in 0..PEERS {
         launch(&mut world, node);
     }
     world.run(10);
+
     for node in usize::from(seed.is_multiple_of(3))..PEERS {
         for share in [0, 64, 85, 128, 170, 192] {
             let addr = START + share + (PEERS - node) as u32 - u32::from(share > 0);
@@ -50,6 +50,7 @@ fn crashed_cluster(seed: u64) -> World<Daemon> {
             world.run_until("a claim", 60, |world| world.ledger.all_answered());
         }
     }
+
     for node in 0..PEERS {
         world.crash(node);
     }
@@ -77,12 +78,14 @@ fn hosts_that_all_lost_their_data_create_a_ring_and_keep_their_addresses() {
     for seed in 0..SEEDS {
         let mut world = crashed_cluster(seed);
         let granted = world.ledger.granted;
+
         for node in 0..PEERS {
             world.lose_data(node);
         }
         for node in 0..PEERS {
             launch_and_allocate(&mut world, node);
         }
+
         check_recovery(&mut world, granted);
     }
 }
@@ -93,16 +96,19 @@ fn no_ring_is_created_while_any_host_knows_an_unreachable_peer() {
         let mut world = crashed_cluster(seed);
         let granted = world.ledger.granted;
         let last = PEERS - 1;
+
         for node in 0..last {
             world.lose_data(node);
         }
         for node in 0..last {
             launch_and_allocate(&mut world, node);
         }
+
         world.run(150);
         if (0..last).any(|node| world.nodes[node].node().allocator().unwrap().has_ring()) {
             world.fail("a second ring was created");
         }
+
         launch_and_allocate(&mut world, last);
         check_recovery(&mut world, granted);
     }

@@ -21,11 +21,13 @@ fn cluster(seed: u64, health: DiskHealth) -> World<Daemon> {
         has_password: seed % 2 == 1,
         has_fast_path: true,
     });
+
     for node in 0..PEERS {
-        world.launch(node, &Vec::from_iter(0..node));
+        world.launch(node, &(0..node).collect::<Vec<_>>());
         world.send_request(node, ClientRequest::Allocate("first".to_owned()));
     }
     wait_agreement(&mut world);
+
     world.set_disk(0, health);
     world.send_request(0, ClientRequest::Allocate("unsaved".to_owned()));
     world.run(1);
@@ -36,6 +38,11 @@ fn cluster(seed: u64, health: DiskHealth) -> World<Daemon> {
 /// Returns the number of addresses that the clients of peer 0 have got.
 fn addresses(world: &World<Daemon>) -> usize {
     world.ledger.addresses_owned_at(0).count()
+}
+
+/// Returns the connections of peer 0 to the other peers.
+fn connections(world: &World<Daemon>) -> [Option<weave_mesh::ConnId>; 3] {
+    [1, 2, 3].map(|node| world.nodes[0].mesh().connection_to(name(node)))
 }
 
 fn wait_agreement(world: &mut World<Daemon>) {
@@ -65,6 +72,7 @@ fn gossip_goes_on_however_long_a_disk_is_broken() {
             [DiskHealth::Hangs, DiskHealth::Fails][seed as usize / 2],
         );
         change_the_ring(&mut world);
+
         world.send_request(0, ClientRequest::Document("news".to_owned(), Some(1)));
         world.run_until(
             "a document from the peer with the broken disk",
@@ -74,6 +82,7 @@ fn gossip_goes_on_however_long_a_disk_is_broken() {
                 lacks.map_or(Ok(()), |node| Err(format!("peer {node} lacks it")))
             },
         );
+
         world.set_disk(0, DiskHealth::Works);
         wait_agreement(&mut world);
     }
@@ -89,13 +98,12 @@ fn a_peer_whose_disk_hangs_makes_new_connections() {
             world.launch(node, &[0]);
             world.run_until("a full mesh", 20, World::full_mesh);
         }
+
         world.run(20);
-        let conns = |world: &World<Daemon>| {
-            [1, 2, 3].map(|node| world.nodes[0].mesh().connection_to(name(node)))
-        };
-        let before = conns(&world);
+        let before = connections(&world);
         world.run(90);
-        assert_eq!(conns(&world), before);
+        assert_eq!(connections(&world), before);
+
         world.set_disk(0, DiskHealth::Works);
         wait_agreement(&mut world);
     }
@@ -106,9 +114,11 @@ fn allocation_resumes_by_itself_when_the_disk_works_again() {
     for seed in 0..SEEDS {
         let mut world = cluster(seed, DiskHealth::Fails);
         world.ledger.all_answered().unwrap();
+
         world.run(10);
         world.set_disk(0, DiskHealth::Works);
         world.run(3);
+
         world.send_request(0, ClientRequest::Allocate("later".to_owned()));
         wait_agreement(&mut world);
         assert_eq!(addresses(&world), 2);
@@ -128,9 +138,11 @@ fn a_stopping_daemon_waits_for_its_saves_and_answers_all_requests() {
             },
         );
         world.send_request(0, ClientRequest::Document("last".to_owned(), Some(1)));
+
         world.stop(0);
         world.run(5);
         assert!(world.nodes[0].up);
+
         world.set_disk(0, DiskHealth::Works);
         world.run(3);
         assert!(!world.nodes[0].up);

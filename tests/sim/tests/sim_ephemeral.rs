@@ -39,6 +39,7 @@ fn wait_takeover(world: &mut World<Daemon>, address: Address) {
         assert!(world.now < end, "seed {}: no takeover", world.settings.seed);
         world.run_for(Duration::from_millis(100));
     }
+
     assert!(
         !world.may_use(GUEST, address),
         "seed {}",
@@ -67,6 +68,7 @@ fn a_host_stops_using_its_addresses_before_they_are_taken_over() {
             world.launch(0, &[]);
         },
     ];
+
     for (seed, fault) in (0..).zip(faults) {
         let (mut world, address) = world_with_guest(seed);
         fault(&mut world);
@@ -77,12 +79,15 @@ fn a_host_stops_using_its_addresses_before_they_are_taken_over() {
 #[test]
 fn a_host_keeps_its_addresses_while_its_lessor_is_down() {
     let (mut world, address) = world_with_guest(1);
+
     world.crash(0);
     world.run(5);
     world.start_container(GUEST, "from the reserve");
+
     world.run(2 * u64::from(ABSENCE));
     assert!(!world.may_use(GUEST, address));
     world.start_container(1, "on a permanent host");
+
     world.launch(0, &[]);
     world.run(2 * u64::from(ABSENCE));
     assert!(world.may_use(GUEST, address) && is_member(&world, 1, GUEST));
@@ -92,18 +97,20 @@ fn a_host_keeps_its_addresses_while_its_lessor_is_down() {
 fn blocks_that_the_lessor_hears_of_late_are_taken_over_too() {
     let (mut world, address) = world_with_guest(2);
     world.partition(|node| usize::from(node == 0));
+
     let ranges = world.nodes[1].node().allocator().unwrap().our_ranges();
     let far = ranges[0].start + 7;
     world.send_request(GUEST, ClientRequest::Claim("far".to_owned(), far));
+
     wait_takeover(&mut world, address);
     let ring = world.nodes[1].node().allocator().unwrap().ring();
     assert_eq!(ring.owner(far), Some(name(GUEST)));
+
     world.crash(GUEST);
     world.partition(|_| 0);
     world.run_until("the removal everywhere", 120, |world| {
-        let knows = |at: &usize| is_owner(world, *at, GUEST) || is_member(world, *at, GUEST);
         (0..PERMANENT)
-            .find(knows)
+            .find(|at| is_owner(world, *at, GUEST) || is_member(world, *at, GUEST))
             .map_or(Ok(()), |at| Err(format!("host {at}")))
     });
 }
@@ -128,8 +135,10 @@ fn a_revoked_host_loses_its_addresses_and_burns_the_token() {
         0,
         ClientRequest::Trust(serde_json::to_string(&revoke).unwrap()),
     );
+
     world.run(3 * u64::from(ABSENCE));
     assert!(!is_owner(&world, 1, GUEST));
+
     let admin = world.nodes[0].saved_credentials().unwrap();
     assert!(
         admin.invitations[0]
@@ -143,17 +152,23 @@ fn a_frozen_host_on_the_route_to_the_lessor_ends_no_lease() {
     const GUESTS: usize = 16;
     let mut world = World::with_ephemeral_token_and_limit(5, GUESTS, 4);
     let guests = GUEST..GUEST + GUESTS;
+
     for guest in guests.clone() {
         world.join_ephemeral(guest);
     }
-    let addresses =
-        Vec::from_iter(guests.map(|guest| (guest, world.start_container(guest, "job"))));
+    let addresses: Vec<_> = guests
+        .map(|guest| (guest, world.start_container(guest, "job")))
+        .collect();
     world.run(60);
-    let relay_of = |(guest, _): &(usize, Address)| {
-        let next_hop = world.nodes[*guest].node().mesh().unicast_next_hop(name(0));
-        next_hop.map(node_of).filter(|relay| *relay != 0)
-    };
-    let relay = addresses.iter().find_map(relay_of).unwrap();
+
+    let relay = addresses
+        .iter()
+        .find_map(|(guest, _)| {
+            let next_hop = world.nodes[*guest].node().mesh().unicast_next_hop(name(0));
+            next_hop.map(node_of).filter(|relay| *relay != 0)
+        })
+        .unwrap();
+
     world.stall(relay, Stall::Paused);
     for _ in 0..2 * ABSENCE {
         world.run(1);
@@ -174,19 +189,23 @@ fn a_removed_host_that_boots_with_its_old_ring_allocates_nothing_from_it() {
         let address = world.start_container(GUEST, "job");
         world.send_request(GUEST, ClientRequest::Release("job".to_owned()));
         world.run(3);
+
         world.power_off(GUEST);
         wait_takeover(&mut world, address);
+
         world.join_ephemeral(GUEST + 1);
         world.send_request(
             GUEST + 1,
             ClientRequest::Claim("successor".to_owned(), address),
         );
         world.run(5);
+
         // The host stops waiting for its neighbours' rings before it meets one.
         world.partition(|node| usize::from(node == GUEST));
         world.join_ephemeral(GUEST);
         world.send_request(GUEST, ClientRequest::Allocate("next".to_owned()));
         world.run(10);
+
         world.partition(|_| 0);
         // The ledger fails if the address is the successor's.
         world.run_until("an address", 60, |world| world.ledger.all_answered());

@@ -67,6 +67,7 @@ impl Channels for Host {
             policy::CHANNEL,
         ]
     }
+
     fn get(&mut self, name: &str) -> Option<&mut dyn Channel> {
         match name {
             _ if self.node == STRANGER => None,
@@ -88,6 +89,7 @@ impl Application for Host {
         if self.node == STRANGER {
             return;
         }
+
         let records = &mut self.policy.records;
         let now = now_ms(out);
         for (_, message) in self.takeovers.take_received() {
@@ -95,6 +97,7 @@ impl Application for Host {
                 records.forget_host(now, peer).unwrap();
             }
         }
+
         records.review(|host| standing(out, host));
         records
             .set_endpoints(now, [(0, endpoint(self.node, "real", 1))].into_iter())
@@ -179,6 +182,7 @@ fn forgeries(world: &mut MeshWorld<Host>) -> Vec<(&'static str, Vec<u8>)> {
     let containers =
         |bucket: usize, endpoint| json!({"endpoints": {"bucket": bucket, "endpoints": [endpoint]}});
     let filed = |name, file| json!({"document": {"id": document(name).id, "file": file, "source": source(name)}});
+
     // Claims to an address in the name of its owner, of the stranger, and of a host that does not exist.
     for (origin, version) in [(1, highest_timestamp(now)), (STRANGER, now), (9, now)] {
         record(
@@ -187,6 +191,7 @@ fn forgeries(world: &mut MeshWorld<Host>) -> Vec<(&'static str, Vec<u8>)> {
             containers(0, endpoint(1, "forged", u64::MAX)),
         );
     }
+
     // A file that its host does not have, and versions of one document that would beat each other in a circle.
     record(1, now, filed("unfiled", "f"));
     for (origin, version) in [
@@ -196,6 +201,7 @@ fn forgeries(world: &mut MeshWorld<Host>) -> Vec<(&'static str, Vec<u8>)> {
     ] {
         record(origin, version, filed("circle", "f"));
     }
+
     // More than there is room for, in ever smaller pieces.
     let sizes = [2_000_000; 38]
         .into_iter()
@@ -208,6 +214,7 @@ fn forgeries(world: &mut MeshWorld<Host>) -> Vec<(&'static str, Vec<u8>)> {
             containers(number % 16, endpoint(9, &"x".repeat(size), 0)),
         );
     }
+
     all
 }
 
@@ -226,6 +233,7 @@ fn check(world: &mut MeshWorld<Host>, documents: &[&str]) -> Result<(), String> 
         let in_force = records
             .documents()
             .map(|published| published.document.id.name.as_str());
+
         let checks = [
             (TOPOLOGY, mesh.peers().all(|peer| peer.nickname != "forged")),
             (
@@ -246,10 +254,12 @@ fn check(world: &mut MeshWorld<Host>, documents: &[&str]) -> Result<(), String> 
             ),
             ("documents", in_force.eq(documents.iter().copied())),
         ];
+
         if let Some((what, _)) = checks.iter().find(|(_, is_right)| !is_right) {
             return Err(format!("peer {node} has wrong {what}"));
         }
     }
+
     Ok(())
 }
 
@@ -263,6 +273,7 @@ fn every_channel_recovers_from_forged_records() {
         same_short_id: false,
     };
     let mut world = MeshWorld::new(settings, Host::new);
+
     for node in MEMBERS {
         world.connect(node + 1, &[0]);
         world.act(node, |host, out| {
@@ -284,6 +295,7 @@ fn every_channel_recovers_from_forged_records() {
             .iter()
             .all(|channel| attacked.contains(channel))
     );
+
     let conn = world.nodes[0].mesh.connection_to(name(STRANGER)).unwrap();
     for (channel, payload) in all {
         let envelope = Envelope {
@@ -298,6 +310,7 @@ fn every_channel_recovers_from_forged_records() {
         world.input(0, Input::Received { conn, message });
     }
     assert!(check(&mut world, &[]).is_err(), "the attack had no effect");
+
     world.crash(STRANGER);
     world.run_until("the recovery", 300, |world| check(world, &["circle"]));
 

@@ -57,9 +57,11 @@ fn reconciling_peers_send_no_full_state_and_little_when_idle() {
     join(&mut world, 0);
     world.run_until("a full mesh", 120, World::full_mesh);
     world.run(60);
+
     let before = world.traffic.clone();
     world.run(300);
     let rest = world.traffic.since(&before);
+
     let each = sent_of(&rest, RECONCILE).bytes / 24 / 5;
     assert!(
         each < 2000,
@@ -69,30 +71,30 @@ fn reconciling_peers_send_no_full_state_and_little_when_idle() {
     check_no_skipped(&world);
 }
 
+/// Returns the bytes that are sent while four peers join a full mesh of twenty.
+fn traffic_of_joining(with_weave_net: bool) -> u64 {
+    let mut world = world(2, 24, true, |_| with_weave_net);
+    for node in 1..20 {
+        world.connect(node, &[node - 1]);
+    }
+    world.run_until("a full mesh of twenty peers", 120, |world| {
+        let is_full = world.nodes[..20]
+            .iter()
+            .all(|host| host.mesh.own().unwrap().connections.len() == 19);
+        if is_full { Ok(()) } else { Err(String::new()) }
+    });
+
+    let before = world.traffic.clone();
+    join(&mut world, 20);
+    world.run_until("a full mesh of all peers", 120, World::full_mesh);
+
+    world.traffic.since(&before).total().bytes
+}
+
 #[test]
 fn joining_costs_less_traffic_than_with_originals() {
-    let bytes = |with_weave_net: bool| {
-        let mut world = world(2, 24, true, |_| with_weave_net);
-        for node in 1..20 {
-            world.connect(node, &[node - 1]);
-        }
-        let first: Vec<usize> = (0..20).collect();
-        let joined = |w: &mut World| {
-            let full = |n: &usize| w.nodes[*n].mesh.own().unwrap().connections.len() == 19;
-            if first.iter().all(full) {
-                Ok(())
-            } else {
-                Err(String::new())
-            }
-        };
-        world.run_until("a full mesh of twenty peers", 120, joined);
-        let before = world.traffic.clone();
-        join(&mut world, 20);
-        world.run_until("a full mesh of all peers", 120, World::full_mesh);
-        world.traffic.since(&before).total().bytes
-    };
-    let ours = bytes(false);
-    let theirs = bytes(true);
+    let ours = traffic_of_joining(false);
+    let theirs = traffic_of_joining(true);
     assert!(ours * 4 < theirs, "{ours} bytes, Weave Net peers {theirs}");
 }
 
@@ -102,11 +104,13 @@ fn meshes_with_originals_settle() {
         let discovery = seed % 2 == 0;
         let mut world = world(seed, 15, discovery, |n| n % 3 == seed as usize % 3);
         join(&mut world, 0);
+
         world.run_until(
             "a converged mesh with Weave Net peers",
             120,
             World::converged,
         );
+
         for _ in 0..4 {
             let node = world.rng.random_range(1..15);
             world.crash(node);
@@ -116,11 +120,13 @@ fn meshes_with_originals_settle() {
         }
         world.lose_connections(8);
         world.run(3);
+
         world.run_until(
             "a converged mesh with Weave Net peers after restarts",
             600,
             World::converged,
         );
+
         world.run(120);
         assert!(
             sent_of(&world.traffic, TOPOLOGY).messages > 0
@@ -139,8 +145,10 @@ fn meshes_settle_despite_lost_duplicated_and_reordered_messages() {
             duplicated: 100,
             delayed: 100,
         };
+
         join(&mut world, 0);
         world.run_until("a full mesh", 900, World::full_mesh);
+
         world.crash(3);
         world.run(20);
         world.restart(3, TestChannels::default(), &[5]);
@@ -159,6 +167,7 @@ fn topology_changes_spread_within_seconds() {
     }
     world.run_until("a converged tree", 60, World::converged);
     world.run(31);
+
     for round in 0..5 {
         world.connect(29 - round, &[20 - round]);
         world.run_until(
@@ -176,23 +185,28 @@ fn peers_at_their_connection_limit_accept_isolated_peers() {
     for seed in 0..8 {
         let mut world = world(seed, 13, true, |n| seed % 2 == 1 && n % 4 == 3);
         world.settings.conn_limit = 4;
+
         for node in 0..13 {
             world.restart(node, TestChannels::default(), &[]);
         }
         for node in 1..12 {
             world.connect(node, &[node - 1]);
         }
+
         let all: Vec<usize> = (0..12).collect();
         world.run_until("a converged mesh of twelve peers", 300, |w| {
             w.converged_among(&all)
         });
+
         // All peers open connections until they reach their limit.
         for node in 0..12 {
             world.connect(node, &[(node + 3) % 12, (node + 5) % 12]);
         }
         world.run(120);
+
         world.connect(12, &[seed as usize]);
         world.run_until("a converged mesh with the new peer", 120, World::converged);
+
         world.crash(4);
         world.run(60);
         world.restart(4, TestChannels::default(), &[7]);
@@ -201,6 +215,7 @@ fn peers_at_their_connection_limit_accept_isolated_peers() {
             120,
             World::converged,
         );
+
         for node in &world.nodes {
             assert!(node.mesh.own().unwrap().connections.len() <= 4);
         }
@@ -214,6 +229,7 @@ fn the_rate_of_relayed_messages_is_limited() {
     world.connect(0, &[1]);
     world.connect(1, &[2]);
     world.run_until("a converged line", 60, World::converged);
+
     let before = world.traffic.clone();
     let conn = world.nodes[1].mesh.connection_to(name(0)).unwrap();
     for tick in 0..400 {
@@ -234,6 +250,7 @@ fn the_rate_of_relayed_messages_is_limited() {
         }
         world.run_for(Duration::from_millis(10));
     }
+
     let relayed = world.traffic.since(&before);
     let relayed =
         sent_of(&relayed, (5, "other")).messages + sent_of(&relayed, (6, "other")).messages;
@@ -242,6 +259,7 @@ fn the_rate_of_relayed_messages_is_limited() {
         "{relayed} of 40000 messages were relayed"
     );
     assert!(world.nodes[1].mesh.counters().relays_limited > 30_000);
+
     // Other traffic is not affected.
     world.run(10);
     world.converged().unwrap();

@@ -17,9 +17,8 @@ use weave_types::Now;
 use weave_types::connection::ConnectionError;
 use weave_types::name::ShortId;
 
-fn forged_summary(rng: &mut SmallRng) -> PeerSummary {
-    let links = rng.random_range(0..12);
-    let link = |rng: &mut SmallRng| ConnectionSummary {
+fn forged_connection(rng: &mut SmallRng) -> ConnectionSummary {
+    ConnectionSummary {
         name: name(rng.random_range(0..20)),
         remote_addr: ["", "10.0.0.3:6783", "[::1]:1", "nonsense", "10.0.0.1:6783"]
             [rng.random_range(0..5)]
@@ -27,7 +26,12 @@ fn forged_summary(rng: &mut SmallRng) -> PeerSummary {
         outbound: rng.random(),
         established: rng.random(),
         on_demand: false,
-    };
+    }
+}
+
+fn forged_summary(rng: &mut SmallRng) -> PeerSummary {
+    let links = rng.random_range(0..12);
+
     PeerSummary {
         name: name(rng.random_range(0..20)),
         nickname: "n".repeat(rng.random_range(0..400)),
@@ -38,7 +42,7 @@ fn forged_summary(rng: &mut SmallRng) -> PeerSummary {
             rng.random_range(0..5)
         },
         short_id: ShortId::new(rng.random_range(0..8)),
-        connections: (0..links).map(|_| link(rng)).collect(),
+        connections: (0..links).map(|_| forged_connection(rng)).collect(),
         addresses: Vec::new(),
         full_mesh_limit: None,
         signature: None,
@@ -53,12 +57,14 @@ fn forged_message(rng: &mut SmallRng) -> Message {
     if rng.random_range(0..20) == 0 {
         payload.truncate(rng.random_range(0..=payload.len()));
     }
+
     let channel = ["topology", "toy", "x", "y"][rng.random_range(0..4)].to_owned();
     let envelope = Envelope {
         channel,
         source: name(rng.random_range(0..20)),
         payload,
     };
+
     match rng.random_range(0..5) {
         0 => Message::Unicast {
             to: name(rng.random_range(0..20)),
@@ -74,6 +80,7 @@ fn forged_message(rng: &mut SmallRng) -> Message {
 fn forged_input(rng: &mut SmallRng) -> Input {
     let conn = ConnId(rng.random_range(0..12));
     let target = address(rng.random_range(0..20));
+
     match rng.random_range(0..14) {
         0 | 1 => Input::HandshakeDone(Box::new(CompletedHandshake {
             is_over_udp: false,
@@ -138,6 +145,7 @@ fn check_consistent(world: &mut MeshWorld<TestChannels>) {
     let mesh = &mut world.nodes[0].mesh;
     let own = mesh.own().unwrap().clone();
     assert_eq!((own.name, own.nickname.as_str()), (name(0), "host0"));
+
     let linked: Vec<_> = own.connections.iter().map(|c| c.name).collect();
     let status = mesh.connections_status(world.now);
     let mut connected: Vec<_> = status
@@ -155,6 +163,7 @@ fn check_consistent(world: &mut MeshWorld<TestChannels>) {
             .iter()
             .all(|n| mesh.connection_to(*n).is_some() && mesh.peer(*n).is_some())
     );
+
     for id in (0..8).filter_map(ShortId::new) {
         let claimants = mesh
             .peers()
@@ -167,6 +176,7 @@ fn check_consistent(world: &mut MeshWorld<TestChannels>) {
             "a short ID must belong to the lowest peer name that claims it, with direct neighbours first"
         );
     }
+
     assert!(
         mesh.next_deadline().is_some_and(|at| at > world.now),
         "an expired timer was not handled"
@@ -191,12 +201,14 @@ fn false_input_does_not_corrupt_the_state() {
             test_channel: Some(TestChannel::default()),
         });
         let mut rng = SmallRng::seed_from_u64(seed);
+
         for _ in 0..400 {
             world.now += Now::from_millis([0, 1, 50, 700, 3000][rng.random_range(0..5)]);
             let input = forged_input(&mut rng);
             let unix_time = world.unix_time(0);
             let node = &mut world.nodes[0].process;
             node.mesh.handle(world.now, unix_time, input, &mut node.app);
+
             if rng.random() {
                 let conn = ConnId(rng.random_range(0..12));
                 while node
@@ -205,6 +217,7 @@ fn false_input_does_not_corrupt_the_state() {
                     .is_some()
                 {}
             }
+
             node.mesh
                 .handle(world.now, unix_time, Input::Tick, &mut node.app);
             check_consistent(&mut world);

@@ -24,6 +24,7 @@ fn launch(seed: u64, has_password: bool) -> World<Daemon> {
         has_password,
         has_fast_path: true,
     });
+
     for node in ALL {
         world.nodes[node].is_node = true;
         world.launch(node, &ALL);
@@ -83,6 +84,7 @@ fn check_out(world: &mut World<Daemon>, nodes: &[usize]) {
         assert!(!world.forwards(node, DELETED), "{}", world.replay);
         assert!(!answers(world, DELETED, node), "{}", world.replay);
     }
+
     assert!(answers(world, 0, 1), "{}", world.replay);
 }
 
@@ -96,13 +98,16 @@ fn a_deleted_node_is_out_at_once_and_stays_out() {
     for (seed, has_password) in [(0, true), (1, true), (2, false)] {
         let mut world = cluster(seed, has_password);
         let remaining = list(&world, &OTHERS);
+
         // The deleted node hears nothing. At first node 2 does not either, and relays for it.
         tell(&mut world, &[0, 1], &remaining);
         world.run(2);
         check_out(&mut world, &[0, 1]);
+
         restart(&mut world, 0);
         world.run(40);
         check_out(&mut world, &[0, 1]);
+
         tell(&mut world, &[2], &remaining);
         restart(&mut world, DELETED);
         world.run(40);
@@ -124,9 +129,11 @@ fn the_password_does_not_give_a_peer_the_name_of_a_node() {
     successor.key.0[0] ^= 1;
     nodes.identities.insert(successor);
     nodes.keyless.insert(address(DELETED).ip().into());
+
     tell(&mut world, &OTHERS, &nodes);
     world.run(40);
     check_out(&mut world, &OTHERS);
+
     world.nodes[DELETED].is_weave_net = true;
     restart(&mut world, DELETED);
     world.run(40);
@@ -159,6 +166,7 @@ fn a_peer_without_a_key_is_a_member_while_its_address_is_listed() {
     let remaining = list(&world, &OTHERS);
     let mut mixed = remaining.clone();
     mixed.keyless.insert(address(DELETED).ip().into());
+
     world.crash(DELETED);
     world.run(5);
     tell(&mut world, &OTHERS, &mixed);
@@ -166,6 +174,7 @@ fn a_peer_without_a_key_is_a_member_while_its_address_is_listed() {
     world.nodes[DELETED].is_weave_net = true;
     world.launch(DELETED, &ALL);
     wait_connected(&mut world);
+
     tell(&mut world, &OTHERS, &remaining);
     world.run(2);
     check_out(&mut world, &OTHERS);

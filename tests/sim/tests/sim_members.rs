@@ -30,37 +30,45 @@ fn create_network(world: &mut World<Daemon>) -> Cidr {
     subnet
 }
 
+/// Asks host 1 for `count` addresses of a subnet, and returns how many it has there afterwards.
+fn allocate_in(world: &mut World<Daemon>, subnet: Cidr, prefix: &str, count: usize) -> usize {
+    for number in 0..count {
+        world.send_request(
+            1,
+            ClientRequest::AllocateIn(format!("{prefix}{number}"), subnet),
+        );
+    }
+    world.run_until("answers", 120, |world| world.ledger.all_answered());
+
+    world
+        .ledger
+        .addresses_owned_at(1)
+        .filter(|(address, _)| subnet.range().contains(*address))
+        .count()
+}
+
+/// Returns the subnets in which host 1 reports that it has reached its quota.
+fn reported_quotas(world: &mut World<Daemon>) -> Vec<String> {
+    world.send_request(1, ClientRequest::Report);
+    world.run(1);
+    world.ledger.quota_reached.clone()
+}
+
 #[test]
 fn a_member_gets_half_of_a_subnet_unless_its_quota_is_lifted() {
     let mut world = World::with_ephemeral_token(1, 0);
     let subnet = create_network(&mut world);
-    let allocate = |world: &mut World<Daemon>, prefix: &str, count| {
-        for number in 0..count {
-            world.send_request(
-                1,
-                ClientRequest::AllocateIn(format!("{prefix}{number}"), subnet),
-            );
-        }
-        world.run_until("answers", 120, |world| world.ledger.all_answered());
-        let owned = world.ledger.addresses_owned_at(1);
-        owned
-            .filter(|(address, _)| subnet.range().contains(*address))
-            .count()
-    };
-    let share = allocate(&mut world, "first", 150);
+
+    let share = allocate_in(&mut world, subnet, "first", 150);
     assert!((127..=128).contains(&share), "{share}");
     assert!(world.ledger.network_refusals[0].contains("weave grant host1 --no-quota"));
-    let reported = |world: &mut World<Daemon>| {
-        world.send_request(1, ClientRequest::Report);
-        world.run(1);
-        world.ledger.quota_reached.clone()
-    };
-    assert_eq!(reported(&mut world), [subnet.to_string()]);
+    assert_eq!(reported_quotas(&mut world), [subnet.to_string()]);
+
     let grant = json!({"grant": {"host": "host1", "add": {"no_quota": true}}});
     world.send_request(0, ClientRequest::Trust(grant.to_string()));
     world.run(5);
-    assert!(reported(&mut world).is_empty());
-    assert_eq!(allocate(&mut world, "second", 50), share + 50);
+    assert!(reported_quotas(&mut world).is_empty());
+    assert_eq!(allocate_in(&mut world, subnet, "second", 50), share + 50);
 }
 
 /// `cargo xtask soak` runs 200 seeds. `WEAVE_SIM_SEEDS=FIRST..END` selects others here.
@@ -69,8 +77,10 @@ fn a_hostile_member_harms_no_other_host_and_leaves_nothing_behind() {
     let seeds = std::env::var("WEAVE_SIM_SEEDS").unwrap_or_else(|_| "0..4".to_owned());
     let (first, end) = seeds.split_once("..").unwrap();
     let seeds = first.parse::<u64>().unwrap()..end.parse().unwrap();
-    let fails = |seed: &u64| std::panic::catch_unwind(|| weave_sim::hostile::run(*seed)).is_err();
-    let failed = Vec::from_iter(seeds.filter(fails));
+
+    let failed: Vec<_> = seeds
+        .filter(|seed| std::panic::catch_unwind(|| weave_sim::hostile::run(*seed)).is_err())
+        .collect();
     assert!(failed.is_empty(), "seeds {failed:?}");
 }
 
@@ -80,9 +90,11 @@ fn a_floating_address_stays_with_its_grant_whichever_member_claims_it() {
     let floating = Ipv4Addr::new(10, 35, 0, 100);
     let grant = json!({"grant": {"host": "host1", "add": {"addresses": [floating]}}});
     world.send_request(0, ClientRequest::Trust(grant.to_string()));
+
     world.send_request(2, ClientRequest::Claim("thief".to_owned(), floating.into()));
     world.run_until("answers", 60, |world| world.ledger.all_answered());
     world.run(5);
+
     for node in 0..3 {
         let allowed = world.nodes[node].allowed.as_ref().unwrap();
         assert_eq!(
@@ -90,6 +102,13 @@ fn a_floating_address_stays_with_its_grant_whichever_member_claims_it() {
             [true, false]
         );
     }
+}
+
+/// Returns whether host 2 owns a part of a subnet, according to host 1.
+fn owns_part(world: &World<Daemon>, subnet: Cidr) -> bool {
+    let ring = world.nodes[1].node().allocator().unwrap().ring();
+    ring.within(subnet.range())
+        .any(|(_, entry)| entry.peer == name(2))
 }
 
 #[test]
@@ -101,6 +120,7 @@ fn a_chosen_address_is_left_to_its_container_and_an_admin_takes_back_what_leaves
     world.run(5);
     world.send_request(1, ClientRequest::Release("fixed".to_owned()));
     world.run(10);
+
     world.send_request(1, ClientRequest::AllocateIn("dynamic".to_owned(), subnet));
     world.run_until("answers", 60, |world| world.ledger.all_answered());
     assert!(
@@ -111,15 +131,10 @@ fn a_chosen_address_is_left_to_its_container_and_an_admin_takes_back_what_leaves
     );
 
     let scope = json!({"grant": {"host": "host2", "projects": ["wiki"]}});
-    let owns_part = |world: &World<Daemon>| {
-        let ring = world.nodes[1].node().allocator().unwrap().ring();
-        ring.within(subnet.range())
-            .any(|(_, entry)| entry.peer == name(2))
-    };
-    assert!(owns_part(&world), "the host has a reserve");
+    assert!(owns_part(&world, subnet), "the host has a reserve");
     world.send_request(0, ClientRequest::Trust(scope.to_string()));
     world.run(30);
-    assert!(!owns_part(&world));
+    assert!(!owns_part(&world, subnet));
 }
 
 #[test]
@@ -128,6 +143,7 @@ fn a_member_keeps_a_reserve_while_the_admin_is_down() {
     let subnet = create_network(&mut world);
     world.crash(0);
     world.run(5);
+
     for number in 0..100 {
         world.send_request(
             2,
@@ -135,6 +151,7 @@ fn a_member_keeps_a_reserve_while_the_admin_is_down() {
         );
     }
     world.run(30);
+
     world.send_request(1, ClientRequest::AllocateIn("modest".to_owned(), subnet));
     world.run(1);
     assert!(
@@ -154,6 +171,7 @@ fn a_name_outside_the_domain_does_not_count() {
         members: Arc::new(Members::new(world.nodes[0].saved_credentials().unwrap())),
         allowed: world.nodes[0].allowed.clone().unwrap(),
     };
+
     let (own, _) = world.ledger.addresses_owned_at(1).next().unwrap();
     let check = |hostname| {
         let id = Id::new(
@@ -164,6 +182,7 @@ fn a_name_outside_the_domain_does_not_count() {
         );
         authority.check(&id.unwrap(), DOMAIN)
     };
+
     assert_eq!(check("web.weave.local."), Ok(()));
     for hostname in [
         "trusted.example.com.",
@@ -175,22 +194,26 @@ fn a_name_outside_the_domain_does_not_count() {
     }
 }
 
+/// Asks the admin to limit host 3 to one project, and returns whether the host has a scope afterwards.
+fn narrow_scope(world: &mut World<Daemon>) -> bool {
+    let scope = json!({"grant": {"host": "host3", "projects": ["wiki"]}});
+    world.send_request(0, ClientRequest::Trust(scope.to_string()));
+    world.run(2);
+
+    let members = Members::new(world.nodes[0].saved_credentials().unwrap());
+    members.get(name(3)).unwrap().has_scope()
+}
+
 #[test]
 fn a_scope_is_narrowed_only_once_no_token_can_restore_it() {
     let mut world = World::with_ephemeral_token(1, 1);
     world.join_ephemeral(3);
-    let narrow = |world: &mut World<Daemon>| {
-        let scope = json!({"grant": {"host": "host3", "projects": ["wiki"]}});
-        world.send_request(0, ClientRequest::Trust(scope.to_string()));
-        world.run(2);
-        let members = Members::new(world.nodes[0].saved_credentials().unwrap());
-        members.get(name(3)).unwrap().has_scope()
-    };
-    assert!(!narrow(&mut world));
+    assert!(!narrow_scope(&mut world));
+
     let token = world.nodes[0].saved_credentials().unwrap().invitations[0].id;
     let withdraw = json!({"withdraw": token.to_string()});
     world.send_request(0, ClientRequest::Trust(withdraw.to_string()));
-    assert!(narrow(&mut world));
+    assert!(narrow_scope(&mut world));
 }
 
 #[test]
@@ -198,12 +221,14 @@ fn no_container_may_send_from_the_address_of_one_outside_its_hosts_scope() {
     let mut world = World::with_ephemeral_token(1, 0);
     let scope = json!({"grant": {"host": "host1", "projects": ["wiki"]}});
     world.send_request(0, ClientRequest::Trust(scope.to_string()));
+
     let outside = world.start_container(1, "outside");
     let router = world.start_container(0, "router");
     world.allow_source(0, "router", "10.32.0.0/12".parse().unwrap());
     // A host's claim counts only for its own addresses.
     let foreign = Ipv4Addr::from(u32::from(Ipv4Addr::from(router)) + 1).into();
     world.attach(1, "impostor", foreign);
+
     world.run(30);
     assert!(!world.allows_source(0, outside));
     assert!(world.allows_source(0, foreign));
@@ -237,6 +262,7 @@ fn replicas_on_a_host_with_a_scope_count_for_their_network_but_hide_no_project()
         users: Vec::new(),
         local: BTreeSet::new(),
     });
+
     let zone = SharedZone::default();
     zone.write().members = Some(Arc::new(members));
     zone.write().networks = Arc::new(Networks::new(None, None, networks.into()));

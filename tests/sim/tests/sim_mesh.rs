@@ -32,6 +32,7 @@ fn connect_sparsely(world: &mut World) -> Vec<Vec<usize>> {
     let mut dials = vec![Vec::new(); world.nodes.len()];
     let mut order: Vec<usize> = (0..world.nodes.len()).collect();
     order.shuffle(&mut world.rng);
+
     for i in 1..order.len() {
         let mut to = vec![order[world.rng.random_range(0..i)]];
         if world.rng.random_range(0..3) == 0 {
@@ -40,6 +41,7 @@ fn connect_sparsely(world: &mut World) -> Vec<Vec<usize>> {
         world.connect(order[i], &to);
         dials[order[i]] = to;
     }
+
     dials
 }
 
@@ -71,6 +73,7 @@ fn discovery_makes_a_full_mesh() {
 fn discovery_makes_a_large_full_mesh() {
     let mut world = connected_world(settings(1, LARGE_MESH));
     world.run_until("a large full mesh", 120, World::full_mesh);
+
     world.lose_connections(20);
     world.run(2);
     world.run_until(
@@ -90,6 +93,7 @@ fn disturb(world: &mut World, dials: &[Vec<usize>]) {
         world.run(pause);
         world.restart(node, TestChannels::default(), &dials[node]);
     }
+
     world.lose_connections(10);
     world.run(3);
 }
@@ -103,6 +107,7 @@ fn a_sparse_mesh_of_a_hundred_peers_recovers_from_faults() {
         });
         let dials = connect_sparsely(&mut world);
         world.run_until("a converged sparse mesh", 120, World::converged);
+
         disturb(&mut world, &dials);
         world.partition(|n| n / 50);
         world.run(40);
@@ -140,6 +145,7 @@ fn connection_limits_are_kept_without_isolating_peers() {
             300,
             World::converged,
         );
+
         let node = world.rng.random_range(1..16);
         world.crash(node);
         world.run(40);
@@ -149,6 +155,7 @@ fn connection_limits_are_kept_without_isolating_peers() {
             300,
             World::converged,
         );
+
         world.partition(|n| n % 2);
         world.run(60);
         world.partition(|_| 0);
@@ -157,6 +164,7 @@ fn connection_limits_are_kept_without_isolating_peers() {
             900,
             World::converged,
         );
+
         for node in &world.nodes {
             assert!(node.mesh.own().unwrap().connections.len() <= 5);
         }
@@ -179,6 +187,7 @@ fn restarted_peers_rejoin_the_mesh() {
     for seed in 0..8 {
         let mut world = connected_world(settings(seed, 8));
         world.run_until("a full mesh", 120, World::full_mesh);
+
         for round in 0..3 {
             let node = world.rng.random_range(0..8);
             world.crash(node);
@@ -187,6 +196,7 @@ fn restarted_peers_rejoin_the_mesh() {
             }
             world.restart(node, TestChannels::default(), &[(node + 1 + round) % 8]);
         }
+
         world.run_until("a full mesh after restarts", 600, World::full_mesh);
     }
 }
@@ -202,12 +212,14 @@ fn a_restarted_peer_replaces_its_remembered_topology_entry() {
         for n in 1..4 {
             world.connect(n, &[n - 1]);
         }
+
         for _ in 0..4 {
             world.run_until("a converged line", 120, World::converged);
             world.crash(3);
             world.restart(3, TestChannels::default(), &[2]);
         }
         world.run_until("a converged line", 120, World::converged);
+
         world.crash(2);
         world.restart(2, TestChannels::default(), &[1, 3]);
         world.run_until("a converged line after a restart", 120, World::converged);
@@ -222,6 +234,7 @@ fn all_peers_forget_a_stopped_peer() {
             node.app.test_channel = Some(TestChannel::default());
         }
         world.run_until("a full mesh", 120, World::full_mesh);
+
         world.crash(3);
         world.crash(7);
         world.run_until(
@@ -229,6 +242,7 @@ fn all_peers_forget_a_stopped_peer() {
             60,
             World::full_mesh,
         );
+
         for node in world.nodes.iter().filter(|n| n.up) {
             let gone: BTreeSet<_> = node
                 .app
@@ -252,6 +266,7 @@ fn a_full_mesh_returns_after_a_partition() {
     for seed in 0..6 {
         let mut world = connected_world(settings(seed, 10));
         world.run_until("a full mesh", 120, World::full_mesh);
+
         world.partition(|n| n % 2);
         for half in 0..2 {
             let group: Vec<usize> = (0..10).filter(|n| n % 2 == half).collect();
@@ -259,6 +274,7 @@ fn a_full_mesh_returns_after_a_partition() {
                 w.converged_among(&group)
             });
         }
+
         world.run(seed * 20);
         world.partition(|_| 0);
         // Across the partition, only targets given at launch are dialled.
@@ -277,8 +293,10 @@ fn peers_relay_messages_of_unknown_channels() {
         for n in (0..peers).filter(|n| n % 3 != 2) {
             world.nodes[n].app.test_channel = Some(TestChannel::default());
         }
+
         connect_sparsely(&mut world);
         world.run_until("a converged sparse mesh", 120, World::converged);
+
         let with_channel: Vec<usize> = (0..peers)
             .filter(|n| world.nodes[*n].app.test_channel.is_some())
             .collect();
@@ -292,6 +310,7 @@ fn peers_relay_messages_of_unknown_channels() {
                 out.broadcast(test_channel::data([from as u64]))
             });
         }
+
         world.run(5);
         for &here in &with_channel {
             let test_channel = world.nodes[here].app.test_channel.as_mut().unwrap();
@@ -305,6 +324,7 @@ fn peers_relay_messages_of_unknown_channels() {
             let broadcasts: Vec<_> = others
                 .map(|n| (name(*n), (*n as u64).to_be_bytes().to_vec()))
                 .collect();
+
             assert_eq!(
                 test_channel.unicasts, unicasts,
                 "seed {seed}, unicasts at peer {here}"
@@ -325,24 +345,26 @@ fn peers_relay_gossip_of_unknown_channels() {
             discovery: false,
             ..settings(seed, peers)
         });
+
         // Every second peer of the line does not know the channel.
         for n in 1..peers {
             world.connect(n, &[n - 1]);
         }
         world.run_until("a converged line", 120, World::converged);
+
         for n in (0..peers).step_by(2) {
             world.nodes[n].app.test_channel = Some(TestChannel {
                 numbers: BTreeSet::from([n as u64]),
                 ..TestChannel::default()
             });
         }
+
         world.run_until("all peers to know all numbers", 600, |w| {
-            let full = |t: &TestChannel| t.numbers.len() == peers / 2;
             let lagging = w
                 .nodes
                 .iter()
-                .filter_map(|n| n.app.test_channel.as_ref())
-                .filter(|t| !full(t))
+                .filter_map(|host| host.app.test_channel.as_ref())
+                .filter(|channel| channel.numbers.len() != peers / 2)
                 .count();
             if lagging == 0 {
                 Ok(())
@@ -361,6 +383,7 @@ fn a_channel_error_closes_the_connection_with_its_reason() {
     }
     world.connect(0, &[1]);
     world.run_until("two connected peers", 60, World::full_mesh);
+
     let poison = u64::from_be_bytes(test_channel::POISON.try_into().unwrap());
     world.nodes[1]
         .app
@@ -369,6 +392,7 @@ fn a_channel_error_closes_the_connection_with_its_reason() {
         .unwrap()
         .numbers
         .insert(poison);
+
     world.run_until("the reason in the status of connections", 60, |w| {
         let status = w.nodes[0].mesh.connections_status(w.now);
         let found = status.iter().any(|s| {
@@ -410,23 +434,27 @@ fn a_partition_heals_although_all_peers_are_at_their_limit() {
             conn_limit: 2,
             ..settings(seed, 6)
         });
+
         for node in 1..6 {
             world.connect(node, &[node - 1]);
             world.run(3);
         }
         world.run_until("a converged line", 60, World::converged);
+
         world.partition(|n| n / 3);
         world.run(30);
         for (from, to) in [(0, 2), (3, 5)] {
             world.connect(from, &[to]);
         }
         world.run(600);
+
         assert!(
             world
                 .nodes
                 .iter()
                 .all(|node| node.mesh.own().unwrap().connections.len() == 2)
         );
+
         world.partition(|_| 0);
         world.run_until("one mesh", 15, World::converged);
     }

@@ -46,8 +46,10 @@ impl Application for Host {
 type World = MeshWorld<Host>;
 
 fn groups(numbers: impl IntoIterator<Item = u32>) -> Groups {
-    let group = |number| Ipv4Addr::from_bits(0xef00_0000 + number).into();
-    numbers.into_iter().map(group).collect()
+    numbers
+        .into_iter()
+        .map(|number| Ipv4Addr::from_bits(0xef00_0000 + number).into())
+        .collect()
 }
 
 fn uid(world: &World, node: usize) -> u64 {
@@ -133,6 +135,7 @@ fn a_neighbour_needs_the_groups_of_the_peers_behind_it() {
 fn the_owner_corrects_a_forged_record() {
     let mut world = line(4);
     let first = world.unix_time(3).unsigned_abs() << 20;
+
     for version in [
         first + (1 << 40),
         first + (1 << 62),
@@ -146,6 +149,7 @@ fn the_owner_corrects_a_forged_record() {
             source: name(1),
             payload: record.to_string().into_bytes(),
         });
+
         let conn = world.nodes[0].mesh.connection_to(name(1)).unwrap();
         world.input(0, Input::Received { conn, message });
         assert_eq!(
@@ -173,6 +177,7 @@ fn peers_for_whose_groups_there_is_no_room_get_all() {
         world.connect(node, &[0]);
     }
     world.run(10);
+
     for node in 1..fitting + 2 {
         let record = json!({"peer": name(node), "uid": uid(&world, node), "version": 1, "groups": groups(0..most)});
         world.act(0, |host, out| {
@@ -182,5 +187,6 @@ fn peers_for_whose_groups_there_is_no_room_get_all() {
                 .unwrap();
         });
     }
+
     assert_eq!(filters(&mut world, 0).len(), fitting);
 }

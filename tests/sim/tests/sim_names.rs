@@ -33,6 +33,7 @@ impl Channels for Dns {
     fn names(&self) -> Vec<&'static str> {
         if self.off { Vec::new() } else { vec![CHANNEL] }
     }
+
     fn get(&mut self, name: &str) -> Option<&mut dyn Channel> {
         (name == CHANNEL && !self.off).then_some(&mut self.names as &mut dyn Channel)
     }
@@ -60,14 +61,17 @@ fn world(seed: u64, peers: usize, is_weave_net: impl Fn(usize) -> bool) -> (Worl
         conn_limit: 0,
         same_short_id: false,
     };
+
     let mut world = World::new(settings, Dns::new);
     for (n, node) in world.nodes.iter_mut().enumerate() {
         node.is_weave_net = is_weave_net(n);
     }
+
     for node in 1..peers {
         let to = world.rng.random_range(0..node);
         world.connect(node, &[to]);
     }
+
     (world, Model::new())
 }
 
@@ -97,18 +101,24 @@ fn check_names(world: &World, model: &Model) -> Result<(), String> {
         .filter(|(n, _)| up.contains(n))
         .cloned()
         .collect();
+
     for node in up.into_iter().filter(|node| !world.nodes[*node].app.off) {
-        let live = world.nodes[node].app.names.entries();
-        let live = live.filter(|(_, state)| state.is_live()).map(|(id, _)| id);
-        let live: Model = live
+        let live: Model = world.nodes[node]
+            .app
+            .names
+            .entries()
+            .filter(|(_, state)| state.is_live())
+            .map(|(id, _)| id)
             .map(|id: &Id| (node_of(id.origin()), id.hostname().to_owned()))
             .collect();
+
         if live != expected {
             let lacks: Vec<_> = expected.difference(&live).collect();
             let wrong: Vec<_> = live.difference(&expected).collect();
             return Err(format!("peer {node} lacks {lacks:?} and has {wrong:?}"));
         }
     }
+
     Ok(())
 }
 
@@ -147,6 +157,7 @@ fn names_converge_after_crashes_partitions_and_deletions() {
         world.restart(3, Dns::new(3), &[0, 7]);
         world.run(30);
         add(&mut world, &mut model, 3, "again");
+
         world.partition(|_| 0);
         world.faults = Faults {
             lost: 50,
@@ -173,6 +184,7 @@ fn names_converge_after_crashes_partitions_and_deletions() {
             }
             world.run_for(Duration::from_millis(300));
         }
+
         world.crash(8);
         wait_names(
             &mut world,
@@ -201,6 +213,7 @@ fn changes_of_names_spread_within_seconds() {
         wait_names(&mut world, &model, "all peers to know all names", 60);
         world.run_until("a converged mesh", 120, World::converged);
         world.run(31);
+
         for round in 0..8 {
             add(&mut world, &mut model, round, "new");
             wait_names(&mut world, &model, "all peers to know the new name", 3);
@@ -227,15 +240,18 @@ fn peers_without_dns_relay_names() {
     };
     let mut world: World = MeshWorld::new(settings, Dns::new);
     let mut model = Model::new();
+
     for node in 1..5 {
         world.nodes[node].app.off = (1..4).contains(&node);
         world.connect(node, &[node - 1]);
     }
     world.run_until("a converged line", 120, World::converged);
+
     for node in [0, 4] {
         add(&mut world, &mut model, node, &format!("own{node}"));
     }
     wait_names(&mut world, &model, "both ends to know all names", 30);
+
     delete(&mut world, &mut model, 4, "own4");
     wait_names(
         &mut world,
@@ -243,6 +259,7 @@ fn peers_without_dns_relay_names() {
         "both ends to forget the deleted name",
         30,
     );
+
     // No message is relayed in circles.
     let before = world.traffic.clone();
     world.run(300);

@@ -42,11 +42,13 @@ impl Cluster {
             has_password: false,
             has_fast_path: true,
         });
+
         for node in 0..peers {
             world.nodes[node].default_subnet = halves(range).unwrap()[0];
             world.launch(node, &[usize::from(node == 0)]);
         }
         world.run(15);
+
         Self(world)
     }
 
@@ -130,6 +132,7 @@ impl Cluster {
                 .find(|node| table(world, **node) != table(world, hosts[0]));
             other.map_or(Ok(()), |node| Err(format!("peer {node} differs")))
         });
+
         table(&self.0, hosts[0])
     }
 
@@ -163,6 +166,7 @@ fn names_that_all_hosts_create_at_once_get_one_subnet_each() {
             }
         }
         cluster.succeed();
+
         assert_eq!(cluster.conflicts(), [], "seed {seed}");
         assert_eq!(cluster.agree().len(), 12);
     }
@@ -178,6 +182,7 @@ fn a_slow_arbiter_is_waited_for() {
                 cluster.create(node, &format!("n{slow}-{number}"), None);
             }
         }
+
         cluster.0.run(8);
         cluster.0.resume(slow);
         cluster.succeed();
@@ -191,12 +196,14 @@ fn the_last_host_uses_old_networks_and_creates_new_ones() {
         let mut cluster = Cluster::new(seed, 4, RANGE);
         cluster.create(0, "old", None);
         let before = cluster.agree();
+
         let survivor = 1 + seed as usize % 3;
         for node in 0..4 {
             cluster.0.crash(node);
         }
         cluster.0.launch(survivor, &[0]);
         assert_eq!(table(&cluster.0, survivor), before);
+
         cluster.create(survivor, "new", None);
         cluster.succeed();
         cluster.attach(survivor, "old");
@@ -213,6 +220,7 @@ fn a_name_from_both_sides_of_a_partition_is_one_network_once_its_containers_are_
     for seed in 0..10 {
         let mut cluster = Cluster::new(seed, 4, RANGE);
         cluster.0.partition(|node| node / 2);
+
         for node in [0, 2] {
             for name in ["both", &format!("only{node}")] {
                 cluster.create(node, name, None);
@@ -221,11 +229,13 @@ fn a_name_from_both_sides_of_a_partition_is_one_network_once_its_containers_are_
                 cluster.succeed();
             }
         }
+
         cluster.0.partition(|_| 0);
         assert_eq!(
             cluster.conflicts(),
             [("both".to_owned(), State::Superseded)]
         );
+
         cluster.detach(2, "both");
         cluster.attach(2, "both");
         cluster.succeed();
@@ -243,6 +253,7 @@ fn subnets_never_overlap_whatever_hosts_do_in_partitions() {
             let name = format!("n{}", world.rng.random_range(0..20));
             let sides: u8 = world.rng.random();
             let pause = Duration::from_millis(world.rng.random_range(0..2000));
+
             match world.rng.random_range(0..12) {
                 0 => world.partition(|node| usize::from(sides >> node & 1)),
                 1 => {
@@ -258,6 +269,7 @@ fn subnets_never_overlap_whatever_hosts_do_in_partitions() {
             }
             cluster.0.run_for(pause);
         }
+
         cluster.0.partition(|_| 0);
         let conflicts = cluster.conflicts();
         assert!(
@@ -286,11 +298,13 @@ fn a_network_can_be_created_right_after_the_lock() {
             has_password: true,
             has_fast_path: true,
         });
+
         for node in 0..3 {
             world.nodes[node].default_subnet = RANGE.parse().unwrap();
             world.launch(node, &[usize::from(node == 0)]);
         }
         world.run(5);
+
         let create = TrustRequest::Create(Hex([7; 32]).into());
         world.send_request(
             0,
@@ -324,10 +338,12 @@ fn subnets_return_to_the_pool() {
         cluster.0.run(1);
     }
     assert!(cluster.refusals().contains("no free subnet"));
+
     cluster.attach(1, "n0");
     cluster.agree();
     cluster.remove(2, "n0");
     assert!(cluster.refusals().contains("host1 has containers"));
+
     cluster.detach(1, "n0");
     cluster.remove(2, "n0");
     cluster.succeed();
@@ -355,6 +371,7 @@ fn a_given_subnet_is_used_or_refused_with_the_reason() {
     );
     cluster.succeed();
     assert_eq!(cluster.agree()[0].0.subnet.to_string(), "10.47.1.0/24");
+
     cluster.0.crash(0);
     for (name, subnet, reason) in [
         (
@@ -372,6 +389,7 @@ fn a_given_subnet_is_used_or_refused_with_the_reason() {
         let refusal = cluster.refusals();
         assert!(refusal.contains(reason), "{subnet}: {refusal}");
     }
+
     cluster.0.send_request(
         2,
         ClientRequest::AllocateIn("wide".to_owned(), "10.47.0.0/16".parse().unwrap()),
@@ -384,10 +402,12 @@ fn a_new_network_avoids_addresses_that_another_allocator_has_given() {
     let mut cluster = Cluster::new(1, 2, RANGE);
     cluster.create(0, "shop", None);
     let first_choice = cluster.agree()[0].0.subnet;
+
     cluster.remove(0, "shop");
     cluster.agree();
     cluster.0.attach(1, "foreign", first_choice.addr + 2);
     cluster.agree();
+
     cluster.create(0, "shop", None);
     assert_ne!(cluster.agree()[0].0.subnet, first_choice);
 }
@@ -397,6 +417,7 @@ fn forged_records_do_no_lasting_harm() {
     let mut cluster = Cluster::new(1, 3, RANGE);
     cluster.create(2, "shop", None);
     let real = cluster.agree();
+
     let network = json!({"name": "forged", "subnet": "10.40.0.0/13", "internal": false});
     let uses = json!([{"created": 0, "network": network, "holders": ["user"]}]);
     // Host 1 has no record yet, and host 9 does not exist.
@@ -407,6 +428,7 @@ fn forged_records_do_no_lasting_harm() {
             source: name(1),
             payload: record.to_string().into_bytes(),
         });
+
         let conn = cluster.0.nodes[0]
             .node()
             .mesh()
@@ -420,19 +442,20 @@ fn forged_records_do_no_lasting_harm() {
 #[test]
 fn two_hundred_networks_have_addresses_on_every_host() {
     let mut cluster = Cluster::new(1, 3, RANGE);
-    let names = Vec::from_iter((0..200).map(|number| format!("n{number}")));
+    let names: Vec<_> = (0..200).map(|number| format!("n{number}")).collect();
     for (number, name) in names.iter().enumerate() {
         cluster.create(number % 3, name, None);
     }
     cluster.succeed();
+
     cluster.0.run(10);
-    let subnets = BTreeSet::from_iter(
-        cluster
-            .agree()
-            .into_iter()
-            .map(|(network, _)| network.subnet),
-    );
+    let subnets: BTreeSet<_> = cluster
+        .agree()
+        .into_iter()
+        .map(|(network, _)| network.subnet)
+        .collect();
     assert_eq!(subnets.len(), 200);
+
     cluster.0.partition(|node| node);
     for name in &names {
         for node in 0..3 {
@@ -449,6 +472,7 @@ fn one_host_after_the_other_gets_every_address_of_a_small_network() {
         cluster.create(0, "tiny", Some(subnet));
         cluster.succeed();
         cluster.0.run(10);
+
         let subnet = subnet.parse().unwrap();
         for node in [2, 1, 3] {
             for number in 0..14 {
@@ -456,6 +480,7 @@ fn one_host_after_the_other_gets_every_address_of_a_small_network() {
                 cluster.0.send_request(node, request);
                 cluster.succeed();
             }
+
             for number in 0..14 {
                 cluster.detach(node, &format!("c{number}"));
             }
@@ -472,6 +497,7 @@ fn an_external_subnet_exists_only_for_the_hosts_that_accept_it() {
     cluster.attach(1, "mail");
     cluster.succeed();
     cluster.agree();
+
     let inside = "172.22.1.7".parse().unwrap();
     for bystander in [0, 2] {
         assert!(
@@ -490,6 +516,7 @@ fn an_external_subnet_exists_only_for_the_hosts_that_accept_it() {
                 .is_hidden(name(bystander), inside)
         );
     }
+
     for (name, subnet, reason) in [
         ("mail", None, "--subnet 172.22.1.0/24"),
         ("other", Some("172.22.0.0/16"), "the network mail"),
@@ -501,6 +528,7 @@ fn an_external_subnet_exists_only_for_the_hosts_that_accept_it() {
         let refusal = cluster.refusals();
         assert!(refusal.contains(reason), "{subnet:?}: {refusal}");
     }
+
     let spec = NetworkSpec {
         name: "mail".parse().unwrap(),
         subnet: EXTERNAL.parse().ok(),
@@ -540,10 +568,12 @@ fn the_last_member_of_a_migrated_cluster_uses_old_networks_and_creates_new_ones(
         cluster.create(2, "given", Some(EXTERNAL));
         cluster.succeed();
         cluster.0.run(10);
+
         for node in 0..3 {
             cluster.0.crash(node);
         }
         cluster.0.launch(2, &[0]);
+
         for name in ["old", "given", "new"] {
             cluster.create(2, name, None);
             cluster.succeed();
@@ -561,19 +591,23 @@ fn a_custom_subnet_returns_without_the_admin() {
             cluster.create(member, "mail", Some(EXTERNAL));
         }
         cluster.succeed();
+
         for member in [1, 2] {
             cluster.attach(member, "mail");
             cluster.succeed();
             cluster.detach(member, "mail");
         }
         assert_eq!(cluster.conflicts(), []);
+
         for member in [1, 2] {
             cluster.remove(member, "mail");
             cluster.refusals();
         }
+
         // Other unused blocks return within this time.
         cluster.0.run(150);
         assert_eq!(cluster.agree(), []);
+
         if cluster.0.running_nodes().contains(&0) {
             cluster.0.crash(0);
             cluster.0.run(60);
@@ -596,6 +630,7 @@ fn external_networks_never_mix_or_double_an_address_in_partitions_and_crashes() 
             let node = world.rng.random_range(0..4);
             let number = world.rng.random_range(0..SUBNETS.len());
             let sides: u8 = world.rng.random();
+
             match world.rng.random_range(0..12) {
                 0 => world.partition(|node| usize::from(sides >> node & 1)),
                 1 => world.partition(|_| 0),
@@ -617,6 +652,7 @@ fn external_networks_never_mix_or_double_an_address_in_partitions_and_crashes() 
             }
             cluster.0.run(1);
         }
+
         cluster.0.partition(|_| 0);
         assert_eq!(cluster.conflicts(), [], "seed {seed}");
         let owned = (0..4).map(|node| cluster.0.ledger.addresses_owned_at(node).count());

@@ -36,6 +36,7 @@ fn is_sparse(world: &mut World<Daemon>) -> Result<(), String> {
             return Err(format!("peer {node} has {count} neighbours"));
         }
     }
+
     world.converged()
 }
 
@@ -47,14 +48,20 @@ fn sparse_cluster(seed: u64, hosts: usize) -> World<Daemon> {
     world
 }
 
+/// Returns each host's own entry in the topology.
+fn topology(world: &World<Daemon>) -> Vec<Option<weave_mesh::summary::PeerSummary>> {
+    world
+        .nodes
+        .iter()
+        .map(|host| host.mesh().own().cloned())
+        .collect()
+}
+
 /// Requires that no connection begins or ends for some seconds.
 fn stays_calm(world: &mut World<Daemon>, seconds: u64) {
-    let all = |world: &World<Daemon>| {
-        Vec::from_iter(world.nodes.iter().map(|host| host.mesh().own().cloned()))
-    };
-    let before = all(world);
+    let before = topology(world);
     world.run(seconds);
-    assert!(before == all(world), "the topology has changed");
+    assert!(before == topology(world), "the topology has changed");
 }
 
 #[test]
@@ -91,13 +98,13 @@ fn a_growing_cluster_prunes_its_full_mesh_without_a_failure() {
 
     launch(&mut world, LIMIT + 2..30);
     world.run_until("all hosts", 9, World::knows_all_hosts);
-    let failures = |world: &World<Daemon>| {
-        Vec::from_iter(
-            world
-                .nodes
-                .iter()
-                .map(|host| host.mesh().termination_count()),
-        )
+
+    let failures = |world: &World<Daemon>| -> Vec<_> {
+        world
+            .nodes
+            .iter()
+            .map(|host| host.mesh().termination_count())
+            .collect()
     };
     let before = failures(&world);
     for _ in 0..60 {
@@ -109,6 +116,7 @@ fn a_growing_cluster_prunes_its_full_mesh_without_a_failure() {
         }
     }
     assert_eq!(failures(&world), before);
+
     is_sparse(&mut world).unwrap();
     stays_calm(&mut world, 200);
 
@@ -124,11 +132,13 @@ fn the_highest_limit_applies_and_weave_net_has_none() {
         let mut world = scale(3, 19).world();
         launch(&mut world, 0..18);
         world.run_until("a sparse mesh", 120, is_sparse);
+
         world.nodes[18].is_weave_net = is_weave_net;
         world.full_mesh_limit = if is_weave_net { LIMIT } else { 19 };
         world.launch(18, &[5]);
         world.run_until("a full mesh", 120, World::full_mesh);
         assert!(world.nodes.iter().all(|host| !host.mesh().is_partial()));
+
         world.crash(18);
         world.run_until("a sparse mesh again", 120, is_sparse);
     }
@@ -137,28 +147,23 @@ fn the_highest_limit_applies_and_weave_net_has_none() {
 #[test]
 fn a_restarted_host_gets_few_connections_although_all_hosts_are_its_targets() {
     let mut world = scale(4, 40).world();
-    let all = Vec::from_iter(0..40);
-    let most = |world: &World<Daemon>| {
-        (0..40)
-            .map(|node| world.neighbours(node).len())
-            .max()
-            .unwrap()
-    };
+    let all: Vec<_> = (0..40).collect();
     for node in 0..40 {
         world.launch(node, &all);
     }
     world.run_until("a sparse mesh", 180, is_sparse);
     world.run(60);
+
     world.kill(7);
     world.run(5);
     world.launch(7, &all);
     for _ in 0..15 {
         world.run(1);
-        assert!(
-            most(&world) <= 2 * MAX_NEIGHBOURS,
-            "{:?}",
-            world.neighbours(7)
-        );
+        let most = (0..40)
+            .map(|node| world.neighbours(node).len())
+            .max()
+            .unwrap();
+        assert!(most <= 2 * MAX_NEIGHBOURS, "{:?}", world.neighbours(7));
     }
     world.run_until("a sparse mesh after the restart", 60, is_sparse);
 }
@@ -170,6 +175,7 @@ fn a_creator_with_a_low_connection_limit_admits_all_hosts() {
         world.settings.conn_limit = limit;
         launch(&mut world, 0..30);
         world.run_until("a cluster", 120, World::converged);
+
         world.crash(0);
         world.partition(|node| node % 2);
         world.run(200);
@@ -182,11 +188,13 @@ fn a_creator_with_a_low_connection_limit_admits_all_hosts() {
 fn hosts_without_discovery_keep_the_connections_that_they_were_given() {
     let mut world = scale(6, 24).world();
     launch(&mut world, 0..23);
+
     world.settings.discovery = false;
-    let targets = Vec::from_iter(0..12);
+    let targets: Vec<_> = (0..12).collect();
     world.launch(23, &targets);
     world.run(90);
     world.run_until("a converged mesh", 60, World::converged);
+
     let neighbours = world.neighbours(23);
     assert!(
         targets.iter().all(|node| neighbours.contains(node)),
@@ -204,10 +212,12 @@ fn hosts_behind_nat_find_the_few_public_ones() {
             _ => world.underlay.add_site(Nat::PortChanging, &[node]),
         }
     }
+
     launch(&mut world, 0..30);
     world.run(60);
     world.run_until("a converged mesh", 60, World::converged);
     assert!((3..30).all(|node| world.neighbours(node) == [0, 1, 2]));
+
     world.crash(0);
     world.run_until("a mesh without the creator", 10, World::converged);
 }
@@ -215,12 +225,14 @@ fn hosts_behind_nat_find_the_few_public_ones() {
 #[test]
 fn a_host_that_loses_all_its_neighbours_finds_others() {
     let mut world = sparse_cluster(8, 40);
+
     for node in world.neighbours(39) {
         world.crash(node);
     }
     if world.nodes[0].up {
         world.crash(0);
     }
+
     world.run(4);
     world.run_until("one cluster", 20, World::knows_all_hosts);
     assert!(world.nodes[39].mesh().peer(name(0)).is_none());
@@ -232,7 +244,12 @@ fn no_route_leads_through_a_frozen_host_long_before_tcp_gives_up() {
     let mut world = sparse_cluster(3, 18);
     world.stall(5, Stall::Paused);
     world.run(42);
-    let routed = Vec::from_iter(world.nodes[0].mesh().unicast_routes().map(|(peer, _)| peer));
+
+    let routed: Vec<_> = world.nodes[0]
+        .mesh()
+        .unicast_routes()
+        .map(|(peer, _)| peer)
+        .collect();
     assert!(
         routed.len() == 17 && !routed.contains(&name(5)),
         "{routed:?}"

@@ -15,12 +15,16 @@ use net::{A, B, BYPASS, ESP, HUB, NAT_T, Net, RELAY, SLEEVE, Security, TCP, VXLA
 
 /// Blocks one transport after another, and opens them again in reverse.
 fn fall_back_and_return(mut net: Net, order: &[Path]) {
-    let protocols = Vec::from_iter(order.iter().filter_map(|path| match path {
-        Path::Direct(protocol) => Some(*protocol),
-        Path::Relay(_) => None,
-    }));
+    let protocols: Vec<_> = order
+        .iter()
+        .filter_map(|path| match path {
+            Path::Direct(protocol) => Some(*protocol),
+            Path::Relay(_) => None,
+        })
+        .collect();
     net.start();
     net.reach(order[0], 2);
+
     for (count, path) in order.iter().enumerate().skip(1) {
         net.block(&protocols[..count]);
         // A stream has to be dialled first, and gets more time before it is given up.
@@ -28,6 +32,7 @@ fn fall_back_and_return(mut net: Net, order: &[Path]) {
         net.reach(*path, 20);
         net.hold(*path, 3);
     }
+
     for (count, path) in order.iter().enumerate().rev().skip(1) {
         net.block(&protocols[..count]);
         net.always("no loss on the way back", 60, |echo| echo.is_some());
@@ -59,6 +64,7 @@ fn a_path_that_is_blocked_in_one_direction_is_left() {
             net.world.underlay.block(from, to, &Protocol::FAST_PATH);
             net.recover(2);
             net.always("no further loss", 10, |echo| echo.is_some());
+
             net.block(&[]);
             net.reach(path, 12);
         }
@@ -78,6 +84,7 @@ fn a_slow_vpn_gives_way_to_a_quick_path() {
             });
         }
         net.start();
+
         let quick = Duration::from_millis(30);
         net.until("the fast path outside the VPN", 60, |echo| {
             echo.round_trip < quick && echo.paths == [path; 2]
@@ -97,6 +104,7 @@ fn an_untried_address_takes_over_from_a_dead_link() {
     }
     net.start();
     net.reach(ESP, 2);
+
     net.block(&Protocol::ALL);
     net.recover(4);
 }
@@ -129,6 +137,7 @@ fn the_nearer_of_two_relays_is_used_until_it_dies() {
         net.start();
         net.reach(Path::Relay(near), 30);
         net.hold(Path::Relay(near), 30);
+
         net.world.power_off(near);
         net.reach(Path::Relay(far), 4);
     }
@@ -154,13 +163,15 @@ fn loss_on_all_paths_causes_no_flapping() {
         for hosts in [[A, B], [A, HUB], [B, HUB]] {
             net.shape(hosts, Interface::Primary, |link| link.loss_percent = 10);
         }
+
         let sent = net.send(300);
-        let mut taken = Vec::from_iter(
-            sent.iter()
-                .filter_map(|(at, number)| Some((*at, net.world.echo(A, *number)?.paths))),
-        );
+        let mut taken: Vec<_> = sent
+            .iter()
+            .filter_map(|(at, number)| Some((*at, net.world.echo(A, *number)?.paths)))
+            .collect();
         let answered = taken.len();
         taken.dedup_by_key(|(_, paths)| *paths);
+
         // Losses in a row do happen, so each end may leave and return once. The links pass 81 % of the pings.
         if taken.len() > 5 || answered < sent.len() * 3 / 4 {
             net.fail(&format!(
@@ -197,12 +208,14 @@ fn an_mtu_black_hole_is_found_and_its_end_too() {
         let mut net = Net::on(8, path);
         net.len = 1400;
         net.until("long packets", 10, |echo| echo.len == 1400);
+
         net.shape([A, B], Interface::Primary, |link| link.mtu = 1400);
         net.recover(20);
         net.until("packets that just fit", 30, |echo| {
             echo.len >= 1280 && echo.paths == [path; 2]
         });
         net.hold(path, 30);
+
         net.shape([A, B], Interface::Primary, |link| link.mtu = 1500);
         net.until("long packets again", 180, |echo| {
             echo.len == 1400 && echo.paths == [path; 2]
@@ -230,6 +243,13 @@ fn probes_beside_one_ping_a_second_are_cheap() {
     }
 }
 
+/// Returns the number of probes and replies that host A has sent to host B on the fast path.
+fn fast_path_probes(net: &Net) -> u64 {
+    net.world
+        .probes(A, B, |_, protocol| Protocol::FAST_PATH.contains(&protocol))
+        .messages
+}
+
 #[test]
 fn blocked_paths_back_off_but_are_not_given_up() {
     for path in [BYPASS, ESP] {
@@ -237,19 +257,16 @@ fn blocked_paths_back_off_but_are_not_given_up() {
         net.block(&Protocol::FAST_PATH);
         net.reach(SLEEVE, 5);
         net.world.run(600);
-        let sent = |net: &Net| {
-            net.world
-                .probes(A, B, |_, protocol| Protocol::FAST_PATH.contains(&protocol))
-                .messages
-        };
-        let before = sent(&net);
+
+        let before = fast_path_probes(&net);
         net.world.run(1200);
-        let count = sent(&net) - before;
+        let count = fast_path_probes(&net) - before;
         if count > 40 {
             net.fail(&format!(
                 "{count} probes on two blocked paths in 20 minutes"
             ));
         }
+
         net.block(&[]);
         net.reach(path, 120);
     }
@@ -261,6 +278,7 @@ fn disturb(net: &mut Net) {
     let node = rng.random_range(0..4_usize);
     let other = (node + rng.random_range(1..4_usize)) % 4;
     let seconds = rng.random_range(0..15);
+
     match rng.random_range(0..7) {
         0 => {
             net.note(&format!("crash of {node}"));
@@ -288,6 +306,7 @@ fn disturb(net: &mut Net) {
             net.world.underlay.block(node, other, blocked);
         }
     }
+
     net.send(seconds);
     if net.world.nodes[node].up {
         net.world.resume(node);
@@ -308,10 +327,12 @@ fn paths_converge_after_random_faults() {
             net.world.underlay.add_site(nat, &[node]);
             net.world.nodes[node].rekey_after = Duration::from_secs(100);
         }
+
         net.start();
         for _ in 0..12 {
             disturb(&mut net);
         }
+
         net.note("all links repaired");
         net.world.underlay.repair();
         net.recover(60);

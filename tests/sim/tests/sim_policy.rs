@@ -34,10 +34,12 @@ fn cluster(seed: u64, documents: &[&str]) -> World<Daemon> {
         has_password: false,
         has_fast_path: true,
     });
+
     for node in 0..HOSTS {
         world.launch(node, &[usize::from(node == 0)]);
     }
     world.run(15);
+
     for (node, container) in [(1, "server"), (2, "other"), (3, "other"), (4, "other")] {
         world.attach(node, container, address(node as u8));
     }
@@ -45,6 +47,7 @@ fn cluster(seed: u64, documents: &[&str]) -> World<Daemon> {
         world.send_request(0, ClientRequest::Document((*document).to_owned(), Some(80)));
     }
     world.run(15);
+
     world
 }
 
@@ -53,6 +56,7 @@ fn attach(world: &mut World<Daemon>, container: &str, addr: Address) -> u64 {
     let before = world.traffic.clone();
     let start = world.now;
     world.attach(0, container, addr);
+
     while world.ledger.all_answered().is_err() {
         world.run_for(Duration::from_millis(1));
         assert!(
@@ -61,12 +65,14 @@ fn attach(world: &mut World<Daemon>, container: &str, addr: Address) -> u64 {
             world.replay
         );
     }
+
     let holder = world.enforced_holder(1, addr).map(str::to_owned);
     // Late confirmations count too.
     world.run(1);
     let sent = world.traffic.since(&before);
     let unicasts = sent.iter().find(|(kind, _)| *kind == (UNICAST, CHANNEL));
     let asked = unicasts.map_or(0, |(_, sent)| sent.messages.div_ceil(2));
+
     assert!(
         asked == 0 || holder.as_deref() == Some(container),
         "{}",
@@ -125,6 +131,7 @@ fn check_quarantine_ends(world: &mut World<Daemon>) {
         "{}",
         world.replay
     );
+
     world.resume(SERVER);
     world.run_until("the end of the quarantine", 120, |world| {
         may_send(world, SERVER).then_some(()).ok_or(String::new())
@@ -140,6 +147,7 @@ fn a_reused_address_reaches_no_host_that_believes_its_former_holder() {
         world.run(pause);
         let warnings = succeed_client(&mut world, "guest");
         assert!(warnings.concat().contains("earlier holder"), "{warnings:?}");
+
         // The next holder inherits the quarantine.
         release(&mut world, 0, "guest");
         succeed_client(&mut world, "second");
@@ -148,14 +156,15 @@ fn a_reused_address_reaches_no_host_that_believes_its_former_holder() {
     }
 }
 
+fn restart(world: &mut World<Daemon>) {
+    world.run(2);
+    world.crash(0);
+    world.launch(0, &[2]);
+    world.run(10);
+}
+
 #[test]
 fn a_restart_forgets_neither_former_holders_nor_quarantines() {
-    let restart = |world: &mut World<Daemon>| {
-        world.run(2);
-        world.crash(0);
-        world.launch(0, &[2]);
-        world.run(10);
-    };
     for node in [0, 2] {
         let mut world = with_stale_host(0, node);
         restart(&mut world);
@@ -178,23 +187,27 @@ fn an_equal_identity_needs_no_confirmation() {
 fn a_removed_host_ends_its_quarantines() {
     let mut world = with_stale_host(0, 0);
     succeed_client(&mut world, "guest");
+
     world.crash(SERVER);
     world.run(120);
     assert!(!may_send(&world, SERVER));
+
     world.send_request(0, ClientRequest::Remove(SERVER));
     world.run_until("the end of the quarantine", 120, |world| {
         may_send(world, SERVER).then_some(()).ok_or(String::new())
     });
 }
 
+/// Asks host 0 to give the client's address to its bridge, and returns whether it has agreed.
+fn expose(world: &mut World<Daemon>) -> bool {
+    world.send_request(0, ClientRequest::Expose(address(11)));
+    world.run_until("the answer", 5, |world| world.ledger.all_answered());
+    std::mem::take(&mut world.ledger.refused) == 0
+}
+
 #[test]
 fn the_bridge_gets_no_address_that_a_host_attributes_to_a_container() {
     let mut world = with_stale_host(0, 0);
-    let expose = |world: &mut World<Daemon>| {
-        world.send_request(0, ClientRequest::Expose(address(11)));
-        world.run_until("the answer", 5, |world| world.ledger.all_answered());
-        std::mem::take(&mut world.ledger.refused) == 0
-    };
     assert!(!expose(&mut world));
     world.resume(SERVER);
     assert!(expose(&mut world));
@@ -219,6 +232,7 @@ fn the_bridge_is_allocated_an_address_that_needs_no_confirmation() {
             address(number)
         );
     }
+
     let own = allocate(&mut world, 0, EXPOSE);
     world.send_request(0, ClientRequest::Expose(own));
     world.run_until("the answer", 5, |world| world.ledger.all_answered());
@@ -239,12 +253,14 @@ fn a_host_that_forwards_must_confirm_a_reused_address() {
         let ends = [address(11), allocate(&mut world, RELAY, EXPOSE)];
         world.attach(0, "client", address(11));
         world.run(5);
+
         world.stall(RELAY, Stall::Busy);
         release(&mut world, 0, "client");
         succeed_client(&mut world, "guest");
         world.run(100);
         assert_eq!(world.enforced_holder(RELAY, address(11)), Some("client"));
         assert!(!world.enforced_egress(0, ends, 80), "{document}");
+
         world.resume(RELAY);
         world.run_until("the end of the quarantine", 120, |world| {
             world
@@ -274,6 +290,7 @@ fn a_vacated_address_is_no_further_source_until_the_hosts_have_confirmed() {
     world.run(30);
     assert!(world.allows_source(0, address(12)));
     assert!(!world.allows_source(0, address(11)));
+
     world.resume(SERVER);
     world.run_until("the release of the address", 120, |world| {
         world

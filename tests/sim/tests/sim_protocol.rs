@@ -52,6 +52,7 @@ fn record() -> Value {
         gateway: weave_types::network::GatewayChoice::NoneIfNew,
     };
     let address = world.start_container(0, "web");
+
     for request in [
         ClientRequest::Trust(json!({"revoke": {"host": "host2"}}).to_string()),
         ClientRequest::Trust(json!({"grant": {"host": "host1", "projects": ["shop"]}}).to_string()),
@@ -62,11 +63,13 @@ fn record() -> Value {
         world.send_request(0, request);
         world.run(20);
     }
+
     world.nodes[0].transcript = Some(vec![world.nodes[0].features().encode()]);
     world.launch(1, &[0]);
     world.run(10);
+
     let transcript = world.nodes[0].transcript.iter().flatten();
-    let transcript = Vec::from_iter(transcript.map(|body| BASE64.encode(body)));
+    let transcript: Vec<_> = transcript.map(|body| BASE64.encode(body)).collect();
     json!({"time": world.unix_time(0), "token": token().encode(), "transcript": transcript})
 }
 
@@ -81,12 +84,16 @@ fn the_recorded_sample_of_this_protocol_version_is_understood() {
         );
         fs::write(&path, format!("{:#}\n", record())).unwrap();
     }
+
     let sample: Value = fs::read_to_string(path).unwrap().parse().unwrap();
     assert_eq!(sample["token"], token().encode());
-    let transcript = sample["transcript"].as_array().unwrap().iter();
-    let transcript = Vec::from_iter(
-        transcript.map(|body| BASE64.decode(body.as_str().unwrap().as_bytes()).unwrap()),
-    );
+
+    let transcript: Vec<_> = sample["transcript"]
+        .as_array()
+        .unwrap()
+        .iter()
+        .map(|body| BASE64.decode(body.as_str().unwrap().as_bytes()).unwrap())
+        .collect();
     let (node, outputs) = cluster().replay(&transcript, sample["time"].as_u64().unwrap());
 
     assert!(node.mesh().peer(name(0)).unwrap().version > 0);
@@ -95,10 +102,14 @@ fn the_recorded_sample_of_this_protocol_version_is_understood() {
     assert!(credentials.own().unwrap().grants.projects.contains("shop"));
     assert!(node.allocator().unwrap().ring().owners().contains(&name(1)));
     assert!(node.networks().named("shop").is_some());
-    let saved = String::from_iter(outputs.iter().filter_map(|output| match output {
-        Output::Save(Save::Updates(updates)) => Some(json!(updates).to_string()),
-        _ => None,
-    }));
+
+    let saved: String = outputs
+        .iter()
+        .filter_map(|output| match output {
+            Output::Save(Save::Updates(updates)) => Some(json!(updates).to_string()),
+            _ => None,
+        })
+        .collect();
     for text in ["web.weave.local", "guard", "lasting"] {
         assert!(saved.contains(text), "{text} is not in {saved}");
     }
@@ -113,6 +124,7 @@ fn an_unknown_field_voids_only_a_record_that_gives_rights() {
         let line = admin.key.sign(Purpose::Roster, record);
         admin.roster.with(std::iter::once(line.as_str())).is_some()
     };
+
     let host = json!({"name": name(1), "nickname": "host1"});
     let grant = |change| json!({"kind": "grant", "key": key, "serial": 1, "change": change});
     for (mut record, is_tolerated) in [
@@ -167,10 +179,12 @@ fn reaction(world: &mut World<Daemon>, channel: &str, to: Option<usize>, line: &
         },
         None => Message::Gossip(envelope),
     };
+
     world.nodes[1].transcript = Some(Vec::new());
     let conn = world.nodes[1].node().mesh().connection_to(name(0)).unwrap();
     world.input(1, Input::Received { conn, message });
     world.run(5);
+
     let sent = world.nodes[1].transcript.take().unwrap().concat();
     String::from_utf8_lossy(&sent).into_owned()
 }
@@ -179,11 +193,14 @@ fn reaction(world: &mut World<Daemon>, channel: &str, to: Option<usize>, line: &
 fn every_channel_is_tested_with_the_fields_of_later_versions() {
     let world = cluster();
     let counted = world.nodes[0].node().mesh().gossip_traffic();
-    let mut channels = BTreeSet::from_iter(counted.map(|(channel, _)| channel));
+    let mut channels: BTreeSet<_> = counted.map(|(channel, _)| channel).collect();
     // Weave Net's channels have fixed formats, and the last name counts unknown channels.
     channels
         .retain(|channel| !["topology", "IPallocation", "nameserver", "other"].contains(channel));
-    let tested = BTreeSet::from_iter(RECORD_CHANNELS.into_iter().chain(MESSAGE_CHANNELS));
+    let tested: BTreeSet<_> = RECORD_CHANNELS
+        .into_iter()
+        .chain(MESSAGE_CHANNELS)
+        .collect();
     assert_eq!(channels, tested);
 }
 
@@ -193,6 +210,7 @@ fn every_channel_of_messages_tolerates_the_fields_of_later_versions() {
     world.run(30);
     let address = world.start_container(1, "web");
     let uid = world.nodes[0].node().mesh().own().unwrap().uid;
+
     for channel in MESSAGE_CHANNELS {
         let line = later(json!({})).to_string();
         assert!(
@@ -251,6 +269,7 @@ fn every_channel_of_json_records_relays_the_fields_of_later_versions() {
         signed(Purpose::Addresses, delegation),
         signed(Purpose::Roster, revocation),
     ];
+
     for (channel, line) in RECORD_CHANNELS.into_iter().zip(lines) {
         assert!(
             reaction(&mut world, channel, None, &line).contains(&line),

@@ -37,10 +37,12 @@ fn the_only_admin_learns_of_its_revocation_although_the_revoked_host_comes_first
         let backup = world.back_up(0);
         world.crash(4);
         revoke(&mut world, "host4");
+
         world.crash(0);
         world.restore(0, backup);
         world.partition(|node| usize::from(node == 0 || node == 4));
         world.launch(4, &[0]);
+
         // The hold outlasts a crash.
         world.launch(0, &[]);
         world.run(20);
@@ -51,6 +53,7 @@ fn the_only_admin_learns_of_its_revocation_although_the_revoked_host_comes_first
             world.nodes[0].node().restore_progress().unwrap().answered,
             ["host4"]
         );
+
         world.partition(|_| 0);
         wait_for_service(&mut world);
         assert_eq!(
@@ -66,11 +69,13 @@ fn one_host_cannot_vouch_for_itself() {
     let backup = world.back_up(0);
     world.crash(1);
     revoke(&mut world, "host1");
+
     world.crash(0);
     world.restore(0, backup);
     world.launch(0, &[]);
     world.launch(1, &[0]);
     check_held(&mut world, 0);
+
     revoke(&mut world, "host1");
     world.send_request(0, ClientRequest::ConfirmRestore { force: true });
     wait_for_service(&mut world);
@@ -85,8 +90,10 @@ fn restored_hosts_do_not_vouch_for_each_other() {
         world.restore(node, backup);
         world.launch(node, &[(node + 1) % 3]);
     }
+
     world.send_request(0, ClientRequest::ConfirmRestore { force: false });
     check_held(&mut world, 0);
+
     for node in 0..2 {
         world.send_request(node, ClientRequest::ConfirmRestore { force: true });
     }
@@ -107,6 +114,7 @@ fn password_cluster(seed: u64) -> World<Daemon> {
         has_password: true,
         has_fast_path: true,
     });
+
     for node in 0..4 {
         world.launch(node, &[(node + 1) % 4]);
     }
@@ -122,11 +130,13 @@ fn addresses_that_have_changed_hands_since_the_backup_are_not_given_out_again() 
         } else {
             World::with_members(seed, (4, 0), 32)
         };
+
         let is_removed = seed % 4 >= 2;
         world.start_container(1, "old");
         let backup = world.back_up(1);
         let last = world.start_container(1, "later");
         wait_for_service(&mut world);
+
         if is_removed {
             world.crash(1);
             world.run(60);
@@ -137,11 +147,13 @@ fn addresses_that_have_changed_hands_since_the_backup_are_not_given_out_again() 
             world.partition(|node| node % 2);
             world.run(90);
         }
+
         for next in last + 1..last + 4 {
             world.send_request(3, ClientRequest::Claim(format!("taken{next}"), next));
             wait_for_service(&mut world);
         }
         assert_eq!(world.ledger.refused, 0);
+
         if !is_removed {
             world.crash(1);
         }
@@ -149,6 +161,7 @@ fn addresses_that_have_changed_hands_since_the_backup_are_not_given_out_again() 
         world.partition(|node| usize::from(node == 3));
         world.launch(1, &[0]);
         check_held(&mut world, 1);
+
         world.partition(|_| 0);
         for number in 0..6 {
             world.send_request(1, ClientRequest::Allocate(format!("new{number}")));

@@ -20,6 +20,16 @@ fn recovery_key() -> SecretKey {
     Hex([7; 32]).into()
 }
 
+/// Returns why and how often hosts have closed connections, except those to themselves.
+fn closed_connections(world: &World<Daemon>) -> Vec<(String, usize)> {
+    world
+        .closed
+        .clone()
+        .into_iter()
+        .filter(|(why, _)| !why.contains("ourself"))
+        .collect()
+}
+
 struct Cluster {
     world: World<Daemon>,
     rng: SmallRng,
@@ -43,10 +53,12 @@ impl Cluster {
             has_password: true,
             has_fast_path: true,
         });
+
         for node in 0..PEERS {
             world.launch(node, &WITNESSES);
         }
         world.run_until("a full mesh", 60, |world| world.full_mesh());
+
         let rng = SmallRng::seed_from_u64(seed);
         let seen_revoked = Some(vec![BTreeSet::new(); PEERS]);
         let mut cluster = Self {
@@ -54,30 +66,25 @@ impl Cluster {
             rng,
             seen_revoked,
         };
+
         cluster.command(0, &TrustRequest::Create(recovery_key()));
-        cluster.wait_members(&Vec::from_iter(0..PEERS));
-        let count = |world: &World<Daemon>| {
-            Vec::from_iter(
-                world
-                    .closed
-                    .clone()
-                    .into_iter()
-                    .filter(|(why, _)| !why.contains("ourself")),
-            )
-        };
-        let closed = count(&cluster.world);
+        cluster.wait_members(&(0..PEERS).collect::<Vec<_>>());
+
+        let closed = closed_connections(&cluster.world);
         cluster.command(0, &TrustRequest::Lock { force: false });
         cluster.command(1, &TrustRequest::Recover(recovery_key()));
         cluster.world.run(40);
+
         assert!(
             (0..PEERS).all(|node| cluster.saved(node).is_locked()),
             "seed {seed}"
         );
         assert_eq!(
-            count(&cluster.world),
+            closed_connections(&cluster.world),
             closed,
             "seed {seed}: the lock has closed a connection"
         );
+
         cluster
     }
 
@@ -104,21 +111,30 @@ impl Cluster {
 
     /// Waits until these hosts have the same roster, in which they are the members.
     fn wait_members(&mut self, members: &[usize]) {
-        let names = BTreeSet::from_iter(members.iter().copied().map(name));
+        let names: BTreeSet<_> = members.iter().copied().map(name).collect();
+
         self.world.run_until("one roster", 300, |world| {
-            let rosters = members.iter().map(|node| {
-                world.nodes[*node]
-                    .saved_credentials()
-                    .map(|saved| saved.roster.clone())
+            let rosters: Vec<_> = members
+                .iter()
+                .map(|node| {
+                    world.nodes[*node]
+                        .saved_credentials()
+                        .map(|saved| saved.roster.clone())
+                })
+                .collect();
+            let is_right = rosters.iter().all(|roster| {
+                *roster == rosters[0]
+                    && roster
+                        .as_ref()
+                        .is_some_and(|roster| roster.names() == names)
             });
-            let rosters = Vec::from_iter(rosters);
-            let is_right = rosters.iter().all(|one| {
-                *one == rosters[0] && one.as_ref().is_some_and(|one| one.names() == names)
-            });
-            is_right.then_some(()).ok_or(format!(
-                "{:?}",
-                Vec::from_iter(rosters.iter().flatten().map(|one| one.names()))
-            ))
+
+            let found: Vec<_> = rosters
+                .iter()
+                .flatten()
+                .map(|roster| roster.names())
+                .collect();
+            is_right.then_some(()).ok_or(format!("{found:?}"))
         });
     }
 
@@ -136,9 +152,15 @@ impl Cluster {
             }
             self.world
                 .run_for(Duration::from_millis(self.rng.random_range(1..3000)));
+
             for node in 0..PEERS {
-                let now =
-                    BTreeSet::from_iter(self.saved(node).roster.evicted().into_iter().map(node_of));
+                let now: BTreeSet<_> = self
+                    .saved(node)
+                    .roster
+                    .evicted()
+                    .into_iter()
+                    .map(node_of)
+                    .collect();
                 if let Some(seen) = &mut self.seen_revoked
                     && !std::mem::replace(&mut seen[node], now).is_subset(&seen[node])
                 {
@@ -152,12 +174,13 @@ impl Cluster {
     /// Checks that the members are a cluster of their own, which owns all addresses.
     fn check_end(&mut self, members: &[usize]) {
         self.wait_members(members);
-        let names = BTreeSet::from_iter(members.iter().copied().map(name));
+
+        let names: BTreeSet<_> = members.iter().copied().map(name).collect();
         self.world
             .run_until("a cluster of the members", 300, |world| {
                 for node in members {
                     let host = world.nodes[*node].node();
-                    let peers = BTreeSet::from_iter(host.mesh().peers().map(|peer| peer.name));
+                    let peers: BTreeSet<_> = host.mesh().peers().map(|peer| peer.name).collect();
                     let owners = host.allocator().unwrap().ring().owners();
                     if peers != names || !owners.is_subset(&names) {
                         return Err(format!(
@@ -167,6 +190,7 @@ impl Cluster {
                 }
                 Ok(())
             });
+
         for (member, other) in members
             .iter()
             .flat_map(|member| (0..PEERS).map(move |other| (*member, other)))
@@ -186,10 +210,12 @@ fn admins_that_revoke_each_other_are_both_out_and_no_revoked_key_returns() {
             cluster.revoke(admin, member);
             cluster.revoke(admin, other);
         }
+
         cluster.world.run(40);
         cluster.shake(10);
         cluster.world.partition(|_| 0);
         cluster.shake(20);
+
         // Only an admin takes the addresses of revoked hosts over.
         cluster.command(WITNESSES[0], &TrustRequest::Recover(recovery_key()));
         cluster.check_end(&WITNESSES);
@@ -206,6 +232,7 @@ fn what_a_revoked_admin_does_in_a_partition_is_void() {
         cluster.revoke(1, 2);
         cluster.world.run(40);
         assert!(cluster.saved(5).roster.evicted().contains(&name(2)));
+
         cluster.shake(10);
         cluster.world.partition(|_| 0);
         cluster.shake(20);
@@ -218,6 +245,7 @@ fn a_revocation_ends_the_next_hops_at_once_and_the_others_keep_theirs() {
     for seed in 0..SEEDS {
         let mut cluster = Cluster::new(seed);
         assert!(cluster.world.forwards(3, 4));
+
         cluster.revoke(0, 3);
         for step in 0..1000 {
             cluster.world.run_for(Duration::from_millis(10));
@@ -248,11 +276,13 @@ fn only_the_signature_of_a_host_that_has_saved_a_revocation_confirms_it() {
         world.ledger.unconfirmed.take().map(|hosts| hosts.join(" "))
     };
     assert_eq!(unconfirmed(&mut cluster.world), None);
+
     cluster.world.set_disk(4, DiskHealth::Hangs);
     cluster.world.partition(|node| usize::from(node == 5));
     cluster.revoke(0, 3);
     cluster.world.run(2);
     assert_eq!(unconfirmed(&mut cluster.world).unwrap(), "host4 host5");
+
     cluster.world.set_disk(4, DiskHealth::Works);
     cluster.world.partition(|_| 0);
     cluster.wait_members(&[0, 1, 2, 4, 5, 6]);

@@ -431,13 +431,14 @@ impl Host {
 
     fn start_step(&mut self, endpoint: &EndpointId, step: &StartStep) -> Option<StartOutcome> {
         let failure = Some(StartOutcome::Failed("injected".to_owned()));
-        let has_endpoint = |index: &usize| {
-            self.containers[*index]
-                .port()
-                .is_some_and(|port| port.endpoint == *endpoint)
-        };
-        let index = (0..self.containers.len())
-            .find(has_endpoint)
+        let index = self
+            .containers
+            .iter()
+            .position(|container| {
+                container
+                    .port()
+                    .is_some_and(|port| port.endpoint == *endpoint)
+            })
             .expect("a start has outlived its endpoint");
 
         // Releasing the lease cannot fail.

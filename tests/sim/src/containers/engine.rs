@@ -1,4 +1,7 @@
 //! Model of Docker: its containers, their start sequences, and the commands of its users.
+//!
+//! Each run of a `Container` goes through a sequence of phases that depends on the engine's generation and on how the
+//! container is attached. The engine calls the daemon in some of these phases, and waits for its answer.
 
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
@@ -168,7 +171,7 @@ pub(super) struct Run {
 pub(super) enum PortPlace {
     /// Docker has asked for its address, and has yet to create it.
     Promised,
-    /// There it reaches nothing.
+    /// It is on Docker's bridge, where it cannot reach anything.
     DockerBridge,
     WeaveBridge,
 }

@@ -57,7 +57,7 @@ enum Happening {
 struct Faults {
     lost_event: f64,
     failed_step: f64,
-    /// Of anything that takes time.
+    /// Probability that an operation takes seconds instead of milliseconds.
     long_delay: f64,
 }
 
@@ -233,9 +233,10 @@ impl Host {
 
     /// Returns whether network policy has any rule, so that each port without labels is closed.
     fn has_rules(&self) -> bool {
-        let is_labelled_sandbox =
-            |container: &Container| container.is_sandbox && container.is_labelled();
-
-        self.has_policy || self.containers.iter().any(is_labelled_sandbox)
+        self.has_policy
+            || self
+                .containers
+                .iter()
+                .any(|container| container.is_sandbox && container.is_labelled())
     }
 }

@@ -45,10 +45,17 @@ pub(crate) struct Containers {
 impl Containers {
     /// Returns the containers with their addresses in the subnet `range`.
     pub(super) fn attached(&self, range: Cidr) -> Vec<(String, Vec<Cidr>)> {
-        let cidr = |addr| Cidr { addr, ..range };
         self.ports
             .iter()
-            .map(|(id, (_, addr))| (id.clone(), vec![cidr(*addr)]))
+            .map(|(id, (_, addr))| {
+                (
+                    id.clone(),
+                    vec![Cidr {
+                        addr: *addr,
+                        ..range
+                    }],
+                )
+            })
             .collect()
     }
 }
@@ -78,12 +85,14 @@ pub(crate) fn document(name: &str, edition: u16) -> Document {
         Some((server, client)) => (only(server), json!([{"podSelector": only(client)}])),
         None => (json!({}), json!([])),
     };
+
     let source = json!({
         "apiVersion": "networking.k8s.io/v1",
         "kind": "NetworkPolicy",
         "metadata": {"name": name},
         "spec": {"podSelector": subject, "ingress": [{"from": from, "ports": [{"port": edition}]}]},
     });
+
     weave_policy::yaml::parse(name, &source.to_string())
         .unwrap()
         .remove(0)
@@ -96,15 +105,18 @@ impl World<Daemon> {
         if let Some(AddressUse::Leased { until, .. }) = self.nodes[node].containers.allowed {
             self.tell(node, Input::Lease(until));
         }
+
         let ports = self.nodes[node].containers.ports.clone();
         let indexes = ports.values().map(|(ifindex, _)| *ifindex).collect();
         let scan = PortChange::Scanned(ports.values().copied().map(port).collect(), indexes);
         self.tell(node, Input::Policy(PolicyInput::Ports(scan)));
+
         let directory = Directory {
             files: Some(BTreeMap::new()),
             ..Directory::default()
         };
         self.tell(node, Input::Policy(PolicyInput::Directory(directory)));
+
         for (id, (ifindex, _)) in ports {
             self.send_request(node, ClientRequest::Admit(id, ifindex));
         }
@@ -113,10 +125,12 @@ impl World<Daemon> {
     /// Gives a container a port with an address, and asks the node to admit it.
     pub fn attach(&mut self, node: usize, id: &str, addr: Address) {
         self.detach(node, id);
+
         let containers = &mut self.nodes[node].containers;
         containers.last_ifindex += 1;
         let ifindex = containers.last_ifindex;
         containers.ports.insert(id.to_owned(), (ifindex, addr));
+
         let seen = PortChange::Seen(port((ifindex, addr)));
         self.tell(node, Input::Policy(PolicyInput::Ports(seen)));
         self.send_request(node, ClientRequest::Admit(id.to_owned(), ifindex));
@@ -187,15 +201,18 @@ impl World<Daemon> {
             self.nodes[node].containers.further_sources =
                 free.values().flatten().cloned().collect();
         }
+
         let PolicyOutput::Enforce(snapshot) = command else {
             return;
         };
+
         let containers = &mut self.nodes[node].containers;
         if std::mem::replace(&mut containers.is_enforcing, true) {
             self.fail(&format!(
                 "peer {node} outputs a snapshot before the last one is enforced"
             ));
         }
+
         let delay = self.delay(ENFORCE_TIME);
         self.post(node, delay, Event::Enforced(snapshot));
     }
@@ -208,6 +225,7 @@ impl World<Daemon> {
             containers.enforced =
                 Some(snapshot.world).filter(|world| world.policies().next().is_some());
         }
+
         let result = Enforcement {
             is_enabled: containers.enforced.is_some(),
             failure: fails.then(|| "the kernel is out of memory".to_owned()),
@@ -231,6 +249,7 @@ impl World<Daemon> {
                 .is_some_and(|workload| workload.name == id),
             None => !self.ledger.has_document_from(node),
         };
+
         (is_detached || has_rules)
             .then_some(())
             .ok_or_else(|| format!("{id} is admitted before its rules are enforced"))

@@ -87,10 +87,13 @@ impl World<Daemon> {
             SleeveHop::Sleeve(_) => Overlay::Sleeve,
             SleeveHop::Vxlan { .. } => Overlay::Fastdp,
         };
-        let agrees =
-            |hop: NextHop| (hop.flags & NextHop::SLEEVE != 0) == (overlay == Overlay::Sleeve);
-        (!host.launch.has_fast_path || self.next_hop(from, to).is_some_and(agrees))
-            .then_some(overlay)
+
+        let kernel_agrees = !host.launch.has_fast_path
+            || self.next_hop(from, to).is_some_and(|hop| {
+                let uses_sleeve = hop.flags & NextHop::SLEEVE != 0;
+                uses_sleeve == (overlay == Overlay::Sleeve)
+            });
+        kernel_agrees.then_some(overlay)
     }
 
     /// Returns whether the next frame from one host to another has to open a path.

@@ -1,4 +1,7 @@
 //! Simulated disk. Saves take time, may fail or hang, and survive a crash only if they have finished.
+//!
+//! `Disk` queues the saves of a node and finishes them in order. Saved addresses and ring entries are reported to the
+//! ledger, which checks them against those of the other hosts.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -141,21 +144,22 @@ impl World<Daemon> {
     /// daemon concludes from these containers that the host has had a ring.
     pub fn lose_data(&mut self, node: usize) {
         let owned = self.ledger.addresses_owned_at(node);
-        let ports = BTreeMap::from_iter(
-            (1..)
-                .zip(owned)
-                .map(|(index, (addr, id))| (id.to_owned(), (index, addr))),
-        );
+        let ports: BTreeMap<_, _> = (1..)
+            .zip(owned)
+            .map(|(index, (addr, id))| (id.to_owned(), (index, addr)))
+            .collect();
         let identity = PeerIdentity {
             had_ring: !ports.is_empty(),
             ..PeerIdentity::new(name(node))
         };
+
         let host = &mut self.nodes[node].process;
         host.disk = Disk::default();
         host.containers.ports = ports;
         host.disk
             .content
             .apply(Save::Updates([identity.update()].into()));
+
         self.record_addresses(node);
         self.ledger.forget_ring();
     }
@@ -168,15 +172,18 @@ impl World<Daemon> {
         disk.is_stuck = false;
         disk.delayed = Default::default();
         disk.has_failed = false;
+
         let saved = disk.content.values.get(PeerIdentity::KEY);
         let saved = saved.map(|value| serde_json::from_value(value.clone()).unwrap());
         let identity = PeerIdentity::for_name(saved, name(node), now, &mut self.rng);
         disk.content
             .apply(Save::Updates([identity.update()].into()));
+
         // The state is converted to bytes and back, as by the daemon's database.
         let bytes = serde_json::to_vec(&disk.content.addresses).unwrap();
         let addresses = serde_json::from_slice(&bytes).unwrap();
         assert_eq!(addresses, disk.content.addresses);
+
         Saved {
             identity,
             addresses,
@@ -202,6 +209,7 @@ impl World<Daemon> {
             self.nodes[node].disk.is_stuck = true;
             return;
         }
+
         let save = self.nodes[node].disk.queue.pop_front().unwrap();
         let result = match self.nodes[node].disk.health {
             DiskHealth::Fails => Err(self.fail_save(node, save)),
@@ -211,6 +219,7 @@ impl World<Daemon> {
             }
         };
         self.tell(node, Input::Saved(result));
+
         if !self.nodes[node].disk.queue.is_empty() {
             self.schedule_save(node);
         }
@@ -221,6 +230,7 @@ impl World<Daemon> {
         if delayed.is_some() {
             self.tell(node, Input::Disk(None));
         }
+
         for save in delayed.into_iter().flatten().chain([save]) {
             let has_addresses = matches!(save, Save::Addresses(_) | Save::LearntAddresses(_));
             if let Save::Addresses(changes) = &save {
@@ -252,9 +262,11 @@ impl World<Daemon> {
         if self.nodes[node].disk.delayed.is_none() {
             self.tell(node, Input::Disk(Some(FULL.to_owned())));
         }
+
         let disk = &mut self.nodes[node].disk;
         disk.has_failed = true;
         let delayed = disk.delayed.get_or_insert_default();
+
         let mut addresses = None;
         match save {
             Save::Addresses(_) => {
@@ -272,6 +284,7 @@ impl World<Daemon> {
             | Save::Membership(_)
             | Save::Retry => {}
         }
+
         SaveFailure {
             why: FULL.to_owned(),
             addresses,
@@ -288,6 +301,7 @@ impl World<Daemon> {
         let addresses = records
             .flat_map(|record| &record.cidrs)
             .map(|cidr| cidr.addr);
+
         if let Err(why) = self.ledger.record_saved(node, addresses.collect()) {
             self.fail(&why);
         }

@@ -21,6 +21,7 @@ impl World<Daemon> {
         };
         let saved = self.open_disk(1);
         let mut node = Node::new(time, self.config(1, &[], &saved), saved).unwrap();
+
         let (features, bodies) = transcript.split_first().unwrap();
         let conn = ConnId(1);
         let handshake = Handshake {
@@ -39,8 +40,10 @@ impl World<Daemon> {
             proofs: None,
             is_trusted: false,
         };
+
         node.handle(time, Input::Attached(Vec::new()));
         node.handle(time, Input::Connected(Box::new(handshake)));
+
         let mut outputs = Vec::new();
         for body in bodies {
             let message = Message::decode(body).unwrap().expect("the tag is known");
@@ -49,6 +52,7 @@ impl World<Daemon> {
                 *body,
                 "{message:?} has another encoding now"
             );
+
             node.handle(time, Input::Mesh(mesh::Input::Received { conn, message }));
             node.flush(time);
             for output in node.take_outputs() {
@@ -58,6 +62,7 @@ impl World<Daemon> {
                 outputs.push(output);
             }
         }
+
         node.handle(
             time,
             Input::Stop {
@@ -66,6 +71,7 @@ impl World<Daemon> {
         );
         node.flush(time);
         outputs.extend(node.take_outputs());
+
         (node, outputs)
     }
 }

@@ -30,6 +30,7 @@ impl World<Daemon> {
             }
             _ => {}
         }
+
         let input = self.open_request(node, request);
         self.tell(node, input);
     }
@@ -47,6 +48,7 @@ impl World<Daemon> {
             is_container: true,
             early,
         };
+
         let request = match request {
             ClientRequest::Allocate(owner) => allocate(owner, None, false),
             ClientRequest::AllocateIn(owner, subnet) => allocate(owner, Some(subnet), false),
@@ -123,6 +125,7 @@ impl World<Daemon> {
                 ))
             }
         };
+
         Input::Request(id, request)
     }
 
@@ -147,6 +150,7 @@ impl World<Daemon> {
             .ledger
             .take_request(id, self.now)
             .ok_or("an answer has no request")?;
+
         let mut next = None;
         match (pending.request, result) {
             (_, Err(RequestError::NotSaved(_))) if self.nodes[node].has_disk_failed() => {}
@@ -245,12 +249,14 @@ impl World<Daemon> {
                 ));
             }
         }
+
         if self.nodes[node].is_serving()
             && let Some(next) = next
         {
             let input = self.open_request(node, next);
             self.post(node, Duration::ZERO, Event::Input(input));
         }
+
         Ok(())
     }
 }

@@ -115,6 +115,7 @@ impl Run {
             source: self.any_origin(),
             payload,
         };
+
         match self.world.rng.random_range(0..6) {
             0 => Message::Gossip(envelope),
             1 => Message::Broadcast(envelope),
@@ -135,12 +136,13 @@ impl Run {
     /// Returns channel and payload of a recorded message that `is_wanted` accepts.
     fn recorded_content(&mut self, is_wanted: impl Fn(&[u8]) -> bool) -> Option<(String, Vec<u8>)> {
         let tap = self.world.nodes[self.hostile].process.tap.as_ref()?;
-        let all = Vec::from_iter(
-            tap.recorded
-                .iter()
-                .filter_map(content)
-                .filter(|(_, payload)| is_wanted(payload)),
-        );
+        let all: Vec<_> = tap
+            .recorded
+            .iter()
+            .filter_map(content)
+            .filter(|(_, payload)| is_wanted(payload))
+            .collect();
+
         let (channel, payload) = all.choose(&mut self.world.rng)?;
         Some(((*channel).to_owned(), payload.to_vec()))
     }
@@ -159,9 +161,10 @@ impl Run {
 
     fn signed_again(&mut self) -> Option<Message> {
         let (channel, payload) = self.recorded_content(|payload| payload.starts_with(b"{"))?;
-        let lines = Vec::from_iter(str::from_utf8(&payload).ok()?.lines());
+        let lines: Vec<_> = str::from_utf8(&payload).ok()?.lines().collect();
         let line = *lines.choose(&mut self.world.rng)?;
         let mut value: Value = serde_json::from_str(line).ok()?;
+
         let purposes = [
             Purpose::Roster,
             Purpose::Policy,
@@ -172,6 +175,7 @@ impl Run {
         let purpose = purposes
             .into_iter()
             .find(|purpose| purpose.signer(line).is_some());
+
         self.distort(&mut value);
         let line = match purpose {
             Some(purpose) => {
@@ -182,6 +186,7 @@ impl Run {
             }
             None => value.to_string(),
         };
+
         Some(self.deliver(&channel, line.into_bytes()))
     }
 
@@ -215,6 +220,7 @@ impl Run {
         let version = *[0, 1, 2, 3, 101, self.late_version()]
             .choose(&mut self.world.rng)
             .unwrap();
+
         let assignment = json!([start, size, name(self.hostile), version, null]);
         let record = json!({"of": range, "kind": "delegation", "assignments": [assignment]});
         let line = key(self.hostile).sign(Purpose::Addresses, &record);
@@ -226,6 +232,7 @@ impl Run {
         let (host, id, address) = self.victim();
         let (own, own_address) = (name(self.hostile), self.own_address());
         let other = self.victim().2;
+
         let (origin, label, address, project, tombstone) = match self.world.rng.random_range(0..8) {
             0 => (host, id.as_str(), address, "", 1),
             1 => (host, id.as_str(), own_address, "", 0),
@@ -250,6 +257,7 @@ impl Run {
                 0,
             ),
         };
+
         let mut entry = Writer::default();
         entry.0.extend(origin.to_bytes());
         entry.0.extend(address.to_be_bytes());
@@ -257,6 +265,7 @@ impl Run {
         entry.bytes(format!("{label}.{DOMAIN}").as_bytes());
         entry.uint(self.late_version());
         entry.uint(tombstone);
+
         let signature = self.sign(Subject::Name, &entry.0);
         let (count, age) = ([1], [0]);
         records(
@@ -268,17 +277,20 @@ impl Run {
     /// Says that a host has no connection.
     fn topology(&mut self) -> Message {
         const SIGNED: u8 = 16;
+
         let host = self.any_origin();
         let uid = self.world.nodes[self.hostile]
             .node()
             .mesh()
             .peer(host)
             .map_or(1, |peer| peer.uid);
+
         let mut head = Writer::default();
         head.0.extend(host.to_bytes());
         head.bytes(b"host");
         head.0.extend(uid.to_be_bytes());
         head.uint(self.late_version());
+
         let no_connections = [0];
         let signature = self.sign(
             Subject::Topology,
@@ -299,10 +311,12 @@ impl Run {
         } else {
             network = "guest";
         }
+
         let network = json!({"name": network, "subnet": subnet, "internal": false});
         let uses = json!([{"created": 0, "network": network, "holders": ["user"]}]);
         let (peer, version) = (self.any_origin(), self.late_version());
         let record = json!({"peer": peer, "version": version, "nickname": "host", "uses": uses, "occupied": [], "confirmed": uses});
+
         let keys = Members::new(self.world.nodes[self.hostile].saved_credentials().unwrap());
         let line = weave_mesh::host_records::encode(&record, Subject::Networks, Some(&keys));
         self.deliver(weave_networks::CHANNEL, line.into_bytes())
@@ -318,6 +332,7 @@ impl Run {
         } else {
             json!({"document": {"id": document(POLICY.0, 1).id, "file": null, "source": null}})
         };
+
         let record = json!({"origin": self.any_origin(), "version": version, "content": content});
         let line = key(self.hostile).sign(Purpose::Policy, &record);
         self.deliver(weave_policy::gossip::CHANNEL, line.into_bytes())
@@ -337,6 +352,7 @@ impl Run {
             }
             _ => json!({"kind": "revoke", "key": other, "keeps": []}),
         };
+
         self.deliver(
             weave_node::trust::CHANNEL,
             own.sign(Purpose::Roster, &statement).into_bytes(),
@@ -353,6 +369,7 @@ impl Run {
                 addresses: vec![(address.into(), id)],
             },
         };
+
         self.deliver(takeover_channel::CHANNEL, message.encode())
     }
 }

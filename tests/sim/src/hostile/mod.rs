@@ -47,6 +47,7 @@ impl World<Daemon> {
         let Some(tap) = &mut self.nodes[node].process.tap else {
             return false;
         };
+
         tap.connections.insert(conn);
         if matches!(
             message,
@@ -54,6 +55,7 @@ impl World<Daemon> {
         ) {
             return false;
         }
+
         tap.recorded.push(message.clone());
         self.rng.random_ratio(tap.withheld, 100)
     }
@@ -89,13 +91,16 @@ pub fn run(seed: u64) {
         run.world.crash(ADMIN);
     }
     run.tap().withheld = *[0, 30, 100].choose(&mut run.world.rng).unwrap();
+
     run.attack(ATTACKS / 2);
     let later = run.start_containers("later");
     run.attack(ATTACKS / 2);
     run.containers.extend(later);
+
     if is_admin_down {
         run.world.launch(ADMIN, &[]);
     }
+
     run.wait("agreement under attack", Run::check_honest);
     run.revoke();
 }
@@ -107,8 +112,10 @@ impl Run {
         let hostile = world.rng.random_range(1..HOSTS);
         world.nodes[hostile].tap = Some(Tap::default());
         world.run_until("answers", 60, |world| world.ledger.all_answered());
+
         // The checks of the ledger are for honest hosts.
         world.ledger.forget(hostile);
+
         let mut run = Self {
             has_scope: world.rng.random(),
             world,
@@ -121,6 +128,7 @@ impl Run {
                 &serde_json::json!({"grant": {"host": format!("host{hostile}"), "projects": ["guest"]}}),
             );
         }
+
         // Earlier states of everything give the member something to replay.
         let (policy, edition) = POLICY;
         for edition in [Some(1), None, Some(edition)] {
@@ -128,6 +136,7 @@ impl Run {
                 .send_request(ADMIN, ClientRequest::Document(policy.to_owned(), edition));
             run.world.run(1);
         }
+
         run.containers = run.start_containers("first");
         run.world.run(2);
         for Container { host, id, address } in &run.containers {
@@ -142,6 +151,7 @@ impl Run {
             run.world
                 .send_request(*host, ClientRequest::NameAddress(id.clone(), *address));
         }
+
         let spec = NetworkSpec::from(
             NETWORK
                 .parse::<weave_types::network::NetworkName>()
@@ -153,6 +163,7 @@ impl Run {
             ClientRequest::Network(Request::Hold(spec, Holder::User, Vec::new())),
         );
         run.world.run(20);
+
         let networks = run.world.nodes[ADMIN].node().networks();
         run.subnet = networks.named(NETWORK).map(|entry| entry.network.subnet);
         run.wait("agreement before the attack", Self::check_honest);
@@ -175,15 +186,17 @@ impl Run {
     }
 
     fn start_containers(&mut self, prefix: &str) -> Vec<Container> {
-        let hosts = self.honest();
-        let start = |host| {
+        let mut containers = Vec::new();
+
+        for host in self.honest() {
             let id = format!("{prefix}{host}");
             let address = self.world.start_container(host, &id);
             self.world
                 .send_request(host, ClientRequest::NameAddress(id.clone(), address));
-            Container { host, id, address }
-        };
-        hosts.into_iter().map(start).collect()
+            containers.push(Container { host, id, address });
+        }
+
+        containers
     }
 
     fn wait(&mut self, what: &str, check: impl Fn(&Self) -> Result<(), String>) {
@@ -193,6 +206,7 @@ impl Run {
             }
             self.world.run(1);
         }
+
         if let Err(why) = check(self) {
             self.world.fail(&format!("no {what}: {why}"));
         }
@@ -202,7 +216,7 @@ impl Run {
     fn attack(&mut self, count: usize) {
         for _ in 0..count {
             if let Some(message) = self.invent() {
-                let connections = Vec::from_iter(self.tap().connections.iter().copied());
+                let connections: Vec<_> = self.tap().connections.iter().copied().collect();
                 let is_to_all = self.world.rng.random();
                 for conn in connections {
                     if is_to_all || self.world.rng.random() {
@@ -210,6 +224,7 @@ impl Run {
                     }
                 }
             }
+
             let pause = self.world.rng.random_range(1..300);
             self.world.run_for(Duration::from_millis(pause));
             if let Err(why) = self.check_honest() {
@@ -227,6 +242,7 @@ impl Run {
                 .and_then(|()| self.check_rest(host));
             checked.map_err(|why| format!("on host{host}, {why}"))?;
         }
+
         Ok(())
     }
 
@@ -236,7 +252,7 @@ impl Run {
         for container in self
             .containers
             .iter()
-            .filter(|one| self.world.nodes[one.host].up)
+            .filter(|container| self.world.nodes[container.host].up)
         {
             let Container { id, address, .. } = container;
             let ip = Ipv4Addr::from(*address);
@@ -248,10 +264,12 @@ impl Run {
                     allowed.owner(ip.into())
                 ));
             }
+
             let holder = self.world.enforced_holder(host, *address);
             if holder != Some(id) {
                 return Err(format!("{id} has the rights of {holder:?}"));
             }
+
             let answers = daemon.zone().lookup(id, DOMAIN).unwrap_or_default();
             if !answers
                 .iter()
@@ -259,6 +277,7 @@ impl Run {
             {
                 return Err(format!("the name {id} has the answers {answers:?}"));
             }
+
             // A member without a scope may run a replica of any service, at its own addresses.
             let is_replica = |address: Ipv4Addr| {
                 !self.has_scope && allowed.owner(IpAddr::V4(address)) == Some(name(self.hostile))
@@ -271,6 +290,7 @@ impl Run {
                 return Err(format!("the name {id} leads to {wrong}"));
             }
         }
+
         Ok(())
     }
 
@@ -284,9 +304,11 @@ impl Run {
         if documents.count() != 1 || !self.world.enforces(host, POLICY.0, Some(POLICY.1)) {
             return Err("the policies are not the admin's".to_owned());
         }
+
         if self.world.resolves(host, &format!("example.com.{DOMAIN}")) {
             return Err("a search domain hides example.com".to_owned());
         }
+
         let networks = daemon.node().networks();
         let network = networks
             .named(NETWORK)
@@ -294,21 +316,24 @@ impl Run {
         if network.is_none() || network.map(|entry| entry.network.subnet) != self.subnet {
             return Err(format!("the network {NETWORK} is {network:?}"));
         }
+
         let roster = &daemon.saved_credentials().unwrap().roster;
         if roster.admins().count() != 1
             || self
                 .honest()
                 .iter()
-                .any(|one| roster.member(key(*one).public()).is_none())
+                .any(|member| roster.member(key(*member).public()).is_none())
         {
             return Err("the roster is not the admin's".to_owned());
         }
+
         for other in self.honest() {
             let record = daemon.node().mesh().peer(name(other));
             if record.is_none_or(|record| record.nickname != format!("host{other}")) {
                 return Err(format!("the topology has {record:?} for host{other}"));
             }
         }
+
         Ok(())
     }
 
@@ -318,8 +343,10 @@ impl Run {
             host,
             recovery: None
         }));
+
         self.attack(ATTACKS / 20);
         self.wait("end of the revoked member", Self::check_gone);
+
         let last = self.start_containers("last");
         self.containers.extend(last);
         self.wait("agreement after the revocation", Self::check_honest);
@@ -332,10 +359,14 @@ impl Run {
             let networks = daemon.node().networks();
             let mut users = networks.all().iter().flat_map(|entry| &entry.users);
             let allowed = daemon.allowed.as_ref().unwrap();
-            let ids = self.containers.iter().map(|one| one.id.as_str());
+            let ids = self
+                .containers
+                .iter()
+                .map(|container| container.id.as_str());
             let mut answers =
                 ids.flat_map(|id| daemon.zone().lookup(id, DOMAIN).unwrap_or_default());
             let mut labelled = self.world.nodes[self.hostile].containers.ports.values();
+
             let remains = [
                 ("its topology", daemon.node().mesh().peer(revoked).is_some()),
                 (
@@ -359,10 +390,12 @@ impl Run {
                     allowed.owners != self.world.nodes[ADMIN].allowed.as_ref().unwrap().owners,
                 ),
             ];
+
             if let Some((what, _)) = remains.iter().find(|(_, remains)| *remains) {
                 return Err(format!("host{host} has {what}"));
             }
         }
+
         Ok(())
     }
 }

@@ -15,6 +15,7 @@ fn each_pair_of_routers_gets_its_best_path_without_loss() {
         Nat::OneToOne,
     ];
     let pairs = all.into_iter().flat_map(|a| all.map(|b| [a, b]));
+
     for (seed, nats) in (0..).zip(pairs) {
         let is_relayed = nats.contains(&Nat::PortChanging) && !nats.contains(&Nat::OneToOne);
         let mut net = Net::behind(seed, 3, nats);
@@ -41,8 +42,10 @@ fn two_hosts_behind_one_router_both_get_the_fast_path() {
     net.world.underlay.router(A).passes_esp = true;
     net.start();
     net.send(10);
+
     let numbers = [A, 3].map(|node| (node, net.world.ping(node, B, 84)));
     net.world.run(1);
+
     for (node, number) in numbers {
         let echo = net.world.echo(node, number);
         if !echo.is_some_and(|echo| matches!(echo.paths, [ESP | NAT_T, ESP | NAT_T])) {
@@ -102,6 +105,7 @@ fn a_public_host_follows_a_new_nat_port() {
     net.world.underlay.add_site(Nat::PortChanging, &[A]);
     net.start();
     net.reach(NAT_T, 5);
+
     net.world.underlay.router(A).rebind();
     net.recover(4);
     net.reach(NAT_T, 10);
@@ -126,9 +130,11 @@ fn outlive_the_hub(mut net: Net, path: Path) {
     net.start();
     // The pair has had no traffic yet.
     net.world.run(60);
+
     net.note("the hub dies");
     net.world.power_off(HUB);
     net.hold(path, 150);
+
     for rebooted in [&[A][..], &[B], &[A, B]] {
         for node in rebooted {
             net.world.power_off(*node);
@@ -137,6 +143,7 @@ fn outlive_the_hub(mut net: Net, path: Path) {
         for node in rebooted {
             net.launch(*node);
         }
+
         net.reach(path, 60);
         // If both ends have dialled, one connection replaces the other.
         net.send(1);
@@ -172,6 +179,7 @@ fn a_long_partition_heals_within_ten_seconds() {
             }
             net.interval = Duration::from_secs(1);
             net.always("no echo", 3600, |echo| echo.is_none());
+
             net.world.underlay.repair();
             net.recover(10);
             net.reach(path, 60);
@@ -198,9 +206,11 @@ fn a_long_partition_heals_without_the_hub_although_a_host_has_restarted() {
         net.world.power_off(HUB);
         net.block(&Protocol::ALL);
         net.world.run(60);
+
         net.world.power_off(A);
         net.launch(A);
         net.world.run(seconds);
+
         net.block(&[]);
         net.recover(10);
     }

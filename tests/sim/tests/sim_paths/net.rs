@@ -54,10 +54,12 @@ impl Net {
             has_password: security == Security::Password,
             has_fast_path: true,
         });
+
         for node in 0..peers {
             world.underlay.make_public(node);
         }
         world.replay = format!("{peers} hosts, {security:?}");
+
         Self {
             world,
             interval: Duration::from_millis(100),
@@ -90,6 +92,7 @@ impl Net {
             NAT_T | SLEEVE => Self::behind(seed, 3, [Nat::Filtering; 2]),
             Path::Relay(_) => Self::behind(seed, 3, [Nat::PortChanging; 2]),
         };
+
         match path {
             VXLAN => net.block(&[Protocol::Bypass]),
             SLEEVE => net.world.remove_esp(seed as usize % 2),
@@ -99,6 +102,7 @@ impl Net {
             }
             _ => {}
         }
+
         net.world.replay += &format!(", set up for {path:?}");
         net
     }
@@ -155,17 +159,20 @@ impl Net {
             sent.push((self.world.now, number));
             self.world.run_for(self.interval);
         }
+
         sent
     }
 
     /// Pings for some seconds, and requires that each outcome is accepted.
     pub fn always(&mut self, what: &str, seconds: u64, accepts: impl Fn(Option<Echo>) -> bool) {
         let sent = self.send(seconds);
+
         // Traffic goes on while the last replies are on their way. A ping that has been answered is always judged.
         let later = self.send(PING_TIMEOUT.as_secs());
         let answered = later
             .iter()
             .rposition(|(_, number)| self.world.echo(A, *number).is_some());
+
         for &(at, number) in sent.iter().chain(&later[..answered.unwrap_or(0)]) {
             let echo = self.world.echo(A, number);
             if !accepts(echo) {
@@ -189,6 +196,7 @@ impl Net {
         let start = self.world.now;
         let deadline = start + Duration::from_secs(limit);
         let mut sent: Vec<(Now, usize)> = Vec::new();
+
         while self.world.now <= deadline + PING_TIMEOUT {
             sent.extend(self.send(1));
             let in_time = sent.iter().filter(|(at, _)| *at <= deadline);
@@ -200,6 +208,7 @@ impl Net {
                 return;
             }
         }
+
         let last = sent
             .iter()
             .rev()
@@ -219,14 +228,18 @@ impl Net {
         self.until("an echo", limit, |_| true);
     }
 
+    /// Returns the bytes that each host of the pair has sent in probes and replies for the other.
+    fn probe_bytes(&self) -> [u64; 2] {
+        [A, B].map(|from| self.world.probes(from, A + B - from, |_, _| true).bytes)
+    }
+
     /// Requires that neither host of the pair sends more than `limit` bytes a second in probes and replies for the other.
     pub fn limit_probes(&mut self, limit: u64, during: impl FnOnce(&mut Self)) {
-        let bytes =
-            |net: &Self| [A, B].map(|from| net.world.probes(from, A + B - from, |_, _| true).bytes);
         let start = self.world.now;
-        let before = bytes(self);
+        let before = self.probe_bytes();
         during(self);
-        let after = bytes(self);
+        let after = self.probe_bytes();
+
         let seconds = (self.world.now - start).as_secs();
         let rates = [A, B].map(|from| (after[from] - before[from]) / seconds);
         if rates.iter().any(|rate| *rate > limit) {
@@ -244,13 +257,13 @@ impl Net {
         let mut text = format!("{why}\n{}\n", self.world.packet_log([A, B], at));
         for node in [A, B] {
             let mesh = self.world.nodes[node].node().mesh();
-            let neighbours = Vec::from_iter(
-                (0..self.world.nodes.len())
-                    .filter(|other| mesh.connection_to(name(*other)).is_some()),
-            );
+            let neighbours: Vec<_> = (0..self.world.nodes.len())
+                .filter(|other| mesh.connection_to(name(*other)).is_some())
+                .collect();
             let sessions = self.world.sessions(node, A + B - node);
             text += &format!("host {node}: connected to {neighbours:?}, sessions {sessions:?}\n");
         }
+
         self.world.fail(&format!(
             "{text}closed connections: {:?}",
             self.world.closed

@@ -31,12 +31,14 @@ impl Cluster {
             world.run(1);
         }
         world.run(45);
-        let hosts = Vec::from_iter((1..HOSTS).filter(|node| eligible(*node)));
+
+        let hosts: Vec<_> = (1..HOSTS).filter(|node| eligible(*node)).collect();
         let mut pairs = hosts
             .iter()
             .flat_map(|a| hosts.iter().map(move |b| [*a, *b]));
         let pair = pairs.find(|&[a, b]| world.is_on_demand(a, b) && world.is_on_demand(b, a));
         let pair = pair.unwrap_or_else(|| world.fail("all pairs have a path"));
+
         Self { world, pair }
     }
 
@@ -49,6 +51,7 @@ impl Cluster {
             self.world.run_for(interval);
         }
         self.world.run(3);
+
         let mut last = None;
         for (at, number) in sent {
             last = self.world.echo(a, number);
@@ -60,6 +63,7 @@ impl Cluster {
                     .fail(&format!("ping {number} at {at:?} was lost\n{log}"));
             }
         }
+
         last.unwrap()
     }
 
@@ -69,14 +73,16 @@ impl Cluster {
     }
 
     fn is_idle(&self) -> bool {
-        let is_idle = |from: usize, to: usize| {
-            let mesh = self.world.nodes[from].node().mesh();
-            self.world.is_on_demand(from, to)
-                && self.world.sessions(from, to).is_empty()
-                && mesh.connection_to(name(to)).is_none()
-        };
         let [a, b] = self.pair;
-        is_idle(a, b) && is_idle(b, a)
+        self.has_no_path(a, b) && self.has_no_path(b, a)
+    }
+
+    /// Returns whether a host has no path, session or connection to another.
+    fn has_no_path(&self, from: usize, to: usize) -> bool {
+        let mesh = self.world.nodes[from].node().mesh();
+        self.world.is_on_demand(from, to)
+            && self.world.sessions(from, to).is_empty()
+            && mesh.connection_to(name(to)).is_none()
     }
 
     fn open_close_and_open_again(mut self, path: Path) {
@@ -102,6 +108,7 @@ fn unencrypted_traffic_gets_connections_and_gives_the_surplus_up_when_idle() {
         let echo = cluster.ping(5, Duration::from_millis(200));
         assert_eq!(echo.paths, [BYPASS; 2]);
     }
+
     cluster.world.run_for(RELEASED);
     let idle = (0..HOSTS).filter(|node| cluster.world.is_on_demand(client, *node));
     assert!(idle.count() >= HOSTS / 3);
@@ -113,9 +120,12 @@ fn connections_for_traffic_come_and_go_without_moving_the_tree_of_floods() {
     let mut world = Cluster::new(Security::Open).world;
     let tree = |world: &World<Daemon>| {
         let meshes = world.nodes.iter().map(|host| host.node().mesh());
-        Vec::from_iter(meshes.flat_map(|mesh| mesh.flood_branches()))
+        meshes
+            .flat_map(|mesh| mesh.flood_branches())
+            .collect::<Vec<_>>()
     };
     let before = tree(&world);
+
     for client in 0..HOSTS {
         for server in 0..client {
             world.ping(client, server, 84);
@@ -126,6 +136,7 @@ fn connections_for_traffic_come_and_go_without_moving_the_tree_of_floods() {
             "the traffic of host {client} has moved the tree"
         );
     }
+
     world.run_for(RELEASED);
     assert!(tree(&world) == before, "pruning has moved the tree");
 }
@@ -148,6 +159,7 @@ fn a_pair_that_cannot_connect_is_relayed_without_loss() {
         for node in (0..HOSTS).filter(|node| is_behind_nat(*node)) {
             world.underlay.add_site(Nat::PortChanging, &[node]);
         }
+
         let mut cluster = Cluster::start(world, is_behind_nat);
         let echo = cluster.ping(RELEASED.as_secs() as u32, Duration::from_secs(1));
         assert!(
@@ -175,6 +187,7 @@ fn traffic_in_one_direction_keeps_the_session() {
     let mut cluster = Cluster::new(Security::Password);
     let [a, b] = cluster.pair;
     cluster.reach(ESP);
+
     let sessions = cluster.world.sessions(b, a);
     for _ in 0..RELEASED.as_secs() / 10 {
         cluster.world.send_one_way(a, b);
@@ -200,6 +213,7 @@ fn an_idle_session_does_not_outlive_a_restart_of_its_peer() {
     let mut cluster = Cluster::new(Security::Password);
     cluster.reach(ESP);
     let [_, b] = cluster.pair;
+
     cluster.world.power_off(b);
     cluster.world.launch(b, &[0]);
     cluster.world.run(90);

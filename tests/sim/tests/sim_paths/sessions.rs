@@ -41,6 +41,7 @@ fn forge(net: &mut Net, message: &weave_paths::message::Message) {
         source: name(B),
         payload: text.into(),
     };
+
     let conn = net.world.nodes[A]
         .node()
         .mesh()
@@ -64,6 +65,7 @@ fn keys_are_renewed_on_every_transport_without_loss() {
         net.world.delay_kernel(B, Duration::from_millis(20));
         net.start();
         net.reach(path, 20);
+
         net.interval = Duration::from_millis(10);
         for _ in 0..2 {
             let old = net.world.sessions(A, B);
@@ -80,9 +82,11 @@ fn the_key_of_a_replaced_session_is_dropped() {
     for flushed in [A, B] {
         let mut net = Net::on(0, ESP);
         let old = [net.world.sessions(A, B), net.world.sessions(B, A)];
+
         net.world.flush_tunnels(flushed);
         net.reach(ESP, 3);
         net.hold(ESP, 20);
+
         for node in [A, B] {
             let sessions = net.world.sessions(node, A + B - node);
             if sessions.len() != 1 || old[node].contains(&sessions[0]) {
@@ -104,10 +108,12 @@ fn a_session_returns_after_each_restart_despite_faulty_gossip() {
                     delayed: 200,
                 };
             }
+
             net.world.crash(node);
             net.world.run(seed * 8);
             net.launch(node);
             net.world.run(15);
+
             net.world.faults = Faults::default();
             wait_session(&mut net, Some(true));
         }
@@ -134,10 +140,12 @@ fn traffic_opens_a_path_beyond_the_connection_limit() {
     net.launch(A);
     net.launch(B);
     net.world.run(60);
+
     let address = net.world.underlay.target(A, B);
     if net.world.probes(A, B, |ip, _| ip == address).messages > 0 {
         net.fail("hole punching without traffic");
     }
+
     net.always("no loss", 5, |echo| echo.is_some());
     net.hold(NAT_T, 60);
 }
@@ -150,6 +158,7 @@ fn relays_decrypt_only_while_an_older_host_is_there() {
     wait_session(&mut net, None);
     net.hold(RELAY, 60);
     assert!(net.world.shares_session(A, B).is_none() && net.world.shares_session(A, 3).is_none());
+
     net.world.crash(3);
     wait_session(&mut net, Some(true));
 }
@@ -172,6 +181,7 @@ fn with_host_keys_a_relay_cannot_swap_keys() {
             net.world.run(40);
         }
         wait_session(&mut net, Some(true));
+
         let sessions = net.world.sessions(A, B);
         let mut answered = 0;
         for attempt in 0..FLIGHTS {
@@ -185,6 +195,7 @@ fn with_host_keys_a_relay_cannot_swap_keys() {
             answered += u8::from(net.world.nodes[A].sent > before);
             net.world.run(1);
         }
+
         // Other gossip may coincide with a few of them.
         assert_eq!(answered > FLIGHTS / 2, !is_locked, "{answered} answers");
         assert_eq!(net.world.sessions(A, B), sessions);
@@ -195,6 +206,7 @@ fn with_host_keys_a_relay_cannot_swap_keys() {
 fn a_member_cannot_aim_many_probes_at_an_address() {
     let victim = IpAddr::from([203, 0, 113, 9]);
     let mut net = Net::on(0, RELAY);
+
     for round in 0..100 {
         let mut addresses = vec!["127.0.0.1:53".to_owned()];
         addresses.extend((1..20).map(|port| format!("{victim}:{}", round * 20 + port)));
@@ -203,6 +215,7 @@ fn a_member_cannot_aim_many_probes_at_an_address() {
         net.world.ping(A, B, 84);
         net.world.run_for(Duration::from_millis(100));
     }
+
     let sent = net.world.probes(A, B, |ip, _| ip == victim);
     let local = net.world.probes(A, B, |ip, _| ip.is_loopback());
     if !(1..20).contains(&sent.messages) || sent.bytes > 3000 || local.messages > 0 {
@@ -210,5 +223,6 @@ fn a_member_cannot_aim_many_probes_at_an_address() {
             "{sent:?} to the victim, {local:?} to the host itself"
         ));
     }
+
     net.hold(RELAY, 5);
 }

@@ -1,4 +1,7 @@
 //! Simulated kernel: routes, ESP tunnels and the fast path. Tables and tunnels outlive the daemon.
+//!
+//! `Kernel` carries out the node's commands after a short delay. It wraps frames in VXLAN and ESP, and accepts a
+//! protected packet only if it has the matching tunnel.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -103,6 +106,7 @@ impl Kernel {
     fn expire_tunnels(&mut self, now: Now) {
         self.tunnels
             .retain(|_, tunnel| tunnel.expires.is_none_or(|at| now < at));
+
         for (slot, tunnel) in &mut self.tunnels {
             let is_needed =
                 tunnel.is_open || self.tables.peers.values().any(|hop| hop.tunnel == *slot);
@@ -115,6 +119,7 @@ impl Kernel {
         if let SessionId::Connection(conn) = session {
             self.weave_net.remove(&conn);
         }
+
         for tunnel in self.tunnels.values_mut() {
             tunnel.is_open &= tunnel.id.session != session;
         }
@@ -128,6 +133,7 @@ impl Kernel {
             local: Some(ip_addr(hop.local_ip)),
             ..Header::new(protocol, SocketAddr::new(remote, port))
         };
+
         if hop.tunnel != 0 {
             let tunnel = self
                 .tunnels
@@ -137,6 +143,7 @@ impl Kernel {
             if tunnel.ends.remote.ip() != remote {
                 return Err("the tunnel leads to another address");
             }
+
             let header = match tunnel.id.encapsulation {
                 Encapsulation::Native => header(Protocol::Esp, 0),
                 Encapsulation::Udp => header(Protocol::NatT, tunnel.ends.remote.port()),
@@ -146,6 +153,7 @@ impl Kernel {
                 Seal::Tunnel(tunnel.ends.secret.clone(), tunnel.id.encapsulation),
             ));
         }
+
         if hop.flags & NextHop::ENCRYPTED != 0 {
             let tunnel = self
                 .weave_net
@@ -156,6 +164,7 @@ impl Kernel {
                 .ok_or("no IPsec state")?;
             return Ok((header(Protocol::Esp, 0), Seal::WeaveNet(spi)));
         }
+
         let protocol = if hop.flags & NextHop::NO_BYPASS == 0 {
             Protocol::Bypass
         } else {
@@ -178,6 +187,7 @@ impl Kernel {
             .weave_net
             .values()
             .filter(|tunnel| tunnel.remote == source);
+
         let is_accepted = match seal {
             Seal::Tunnel(secret, encapsulation) => {
                 let tunnel = tunnels.find(|tunnel| {
@@ -193,9 +203,11 @@ impl Kernel {
             Seal::WeaveNet(spi) => weave_net.any(|tunnel| tunnel.inbound == *spi),
             Seal::None => tunnels.next().is_none() && weave_net.next().is_none(),
         };
+
         if !is_accepted {
             return Err("refused by IPsec");
         }
+
         let sender = self.tables.senders.get(&host_ip(source));
         Ok(sender.map(|sender| short_id(sender.short_id)))
     }
@@ -233,12 +245,15 @@ impl World<Daemon> {
         if hop.flags & NextHop::SLEEVE != 0 {
             return true;
         }
+
         let Ok((_, seal)) = self.nodes[from].data_path.kernel.encapsulate(&hop) else {
             return false;
         };
+
         let source = self.underlay.target(to, from);
         let receiver = &self.nodes[to].data_path.kernel;
         let sender = receiver.decapsulate(self.now, &seal, source).ok().flatten();
+
         sender.is_some()
             && sender
                 == self.nodes[from]
@@ -257,6 +272,7 @@ impl World<Daemon> {
         let (Some(entry), Some(hop)) = (entry, self.next_hop(from, to)) else {
             return false;
         };
+
         let copy = if hop.flags & NextHop::SLEEVE == 0 {
             hop.via
         } else {
@@ -276,7 +292,8 @@ impl World<Daemon> {
         let Some(path) = self.nodes[node].data_path.kernel.paths.get(&session) else {
             return Err(SendError::Other("the path is not open".to_owned()));
         };
-        // The fields are those of wire.md 8.6.
+
+        // Decode the heartbeat from its VXLAN packet. The fields are those of wire.md 8.6.
         let vni = u32::from_be_bytes(packet[4..8].try_into().unwrap()) >> 8;
         let heartbeat = Heartbeat {
             conn_uid: u64::from_be_bytes(packet[22..30].try_into().unwrap()),
@@ -287,16 +304,19 @@ impl World<Daemon> {
             src: vni & 0xfff,
             dst: vni >> 12,
         };
+
         let mut hop = *hop;
         if heartbeat.kind != Heartbeat::BYPASS {
             hop.flags |= NextHop::STACK;
         }
+
         let frame = Frame::new(
             node,
             node_of(path.peer),
             packet.len() - 8,
             Content::Heartbeat(heartbeat),
         );
+
         let result = self.send_vxlan(node, &hop, frame);
         self.log_unsent(node, frame, result);
         result.map_err(|why| match why {
@@ -318,6 +338,7 @@ impl World<Daemon> {
                 header.to
             ));
         }
+
         let protection = match header.protocol {
             Protocol::Esp => ESP_OVERHEAD,
             Protocol::NatT => ESP_OVERHEAD + UDP_LEN,
@@ -327,6 +348,7 @@ impl World<Daemon> {
         if len > usize::from(INTERFACE_MTU) {
             return Err(TOO_BIG);
         }
+
         self.send_datagram(Packet {
             sender: node,
             header,
@@ -352,6 +374,7 @@ impl World<Daemon> {
         if !host.up && !packet.frame.is_ping() {
             return Err("the receiver's daemon is down");
         }
+
         let neighbour = host.data_path.kernel.decapsulate(self.now, seal, source)?;
         if let Content::Heartbeat(mut heartbeat) = packet.frame.content {
             match (seal, neighbour) {
@@ -361,6 +384,7 @@ impl World<Daemon> {
             self.tell(node, Input::Path(PathInput::Heartbeat(heartbeat)));
             return Ok(());
         }
+
         let neighbour = neighbour.ok_or("not among the receiver's senders")?;
         self.count_received(node, TrafficSource::Kernel(neighbour), &packet.frame);
         self.receive_ping(node, packet)
@@ -442,6 +466,7 @@ impl World<Daemon> {
             }
             _ => {}
         }
+
         self.nodes[node]
             .data_path
             .kernel
@@ -455,6 +480,7 @@ impl World<Daemon> {
         let Some(path) = host.data_path.kernel.paths.get(&session) else {
             return;
         };
+
         let (ifindex, device) = match self.underlay.interface(node, remote) {
             Interface::Primary => (2, "eth0"),
             Interface::Vpn => (4, "vpn0"),
@@ -464,6 +490,7 @@ impl World<Daemon> {
         } else {
             path.local
         };
+
         let route = UnderlayRoute {
             local,
             ifindex,
@@ -484,11 +511,13 @@ impl World<Daemon> {
                 "peer {node} opens {id:?} with a secret that it has used before"
             ));
         }
+
         let kernel = &mut self.nodes[node].data_path.kernel;
         kernel.opened.push(key);
         if kernel.lacks_esp {
             return TunnelEvent::Unusable("the kernel has no ESP".to_owned());
         }
+
         kernel.last_slot += 1;
         kernel.tunnels.insert(
             kernel.last_slot,

@@ -1,4 +1,7 @@
 //! Packets of the overlays on the wire: their delivery, their costs, and a log of their fates.
+//!
+//! A `Frame` travels between two hosts in one `Packet` for each link. Each host's `Capture` records what has happened to
+//! its packets, so that a failed test can print them.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
@@ -62,6 +65,7 @@ impl Frame {
         if count == 16 {
             return Err("routing loop");
         }
+
         Ok(Self {
             relay: Some((node, count + 1)),
             ..self
@@ -116,6 +120,7 @@ impl fmt::Display for Record {
             self.frame.from,
             self.frame.to
         )?;
+
         if self.sender != self.frame.from {
             write!(f, "at relay {} ", self.sender)?;
         }
@@ -125,6 +130,7 @@ impl fmt::Display for Record {
         if let Some(source) = self.source {
             write!(f, "from {source} ")?;
         }
+
         match self.frame.content {
             Content::Heartbeat(heartbeat) => write!(f, "heartbeat {:016x}", heartbeat.conn_uid)?,
             Content::Special(SpecialFrame::Probe(probe)) => {
@@ -134,6 +140,7 @@ impl fmt::Display for Record {
             Content::Special(other) => write!(f, "{other:?}")?,
             Content::Ping(ping) => write!(f, "{ping}")?,
         }
+
         write!(f, ": {}", self.fate.err().unwrap_or("ok"))
     }
 }
@@ -169,6 +176,7 @@ impl World<Daemon> {
                 total.bytes += sent.bytes;
             }
         }
+
         total
     }
 
@@ -179,8 +187,9 @@ impl World<Daemon> {
             let log = self.nodes[from].data_path.capture.log.iter();
             log.filter(move |record| record.frame.to == to && record.sent_at <= until)
         };
-        let mut records = Vec::from_iter(sent(a, b).chain(sent(b, a)));
+        let mut records: Vec<_> = sent(a, b).chain(sent(b, a)).collect();
         records.sort_by_key(|record| record.sent_at);
+
         let mut previous = BTreeMap::new();
         let mut lines = Vec::new();
         for record in records {
@@ -198,6 +207,7 @@ impl World<Daemon> {
             }
             lines.push(record.to_string());
         }
+
         let shown = std::env::var("WEAVE_SIM_PACKETS").map_or(SHOWN, |text| text.parse().unwrap());
         lines[lines.len().saturating_sub(shown)..].join("\n")
     }
@@ -253,12 +263,14 @@ impl World<Daemon> {
             .underlay
             .depart(self.now, packet.sender, &packet.header)?;
         let link = &transit.link;
+
         if packet.len > usize::from(link.mtu) {
             return Err("longer than the link's MTU");
         }
         if link.loss_percent > 0 && self.rng.random_ratio(link.loss_percent, 100) {
             return Err("random loss");
         }
+
         let mut delay = link.delay;
         if !link.jitter.is_zero() {
             delay += self.delay(link.jitter.as_micros() as u64);
@@ -295,6 +307,7 @@ impl World<Daemon> {
             sent.messages += 1;
             sent.bytes += packet.len as u64;
         }
+
         match passage {
             Ok((delay, carrier)) => {
                 let event = Event::Packet(Box::new(InFlight {
@@ -328,9 +341,11 @@ impl World<Daemon> {
                 *to
             }
         };
+
         if self.nodes[node].group != self.nodes[packet.sender].group {
             return Err("partition");
         }
+
         match &packet.wrapping {
             Wrapping::Vxlan(seal) => self.receive_vxlan(node, packet, seal, source.unwrap().ip()),
             Wrapping::Sleeve(seals) => {

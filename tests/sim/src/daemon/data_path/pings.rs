@@ -80,6 +80,7 @@ impl World<Daemon> {
     pub fn ping(&mut self, from: usize, to: usize, len: usize) -> usize {
         self.nodes[from].data_path.pings.sent += 1;
         let number = self.nodes[from].data_path.pings.sent;
+
         let ping = Ping {
             number,
             sent_at: self.now,
@@ -89,12 +90,13 @@ impl World<Daemon> {
             from,
             Frame::new(from, to, ETH_LEN + len, Content::Ping(ping)),
         );
+
         number
     }
 
     /// Sends a packet that gets no answer.
     pub fn send_one_way(&mut self, from: usize, to: usize) {
-        // A reply that nobody has asked for, with a number that no ping has.
+        // Replies are never answered, so send one, with a number that no ping has.
         let ping = Ping {
             number: 0,
             sent_at: self.now,
@@ -157,15 +159,18 @@ impl World<Daemon> {
         let Content::Ping(mut ping) = frame.content else {
             return Err("not a container's frame");
         };
+
         if frame.to != node {
             self.forward(node, frame.relayed_by(node)?);
             return Ok(());
         }
+
         let path = frame
             .relay
             .map_or(Path::Direct(packet.header.protocol), |(relay, _)| {
                 Path::Relay(relay)
             });
+
         if let Some(request) = ping.request {
             let echo = Echo {
                 paths: [request, path],
@@ -184,6 +189,7 @@ impl World<Daemon> {
                 Frame::new(node, frame.from, frame.len, Content::Ping(ping)),
             );
         }
+
         Ok(())
     }
 
@@ -191,6 +197,7 @@ impl World<Daemon> {
         if self.nodes[node].data_path.pings.counters.is_empty() {
             self.post_path(node, SAMPLE_INTERVAL, Event::Sample);
         }
+
         let counters = &mut self.nodes[node].data_path.pings.counters;
         counters.entry(source).or_insert(TrafficSample {
             source,

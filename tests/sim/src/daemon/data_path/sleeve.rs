@@ -1,4 +1,7 @@
 //! Simulated threads of sleeve: sessions, probes, and the fragments that relays pass on.
+//!
+//! `Sleeve` holds the sessions and tables that the node has commanded. Nothing is really encrypted: a packet carries its
+//! seal, and the receiver accepts it if one of its sessions matches.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -77,6 +80,7 @@ impl Session {
         if self.received_id != seal.id {
             return false;
         }
+
         match (&self.seal.cipher, &seal.cipher) {
             (Some(ours), Some(theirs)) => {
                 ours.key == theirs.key
@@ -187,12 +191,14 @@ impl World<Daemon> {
                 "peer {node} sends {special:?} before sleeve has an address"
             ));
         };
+
         let len = match special {
             SpecialFrame::MtuTest { mtu } => ETH_LEN + usize::from(mtu),
             SpecialFrame::MtuProvocation => 60_000,
             // IP fragments pass every link, so their test counts as short.
             _ => 22,
         };
+
         let frame = Frame::new(node, session.peer, len, Content::Special(special));
         let result = self.send_sealed(node, id, header, None, frame);
         self.log_unsent(node, frame, result);
@@ -208,6 +214,7 @@ impl World<Daemon> {
         probe: Probe,
     ) {
         let session = self.commanded_session(node, id);
+
         // A turn takes no time here, but a real peer's frames can arrive between two commands.
         let invites_frames = probe.is_reply && matches!(route, Route::Udp(_));
         if invites_frames && session.strict_source && session.state.remote.is_none() {
@@ -215,11 +222,13 @@ impl World<Daemon> {
                 "peer {node} answers a probe before sleeve accepts frames in {id:?}"
             ));
         }
+
         let seal = session.seal.clone();
         let unpadded = PROBE_LEN + probe.observed.map_or(0, |_| OBSERVED_LEN);
         let len = unpadded.max(ETH_LEN + usize::from(probe.mtu));
         let content = Content::Special(SpecialFrame::Probe(Probe { mtu: 0, ..probe }));
         let frame = Frame::new(node, session.peer, len, content);
+
         let result = match route {
             Route::Udp(to) => {
                 let header = Header {
@@ -239,6 +248,7 @@ impl World<Daemon> {
     /// Sends a container's frame by sleeve's tables, or holds it until its path is open.
     pub(super) fn send_by_sleeve(&mut self, node: usize, frame: Frame) -> Result<(), Dropped> {
         self.check_threads(node)?;
+
         let peer = name(frame.to);
         if self.nodes[node]
             .data_path
@@ -252,6 +262,7 @@ impl World<Daemon> {
             held.push((self.now + HOLD_TIME, frame));
             return Ok(());
         }
+
         self.send_to_next_hop(node, frame)
     }
 
@@ -259,10 +270,13 @@ impl World<Daemon> {
         let now = self.now;
         let Sleeve { tables, held, .. } = &mut self.nodes[node].data_path.sleeve;
         held.retain(|(until, _)| now < *until);
+
         let ready = held.extract_if(.., |(_, frame)| {
             tables.unicast.contains_key(&name(frame.to))
         });
-        for (_, frame) in Vec::from_iter(ready) {
+        let ready: Vec<_> = ready.collect();
+
+        for (_, frame) in ready {
             let result = self.send_to_next_hop(node, frame);
             self.log_unsent(node, frame, result);
         }
@@ -302,13 +316,16 @@ impl World<Daemon> {
                 return self.send_vxlan(node, &hop, frame);
             }
         };
+
         let session = self.session(node, id)?;
         let peer = name(session.peer);
         let seal = session.seal.clone();
         let header = session.header();
         let state = session.state;
+
         frame.len = frame.len.min(ETH_LEN + usize::from(state.limits.mtu));
         self.count_sent(node, TrafficSource::Sleeve(peer), &frame);
+
         match state.transport {
             Transport::Relay => self.send_fragments(node, peer, seal, frame),
             Transport::MtuLimited => self.send_sealed(node, id, header?, Some(seal), frame),
@@ -327,6 +344,7 @@ impl World<Daemon> {
         let id = *relays.get(&towards).ok_or("no entry in Tables::relays")?;
         let session = self.session(node, id)?;
         let header = session.header()?;
+
         let source = TrafficSource::Sleeve(name(session.peer));
         self.count_sent(node, source, &frame);
         self.send_sealed(node, id, header, Some(inner), frame)
@@ -347,11 +365,13 @@ impl World<Daemon> {
         if outer.cipher.is_none() && self.nodes[node].launch.has_password {
             self.fail(&format!("peer {node} sends unencrypted packets in {id:?}"));
         }
+
         let mut payload = outer.overhead() + frame.len;
         if let Some(inner) = &inner {
             payload += ETH_LEN + inner.overhead();
             payload = payload.min(usize::from(session.state.limits.max_payload));
         }
+
         let wrapping = Wrapping::Sleeve(Seals { outer, inner });
         let packet = |header, len| Packet {
             sender: node,
@@ -360,6 +380,7 @@ impl World<Daemon> {
             wrapping,
             frame,
         };
+
         match header {
             Some(_) if IP_UDP + payload > usize::from(INTERFACE_MTU) => {
                 self.report(
@@ -380,6 +401,7 @@ impl World<Daemon> {
                 self.send_in_stream(packet(header, IP_TCP + payload), peer, stream);
             }
         }
+
         Ok(())
     }
 
@@ -400,10 +422,12 @@ impl World<Daemon> {
         if !self.nodes[node].up {
             return Err("the receiver's daemon is down");
         }
+
         let frame = packet.frame;
         let mut id = self.nodes[node].data_path.sleeve.open(&seals.outer)?;
         let session = self.session(node, id)?;
         let neighbour = session.peer;
+
         // Special frames for a paused daemon wait in its socket.
         if frame.is_ping() || frame.to != node {
             self.check_threads(node)?;
@@ -417,7 +441,9 @@ impl World<Daemon> {
                 return Err("unencrypted, and from another address");
             }
         }
+
         self.count_received(node, TrafficSource::Sleeve(name(neighbour)), &frame);
+
         if let Some(inner) = &seals.inner {
             if frame.to != node {
                 return self.send_fragments(
@@ -427,12 +453,14 @@ impl World<Daemon> {
                     frame.relayed_by(node)?,
                 );
             }
+
             id = self.nodes[node].data_path.sleeve.open(inner)?;
             route = Route::Relay(name(neighbour));
             if neighbour != frame.from {
                 self.count_received(node, TrafficSource::Sleeve(name(frame.from)), &frame);
             }
         }
+
         let Content::Special(special) = frame.content else {
             if !self.nodes[node]
                 .data_path
@@ -445,6 +473,7 @@ impl World<Daemon> {
             }
             return self.receive_ping(node, packet);
         };
+
         let event = match (special, route) {
             (SpecialFrame::Probe(probe), _) => PathEvent::Probe(probe, route),
             (SpecialFrame::Heartbeat { conn_uid }, Route::Udp(from)) => {
@@ -456,6 +485,7 @@ impl World<Daemon> {
                 return Err("ignored");
             }
         };
+
         self.tell(node, Input::Path(PathInput::Sleeve(id, event)));
         Ok(())
     }

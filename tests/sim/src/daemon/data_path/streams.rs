@@ -53,6 +53,7 @@ impl World<Daemon> {
         ticket: u64,
     ) {
         self.close_stream(node, peer);
+
         let interface = self.underlay.interface(node, target.ip());
         let stream = Stream {
             target,
@@ -65,6 +66,7 @@ impl World<Daemon> {
             .streams
             .dialling
             .insert(peer, stream);
+
         let header = Header {
             local: Some(local),
             ..Header::new(Protocol::Tcp, target)
@@ -84,12 +86,14 @@ impl World<Daemon> {
         if self.nodes[node].data_path.streams.dialling.get(&peer) != Some(&stream) {
             return;
         }
+
         if !self.nodes[peer].up
             || self.nodes[peer].data_path.streams.tickets.get(&node) != Some(&stream.ticket)
         {
             self.on_reset(node, peer, stream);
             return;
         }
+
         self.nodes[node].data_path.streams.dialling.remove(&peer);
         self.nodes[peer].data_path.streams.tickets.remove(&node);
         for (here, there) in [(node, peer), (peer, node)] {
@@ -148,6 +152,7 @@ impl World<Daemon> {
         if self.nodes[to].up && self.stream(to, from) == Some(stream) {
             return Ok(());
         }
+
         self.send_reset(to, from, stream);
         Err("the receiver has closed the stream")
     }
