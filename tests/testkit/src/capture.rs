@@ -51,23 +51,37 @@ pub struct Secret {
 
 /// Parses a key log.
 pub fn secrets(keylog: &str) -> Vec<Secret> {
-    let secret = |line: &str| {
-        let field = |name: &str| {
-            let mut fields = line.split(' ').filter_map(|field| field.split_once('='));
-            fields.find(|(key, _)| *key == name).unwrap().1
-        };
-        let key = |name| <[u8; 32]>::try_from(unhex(field(name))).unwrap();
-        Secret {
-            local: field("local").parse().unwrap(),
-            remote: field("remote").parse().unwrap(),
-            outbound: field("outbound") == "true",
-            password: field("password").to_owned(),
-            local_private: key("localpriv"),
-            remote_public: key("remotepub"),
-            session_key: key("sessionkey"),
-        }
-    };
-    keylog.lines().map(secret).collect()
+    keylog.lines().map(parse_secret).collect()
+}
+
+fn parse_secret(line: &str) -> Secret {
+    Secret {
+        local: field(line, "local").parse().unwrap(),
+        remote: field(line, "remote").parse().unwrap(),
+        outbound: field(line, "outbound") == "true",
+        password: field(line, "password").to_owned(),
+        local_private: key_field(line, "localpriv"),
+        remote_public: key_field(line, "remotepub"),
+        session_key: key_field(line, "sessionkey"),
+    }
+}
+
+/// Returns the value of `name=value` in a line of a key log.
+fn field<'a>(line: &'a str, name: &str) -> &'a str {
+    let mut fields = line.split(' ').filter_map(|field| field.split_once('='));
+    fields.find(|(key, _)| *key == name).unwrap().1
+}
+
+fn key_field(line: &str, name: &str) -> [u8; 32] {
+    <[u8; 32]>::try_from(unhex(field(line, name))).unwrap()
+}
+
+fn be16(bytes: &[u8]) -> u16 {
+    u16::from_be_bytes([bytes[0], bytes[1]])
+}
+
+fn be32(bytes: &[u8]) -> u32 {
+    u32::from_be_bytes([bytes[0], bytes[1], bytes[2], bytes[3]])
 }
 
 /// Direction of a TCP connection: source and destination.
@@ -75,14 +89,13 @@ pub type Flow = (SocketAddrV4, SocketAddrV4);
 
 /// Reassembles the TCP streams of a capture (little-endian pcap, Ethernet, IPv4), one for each direction.
 pub fn streams(pcap: &[u8]) -> BTreeMap<Flow, Vec<u8>> {
-    let be16 = |bytes: &[u8]| u16::from_be_bytes([bytes[0], bytes[1]]);
-    let be32 = |bytes: &[u8]| u32::from_be_bytes([bytes[0], bytes[1], bytes[2], bytes[3]]);
     let mut flows: BTreeMap<Flow, (u32, Vec<u8>)> = BTreeMap::new();
     let mut rest = &pcap[24..];
     while !rest.is_empty() {
         let size = u32::from_le_bytes([rest[8], rest[9], rest[10], rest[11]]) as usize;
         let ip = &rest[16 + 14..16 + size];
         rest = &rest[16 + size..];
+
         let ip = &ip[..usize::from(be16(&ip[2..]))];
         let tcp = &ip[usize::from(ip[0] & 15) * 4..];
         let address = |at: usize| Ipv4Addr::from(be32(&ip[at..]));
@@ -92,6 +105,7 @@ pub fn streams(pcap: &[u8]) -> BTreeMap<Flow, Vec<u8>> {
         );
         let (sequence, syn) = (be32(&tcp[4..]), tcp[13] & 2 != 0);
         let data = &tcp[usize::from(tcp[12] >> 4) * 4..];
+
         if syn {
             flows.insert(flow, (sequence.wrapping_add(1), Vec::new()));
         } else if let Some((start, stream)) = flows.get_mut(&flow) {
@@ -104,6 +118,7 @@ pub fn streams(pcap: &[u8]) -> BTreeMap<Flow, Vec<u8>> {
             }
         }
     }
+
     flows
         .into_iter()
         .map(|(flow, (_, stream))| (flow, stream))
@@ -115,6 +130,7 @@ pub fn streams(pcap: &[u8]) -> BTreeMap<Flow, Vec<u8>> {
 pub fn parts(stream: &[u8]) -> (&[u8], u8, Vec<&[u8]>) {
     let (header, rest) = stream.split_at(7);
     let (flag, mut rest) = rest.split_first().unwrap_or((&0xff, &[]));
+
     let mut bodies = Vec::new();
     while let Some((size, tail)) = rest.split_first_chunk::<4>() {
         let Some((body, tail)) = tail.split_at_checked(u32::from_be_bytes(*size) as usize) else {
@@ -123,6 +139,7 @@ pub fn parts(stream: &[u8]) -> (&[u8], u8, Vec<&[u8]>) {
         bodies.push(body);
         rest = tail;
     }
+
     assert!(rest.is_empty(), "incomplete message");
     (header, *flag, bodies)
 }

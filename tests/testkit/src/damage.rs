@@ -9,6 +9,7 @@ const ROUNDS: usize = 4000;
 pub fn run(target: fn(&[u8]), samples: &[Vec<u8>]) {
     assert!(!samples.is_empty());
     samples.iter().for_each(|sample| target(sample));
+
     let mut rng = SmallRng::seed_from_u64(6783);
     for round in 0..ROUNDS {
         let mut data = samples[round % samples.len()].clone();
@@ -24,6 +25,7 @@ pub fn damage(data: &mut Vec<u8>, rng: &mut SmallRng) {
     if data.is_empty() {
         return data.push(rng.random());
     }
+
     let at = rng.random_range(0..data.len());
     match rng.random_range(0..6) {
         0 => data[at] = rng.random(),

@@ -31,6 +31,7 @@ impl Sample {
             path.exists() || is_recording(),
             "{name} is not recorded: {ADVICE}"
         );
+
         let text = fs::read_to_string(&path).unwrap_or_default();
         let pairs = text.lines().map(|line| line.split_once(SEPARATOR).unwrap());
         let entries = pairs
@@ -49,7 +50,7 @@ impl Sample {
                 .iter()
                 .map(|(key, value)| format!("{key}{SEPARATOR}{value}\n"));
             fs::create_dir_all(self.path.parent().unwrap()).unwrap();
-            fs::write(&self.path, String::from_iter(lines)).unwrap();
+            fs::write(&self.path, lines.collect::<String>()).unwrap();
         }
         self.entries[key].clone()
     }
@@ -91,6 +92,7 @@ impl Sample {
                 self.recorded(key, value);
             }
         }
+
         for (key, value) in &self.entries {
             assert_eq!(today.get(key), Some(value), "{key} has changed: {ADVICE}");
         }
