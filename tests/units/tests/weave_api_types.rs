@@ -25,6 +25,7 @@ fn extensions_come_last_and_are_omitted_when_empty() {
         .lines()
         .filter_map(|l| l.strip_prefix("    \"")?.split('"').next())
         .collect();
+
     assert_eq!(
         keys,
         ["Ready", "Version", "VersionCheck", "Router", "FastDatapath"]
@@ -80,5 +81,6 @@ fn remaining_steps_of_a_password_change() {
             "{steps:?}"
         );
     }
+
     assert!(PasswordChange::text(None).starts_with("No password change"));
 }

@@ -2,7 +2,7 @@
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener};
 
-use weave_node_handle::peer_names::{ParsedPeers, PeerError, resolve, resolve_again};
+use weave_node_handle::peer_names::{ParsedPeers, resolve, resolve_again};
 use weave_transport as transport;
 
 /// Restricts the tests of `localhost` to IPv4: the name may have both families.
@@ -13,11 +13,14 @@ async fn the_address_that_answers_is_chosen() {
     let [v4, v6] = ["127.0.0.1", "::1"].map(|text| text.parse::<IpAddr>().unwrap());
     let listener = transport::listen(Some(v4), 0).unwrap();
     let port = listener.local_addr().unwrap().port();
+
     let text = "127.0.0.9,127.0.0.1,::1";
     let first = ParsedPeers::new(&[text.to_owned()], port).known.remove(0);
     assert_eq!(first.addr, SocketAddr::from(([127, 0, 0, 9], port)));
+
     let moved = resolve_again(text, first.addr, port, None).await.unwrap();
     assert_eq!((moved.text.as_str(), moved.addr.ip()), (text, v4));
+
     // A machine may have IPv6 turned off.
     if TcpListener::bind((v6, 0)).is_ok() {
         let _ipv6 = transport::listen(Some(v6), port).unwrap();
@@ -38,6 +41,7 @@ async fn a_changed_address_is_detected() {
         resolve_again("no.such.host.invalid", gone, 6783, LOCAL).await,
         None
     );
+
     let peer = resolve_again("localhost:7000", gone, 6783, LOCAL).await;
     let at = SocketAddr::from(([127, 0, 0, 1], 7000));
     assert_eq!(
@@ -49,11 +53,14 @@ async fn a_changed_address_is_detected() {
 #[tokio::test]
 async fn an_unknown_host_name_is_an_error() {
     let error = resolve("no.such.host.invalid:7000", 6783, None).await;
-    let is_expected = |e: &PeerError| {
-        e.to_string()
-            .starts_with("cannot resolve peer \"no.such.host.invalid\": ")
-    };
-    assert!(error.as_ref().is_err_and(is_expected), "{error:?}");
+    let expected = "cannot resolve peer \"no.such.host.invalid\": ";
+    assert!(
+        error
+            .as_ref()
+            .is_err_and(|error| error.to_string().starts_with(expected)),
+        "{error:?}"
+    );
+
     assert!(
         resolve("localhost", 6783, None)
             .await
@@ -102,6 +109,7 @@ fn peers_are_classified_without_dns_queries() {
         "a b",
     ];
     let parsed = ParsedPeers::new(&texts.map(str::to_owned), 6783);
+
     let known: Vec<String> = parsed
         .known
         .iter()
@@ -115,6 +123,7 @@ fn peers_are_classified_without_dns_queries() {
     ];
     assert_eq!(known, expected);
     assert_eq!(parsed.names, ["two.test:7000"]);
+
     let error_contains = |at: usize, part: &str| {
         parsed
             .errors
