@@ -6,7 +6,7 @@ use serde::Deserialize;
 use serde_json::Value;
 use weave_mesh::crypto::Password;
 
-/// Defaults of Weave Net's daemon that are more closed than those of weave.
+/// Defaults of Weave Net's daemon that are more restrictive than those of weave.
 const DEFAULTS: [&str; 5] = [
     "--http-addr=",
     "--status-addr=",
@@ -80,7 +80,7 @@ impl Container {
     /// Returns the settings with which weave takes the container's place.
     ///
     /// # Errors
-    /// If there are none.
+    /// If the container does not run Weave Net 2, has its own network, or uses a file that is not on the host.
     pub fn settings(&self) -> Result<Settings, Unsuitable> {
         if !self.path.ends_with("weaver") {
             return Err(Unsuitable::OtherProgram);
@@ -88,8 +88,10 @@ impl Container {
         if self.host_config["NetworkMode"] != "host" {
             return Err(Unsuitable::OwnNetwork);
         }
+
         let mut settings = self.docker_settings();
         settings.args.extend(DEFAULTS.map(str::to_owned));
+
         let mut db_prefix = "/weavedb/weave";
         let mut words = self.args.iter().map(String::as_str);
         while let Some(word) = words.next() {
@@ -99,6 +101,7 @@ impl Container {
                 settings.args.push(word.to_owned());
                 continue;
             }
+
             let value = value.or_else(|| words.next()).unwrap_or_default();
             if name == DB_PREFIX {
                 db_prefix = value;
@@ -108,11 +111,12 @@ impl Container {
                     .push(format!("{name}={}", self.on_host(value)?));
             }
         }
+
         settings.db_prefix = self.on_host(db_prefix)?;
         Ok(settings)
     }
 
-    /// Returns what follows from the options of `docker run`.
+    /// Returns the settings that correspond to the options of `docker run`.
     fn docker_settings(&self) -> Settings {
         let mut settings = Settings::default();
         if matches!(
@@ -126,6 +130,7 @@ impl Container {
                     .to_owned(),
             );
         }
+
         for limit in ["Memory", "NanoCpus", "CpuShares", "CpuQuota"] {
             if self.host_config[limit]
                 .as_u64()
@@ -136,6 +141,7 @@ impl Container {
                 ));
             }
         }
+
         settings
     }
 
@@ -145,12 +151,14 @@ impl Container {
         if matches!(path, "" | "/etc/resolv.conf") {
             return Ok(path.to_owned());
         }
+
         let containing = self.mounts.iter().filter_map(|mount| {
             let rest = Path::new(path).strip_prefix(&mount.destination).ok()?;
             Some((&mount.source, rest))
         });
         let innermost = containing.min_by_key(|(_, rest)| rest.components().count());
         let (source, rest) = innermost.ok_or_else(|| Unsuitable::NotMounted(path.to_owned()))?;
+
         Ok(PathBuf::from_iter(source.iter().chain(rest))
             .display()
             .to_string())

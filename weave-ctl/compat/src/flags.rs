@@ -112,10 +112,12 @@ pub fn with_other_flags(command: Command) -> Command {
                 .value_parser(boolean),
         }
     });
+
     let version = Arg::new(MIN_VERSION)
         .long(MIN_VERSION)
         .hide(true)
         .allow_hyphen_values(true);
+
     command
         .mut_arg("datapath", |arg| arg.value_parser(datapath_or_device))
         .args(others)
@@ -132,6 +134,7 @@ fn datapath_or_device(text: &str) -> Result<DatapathChoice, Infallible> {
 pub fn find(matches: &clap::ArgMatches, layer: &mut Layer) -> Found {
     let mut notes = Vec::new();
     let mut refusals = Vec::new();
+
     for (name, kind, action) in FLAGS {
         let is_set = match kind {
             Value => matches
@@ -147,6 +150,7 @@ pub fn find(matches: &clap::ArgMatches, layer: &mut Layer) -> Found {
             _ => {}
         }
     }
+
     let datapath = matches.get_raw("datapath").and_then(Iterator::last);
     if let Some(name) = datapath.and_then(OsStr::to_str)
         && !name.is_empty()
@@ -157,6 +161,7 @@ pub fn find(matches: &clap::ArgMatches, layer: &mut Layer) -> Found {
             "WARNING: --datapath={name} has no effect: the values are auto, bpf and ovs."
         ));
     }
+
     let version = matches.get_one::<i64>(MIN_VERSION);
     if !matches!(version, None | Some(1 | 2)) {
         refusals.push("--min-protocol-version must be in range [1,2]".to_owned());
@@ -166,6 +171,7 @@ pub fn find(matches: &clap::ArgMatches, layer: &mut Layer) -> Found {
             "WARNING: --min-protocol-version=1 has no effect: {why}."
         ));
     }
+
     let refused = (!refusals.is_empty()).then(|| refusals.join("\n"));
     Found { notes, refused }
 }

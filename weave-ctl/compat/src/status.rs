@@ -1,4 +1,6 @@
 //! Text of `/status` and its subpages (cli.md 4.12), rendered from the report.
+//!
+//! `Page` selects the page. `Layout` selects either Weave Net's fixed columns, which scripts parse, or columns that are aligned for a terminal.
 
 mod connections;
 mod services;
@@ -43,14 +45,18 @@ pub enum Page {
 /// Lists the targets as the user gave them, so that scripts can pass them to `weave forget`. For people, adds why a
 /// target has no address.
 fn targets(router: &Router, layout: Layout) -> String {
-    let text = |target: &String| match router.unresolved.get(target) {
-        Some(why) if layout == Layout::Aligned => {
-            let why = why.as_deref().unwrap_or("being looked up");
-            format!("{target} ({why}, trying again)\n")
-        }
-        _ => format!("{target}\n"),
-    };
-    router.targets.iter().map(text).collect()
+    let mut out = String::new();
+    for target in &router.targets {
+        out += &match router.unresolved.get(target) {
+            Some(why) if layout == Layout::Aligned => {
+                let why = why.as_deref().unwrap_or("being looked up");
+                format!("{target} ({why}, trying again)\n")
+            }
+            _ => format!("{target}\n"),
+        };
+    }
+
+    out
 }
 
 pub(crate) fn line(out: &mut String, label: &str, value: &str) {
@@ -73,8 +79,11 @@ fn list(items: &[String]) -> String {
 
 /// Joins the non-zero counts as `N kind`.
 fn counts<'a>(counts: impl IntoIterator<Item = (usize, &'a str)>) -> Option<String> {
-    let shown = counts.into_iter().filter(|(n, _)| *n > 0);
-    let shown = Vec::from_iter(shown.map(|(n, kind)| format!("{n} {kind}")));
+    let shown: Vec<_> = counts
+        .into_iter()
+        .filter(|(n, _)| *n > 0)
+        .map(|(n, kind)| format!("{n} {kind}"))
+        .collect();
     (!shown.is_empty()).then(|| shown.join(", "))
 }
 
@@ -87,6 +96,7 @@ fn summary(report: &Report) -> String {
     );
     line(&mut out, "Version", &version);
     router(&mut out, report);
+
     if let Some(ipam) = &report.ipam {
         service(&mut out, "ipam");
         line(&mut out, "Status", &ipam_status(ipam));
@@ -99,6 +109,7 @@ fn summary(report: &Report) -> String {
             line(&mut out, "IPv6Prefix", prefix);
         }
     }
+
     if let Some(dns) = &report.dns {
         let live = dns.entries.iter().filter(|e| e.tombstone == 0).count();
         service(&mut out, "dns");
@@ -107,6 +118,7 @@ fn summary(report: &Report) -> String {
         line(&mut out, "TTL", &dns.ttl.to_string());
         line(&mut out, "Entries", &live.to_string());
     }
+
     if let Some(proxy) = &report.proxy {
         service(&mut out, "proxy");
         line(&mut out, "Address", &list(&proxy.addresses));
@@ -119,6 +131,7 @@ fn summary(report: &Report) -> String {
             line(&mut out, "DriverName", &plugin.driver_name);
         }
     }
+
     if let Some(policy) = &report.policy {
         policy_service(&mut out, policy);
     }
@@ -128,11 +141,13 @@ fn summary(report: &Report) -> String {
     if let Some(sleeve) = &report.sleeve {
         sleeve_service(&mut out, sleeve, &report.router.connections);
     }
+
     services::host_addresses(&mut out, &report.host_addresses);
     services::summary(&mut out, &report.services);
     if let Some(repairs) = &report.repairs {
         repairs_service(&mut out, repairs);
     }
+
     let problems = weave_doctor::problems(report);
     if !problems.is_empty() {
         service(&mut out, "doctor");
@@ -141,24 +156,30 @@ fn summary(report: &Report) -> String {
         }
         line(&mut out, "Next", "'weave doctor' says what to do");
     }
+
     out
 }
 
 fn router(out: &mut String, report: &Report) {
     let router = &report.router;
-    let on = |on: bool| if on { "enabled" } else { "disabled" };
+    let peer_discovery = if router.peer_discovery {
+        "enabled"
+    } else {
+        "disabled"
+    };
     let min = router.protocol_min_version;
     let max = router.protocol_max_version;
     let mut versions = format!("{} {min}", router.protocol);
     versions.extend((min != max).then(|| format!("..{max}")));
-    let with_state = |state| {
-        router
+
+    let by_state = counts(State::ALL.map(|state| {
+        let count = router
             .connections
             .iter()
             .filter(|c| c.state == state)
-            .count()
-    };
-    let by_state = counts(State::ALL.map(|s| (with_state(s), s.as_str())));
+            .count();
+        (count, state.as_str())
+    }));
     let links = router.peers.iter().flat_map(|p| &p.connections);
     let (established, pending): (Vec<_>, Vec<_>) = links.partition(|c| c.established);
     let peer_connections = counts([
@@ -173,6 +194,7 @@ fn router(out: &mut String, report: &Report) {
         "Name",
         &format!("{}({})", router.name, router.nick_name),
     );
+
     if let Some(renamed) = &router.renamed {
         let why = renamed.strip_prefix("renamed ").unwrap_or(renamed);
         line(out, "Renamed", why);
@@ -184,6 +206,7 @@ fn router(out: &mut String, report: &Report) {
     {
         line(out, "Restarts", &process.restarted());
     }
+
     line(
         out,
         "Encryption",
@@ -196,7 +219,8 @@ fn router(out: &mut String, report: &Report) {
     {
         line(out, "Password", &format!("being changed. {step}"));
     }
-    line(out, "PeerDiscovery", on(router.peer_discovery));
+
+    line(out, "PeerDiscovery", peer_discovery);
     line(out, "Targets", &router.targets.len().to_string());
     let connections = with_reason(router.connections.len(), &by_state.unwrap_or_default());
     line(out, "Connections", &connections);
@@ -208,6 +232,7 @@ fn router(out: &mut String, report: &Report) {
         &format!("{}{peer_connections}", router.peers.len()),
     );
     line(out, "TrustedSubnets", &list(&router.trusted_subnets));
+
     if !router.peers_behind.is_empty() {
         line(out, "PeersBehind", &list(&router.peers_behind));
     }
@@ -215,10 +240,13 @@ fn router(out: &mut String, report: &Report) {
 
 /// A password encrypts no traffic of containers if all addresses are trusted, as they are by default on Kubernetes.
 fn encryption(is_on: bool, trusted_subnets: &[String]) -> &'static str {
-    let trusts = |all: &str| trusted_subnets.iter().any(|subnet| subnet == all);
+    let trusts_all = ["0.0.0.0/0", "::/0"]
+        .into_iter()
+        .all(|all| trusted_subnets.iter().any(|subnet| subnet == all));
+
     if !is_on {
         "disabled"
-    } else if trusts("0.0.0.0/0") && trusts("::/0") {
+    } else if trusts_all {
         "control plane only (the traffic of containers is not encrypted)"
     } else {
         "enabled"
@@ -243,6 +271,7 @@ fn total_line<'a>(out: &mut String, label: &str, counts: impl Iterator<Item = (&
 
 fn policy_service(out: &mut String, policy: &weave_api_types::policy::Policy) {
     service(out, "policy");
+
     let failure = policy
         .failure
         .as_ref()
@@ -267,12 +296,14 @@ fn sleeve_service(out: &mut String, sleeve: &Sleeve, connections: &[Connection])
 fn repairs_service(out: &mut String, repairs: &Repairs) {
     let is_ready = repairs.problems.is_empty();
     let status = if is_ready { "ready" } else { "failing" };
+
     service(out, "upkeep");
     line(
         out,
         "Status",
         &with_reason(status, &repairs.problems.join("; ")),
     );
+
     let counts = repairs.counts.iter().map(|(kind, n)| (kind.as_str(), *n));
     total_line(out, "Repairs", counts);
     if !repairs.latest.is_empty() {
@@ -282,14 +313,14 @@ fn repairs_service(out: &mut String, repairs: &Repairs) {
 }
 
 fn fast_datapath(out: &mut String, fastdp: &FastDatapath) {
-    let underlay = Vec::from_iter(
-        fastdp
-            .underlay
-            .iter()
-            .map(|u| format!("{} (mtu {})", u.name, u.mtu)),
-    );
+    let underlay: Vec<_> = fastdp
+        .underlay
+        .iter()
+        .map(|u| format!("{} (mtu {})", u.name, u.mtu))
+        .collect();
     let is_loaded = fastdp.program.loaded;
     let program = if is_loaded { "loaded" } else { "not loaded" };
+
     service(out, "fastdp");
     if let Some(ovs) = &fastdp.open_vswitch {
         line(out, "Datapath", &with_reason("Open vSwitch", &ovs.datapath));
@@ -300,6 +331,7 @@ fn fast_datapath(out: &mut String, fastdp: &FastDatapath) {
         let remark = ovs.problem.as_ref().unwrap_or(&packets);
         line(out, "Flows", &with_reason(ovs.flows, remark));
     }
+
     line(
         out,
         "Program",
@@ -313,6 +345,7 @@ fn fast_datapath(out: &mut String, fastdp: &FastDatapath) {
             &with_reason(&fastdp.xdp.mode, &fastdp.xdp.reason),
         );
     }
+
     if !fastdp.interfaces.is_empty() {
         line(out, "Interfaces", &fastdp.interfaces);
     }
@@ -321,9 +354,11 @@ fn fast_datapath(out: &mut String, fastdp: &FastDatapath) {
         "MTU",
         &with_reason(fastdp.mtu.bytes, &fastdp.mtu.reason),
     );
+
     if !fastdp.is_available() {
         return;
     }
+
     line(out, "Underlay", &list(&underlay));
     line(out, "NextHops", &fastdp.next_hops.len().to_string());
     total_line(out, "Drops", fastdp.drops());
@@ -334,10 +369,18 @@ fn fast_datapath(out: &mut String, fastdp: &FastDatapath) {
 
 /// Restored entries of BPF maps, by map. `None` if there were none.
 fn repairs(fastdp: &FastDatapath) -> Option<String> {
-    let repaired = || fastdp.repairs.iter().filter(|map| map.entries > 0);
-    let last = repaired().filter_map(|map| map.seconds_ago).min()?;
-    let total: u64 = repaired().map(|map| map.entries).sum();
-    let maps = Vec::from_iter(repaired().map(|map| format!("{} {}", map.name, map.entries)));
+    let repaired: Vec<_> = fastdp
+        .repairs
+        .iter()
+        .filter(|map| map.entries > 0)
+        .collect();
+    let last = repaired.iter().filter_map(|map| map.seconds_ago).min()?;
+    let total: u64 = repaired.iter().map(|map| map.entries).sum();
+    let maps: Vec<_> = repaired
+        .iter()
+        .map(|map| format!("{} {}", map.name, map.entries))
+        .collect();
+
     let maps = maps.join(", ");
     let ago = units::duration(last);
     Some(format!(
@@ -349,6 +392,7 @@ fn version_check(check: &VersionCheck) -> String {
     // 2006-01-02T15:04:05Z -> 2006/01/02 15:04:05
     let next = format!("{:.19}", check.next_check_at);
     let next = next.replace('-', "/").replace('T', " ");
+
     if !check.enabled {
         "version check update disabled".to_owned()
     } else if !check.success {
@@ -365,6 +409,7 @@ pub(super) fn ipam_status(ipam: &Ipam) -> String {
     if ipam.is_on_hold {
         return "on hold after a restore - see 'weave doctor'".to_owned();
     }
+
     if !ipam.entries.is_empty() {
         return if ipam.entries.iter().all(|e| !e.is_known_peer) {
             "all IP ranges owned by unreachable peers - use 'rmpeer' if they are dead"
@@ -377,6 +422,7 @@ pub(super) fn ipam_status(ipam: &Ipam) -> String {
         }
         .to_owned();
     }
+
     match &ipam.paxos {
         Some(p) if p.elector => format!(
             "awaiting consensus (quorum: {}, known: {})",
@@ -402,18 +448,20 @@ fn width<'a>(min_width: usize, layout: Layout, texts: impl Iterator<Item = &'a s
 
 fn peers(report: &Report, layout: Layout) -> String {
     let mut out = String::new();
-    let links = || {
-        report
-            .router
-            .peers
-            .iter()
-            .flat_map(|peer| &peer.connections)
-    };
-    let names: Vec<String> = links()
+
+    let links: Vec<_> = report
+        .router
+        .peers
+        .iter()
+        .flat_map(|peer| &peer.connections)
+        .collect();
+    let names: Vec<String> = links
+        .iter()
         .map(|c| format!("{}({})", c.name, c.nick_name))
         .collect();
     let widest = width(37, layout, names.iter().map(String::as_str));
-    let addresses = width(21, layout, links().map(|c| c.address.as_str()));
+    let addresses = width(21, layout, links.iter().map(|c| c.address.as_str()));
+
     for peer in &report.router.peers {
         let _ = writeln!(out, "{}({})", peer.name, peer.nick_name);
         for c in &peer.connections {
@@ -431,41 +479,24 @@ fn peers(report: &Report, layout: Layout) -> String {
             );
         }
     }
+
     out
 }
 
 fn dns(dns: &Dns, router: &Router, layout: Layout) -> String {
-    let mut out = String::new();
     let suffix = format!(".{}", dns.domain);
-    let name = |entry: &'_ DnsEntry| -> String {
-        // Names keep the letter case in which they were registered, also in the domain.
-        let at = entry.hostname.len().checked_sub(suffix.len());
-        let split = at.and_then(|at| entry.hostname.split_at_checked(at));
-        let bare = split.filter(|(_, end)| end.eq_ignore_ascii_case(&suffix));
-        bare.map_or(entry.hostname.as_str(), |(bare, _)| bare)
-            .to_owned()
-    };
-    let live = || dns.entries.iter().filter(|e| e.tombstone == 0);
+    let live = dns.entries.iter().filter(|e| e.tombstone == 0);
+
     if layout == Layout::Aligned {
-        let row = |entry: &DnsEntry| {
-            let container = match (entry.container_id.as_str(), &entry.container_name) {
-                ("weave:expose", _) => "(the host)".to_owned(),
-                ("weave:extern", _) => "(none)".to_owned(),
-                (_, Some(name)) if !name.is_empty() => name.clone(),
-                (id, _) if id.len() == 64 => id.chars().take(12).collect(),
-                (id, _) => id.to_owned(),
-            };
-            let host = router.peers.iter().find(|peer| peer.name == entry.origin);
-            let host = host.map_or(&entry.origin, |peer| &peer.nick_name);
-            [name(entry), entry.address.clone(), container, host.clone()]
-        };
         return weave_types::table::render(
             ["NAME", "ADDRESS", "CONTAINER", "HOST"],
-            live().map(row),
+            live.map(|entry| dns_row(entry, &suffix, router)),
         );
     }
-    for entry in live() {
-        let name = name(entry);
+
+    let mut out = String::new();
+    for entry in live {
+        let name = bare_name(entry, &suffix);
         let id: String = entry.container_id.chars().take(12).collect();
         let _ = writeln!(
             out,
@@ -473,7 +504,42 @@ fn dns(dns: &Dns, router: &Router, layout: Layout) -> String {
             entry.address, entry.origin
         );
     }
+
     out
+}
+
+/// Returns the hostname of an entry without the domain `suffix`.
+fn bare_name(entry: &DnsEntry, suffix: &str) -> String {
+    // Names keep the letter case in which they were registered, also in the domain.
+    let at = entry.hostname.len().checked_sub(suffix.len());
+    let split = at.and_then(|at| entry.hostname.split_at_checked(at));
+    let bare = split.filter(|(_, end)| end.eq_ignore_ascii_case(suffix));
+
+    bare.map_or(entry.hostname.as_str(), |(bare, _)| bare)
+        .to_owned()
+}
+
+/// Returns the name, address, container and host of an entry, for the aligned layout.
+fn dns_row(entry: &DnsEntry, suffix: &str, router: &Router) -> [String; 4] {
+    let container = match (entry.container_id.as_str(), &entry.container_name) {
+        ("weave:expose", _) => "(the host)".to_owned(),
+        ("weave:extern", _) => "(none)".to_owned(),
+        (_, Some(name)) if !name.is_empty() => name.clone(),
+        (id, _) if id.len() == 64 => id.chars().take(12).collect(),
+        (id, _) => id.to_owned(),
+    };
+    let host = router
+        .peers
+        .iter()
+        .find(|peer| peer.name == entry.origin)
+        .map_or(&entry.origin, |peer| &peer.nick_name);
+
+    [
+        bare_name(entry, suffix),
+        entry.address.clone(),
+        container,
+        host.clone(),
+    ]
 }
 
 /// Part of the address ring that one peer owns.
@@ -507,15 +573,23 @@ pub fn shares<'a>(ipam: &'a Ipam, ours: &str) -> Vec<Share<'a>> {
             }),
         }
     }
+
     shares.sort_by_key(|s| (s.peer != ours, s.peer));
     shares
 }
 
+fn owner_label(peer: &str, nickname: &str) -> String {
+    format!("{peer}({nickname})")
+}
+
 fn ipam(ipam: &Ipam, ours: &str, layout: Layout) -> String {
     let shares = shares(ipam, ours);
-    let owner = |peer: &str, nickname: &str| format!("{peer}({nickname})");
-    let owners: Vec<String> = shares.iter().map(|s| owner(s.peer, s.nickname)).collect();
+    let owners: Vec<String> = shares
+        .iter()
+        .map(|s| owner_label(s.peer, s.nickname))
+        .collect();
     let widest = width(37, layout, owners.iter().map(String::as_str));
+
     let mut out = String::new();
     for (share, owner) in shares.iter().zip(&owners) {
         let percent = share.percent(ipam);
@@ -529,14 +603,16 @@ fn ipam(ipam: &Ipam, ours: &str, layout: Layout) -> String {
         let count = share.addresses;
         out += &format!("{owner:<widest$} {count:>8} IPs ({percent:04.1}% of total) {note}\n");
     }
+
     for conflict in &ipam.conflicts {
-        let owner = owner(&conflict.peer, &conflict.nickname);
+        let owner = owner_label(&conflict.peer, &conflict.nickname);
         let text = &conflict.text;
         let remedy = &conflict.remedy;
         let _ = writeln!(out, "{owner:<widest$} conflict: {text} - {remedy}");
     }
+
     for lost in &ipam.lost {
-        let owner = owner(&lost.peer, &lost.nickname);
+        let owner = owner_label(&lost.peer, &lost.nickname);
         let address = &lost.address;
         let ident = &lost.ident;
         let consequence = if lost.is_disconnected {
@@ -546,6 +622,7 @@ fn ipam(ipam: &Ipam, ours: &str, layout: Layout) -> String {
         };
         let _ = writeln!(out, "{owner:<widest$} has {address}, {consequence}");
     }
+
     out
 }
 

@@ -55,11 +55,13 @@ pub(crate) fn bucket<'a>(
         items: Vec::new(),
     };
     reader.walk(root)?;
+
     let items = std::mem::take(&mut reader.items);
     let found = items
         .into_iter()
         .find(|item| item.key == name && item.is_bucket);
     let value = found.ok_or(BoltError::NoBucket)?.value;
+
     match u64_at(value, 0) {
         // The bucket is small enough to be stored inline.
         Some(0) => {
@@ -69,6 +71,7 @@ pub(crate) fn bucket<'a>(
         Some(root) => reader.walk(root)?,
         None => return Err(BoltError::NoBucket),
     }
+
     let plain = reader.items.into_iter().filter(|item| !item.is_bucket);
     Ok(plain.map(|item| (item.key, item.value)).collect())
 }
@@ -85,15 +88,24 @@ pub(crate) fn write(name: &[u8], items: &BTreeMap<&[u8], Vec<u8>>) -> Vec<u8> {
     ];
     let pages = pages.concat();
     let end = free_list + (pages.len() / PAGE_SIZES[0]) as u64;
-    let meta = |id: u64| {
-        let mut record = [MAGIC, VERSION, PAGE_SIZES[0] as u32, 0]
-            .map(u32::to_le_bytes)
-            .concat();
-        record.extend([root, 0, free_list, end, id].map(u64::to_le_bytes).concat());
-        record.extend(fnv1a(&record).to_le_bytes());
-        write_page(id, META, 0, &record)
-    };
-    [meta(0), meta(1), pages].concat()
+
+    [
+        write_meta(0, root, free_list, end),
+        write_meta(1, root, free_list, end),
+        pages,
+    ]
+    .concat()
+}
+
+/// Returns a meta page. `end` is the number of pages in the file.
+fn write_meta(id: u64, root: u64, free_list: u64, end: u64) -> Vec<u8> {
+    let mut record = [MAGIC, VERSION, PAGE_SIZES[0] as u32, 0]
+        .map(u32::to_le_bytes)
+        .concat();
+    record.extend([root, 0, free_list, end, id].map(u64::to_le_bytes).concat());
+    record.extend(fnv1a(&record).to_le_bytes());
+
+    write_page(id, META, 0, &record)
 }
 
 fn write_leaf(id: u64, flags: u32, items: &BTreeMap<&[u8], Vec<u8>>) -> Vec<u8> {
@@ -105,6 +117,7 @@ fn write_leaf(id: u64, flags: u32, items: &BTreeMap<&[u8], Vec<u8>>) -> Vec<u8> 
         elements.extend(element.map(u32::to_le_bytes).concat());
         data.extend([*key, value].concat());
     }
+
     write_page(id, LEAF, items.len() as u16, &[elements, data].concat())
 }
 
@@ -112,6 +125,7 @@ fn write_page(id: u64, kind: u16, count: u16, content: &[u8]) -> Vec<u8> {
     let pages = (PAGE_HEADER + content.len()).div_ceil(PAGE_SIZES[0]);
     let middle = [kind, count].map(u16::to_le_bytes).concat();
     let overflow = pages as u32 - 1;
+
     let mut page = [
         &id.to_le_bytes()[..],
         &middle,
@@ -145,25 +159,34 @@ impl<'a> Reader<'a> {
             if !self.seen.insert(id) {
                 return Err(damaged);
             }
-            let length = |pages: u64| usize::try_from(pages).ok()?.checked_mul(self.page_size);
-            let from_here = length(id)
+
+            let from_here = self
+                .byte_len(id)
                 .and_then(|start| self.file.get(start..))
                 .ok_or(damaged)?;
             if u64_at(from_here, 0) != Some(id) {
                 return Err(damaged);
             }
+
             // A page with large values continues in the following ones.
-            let size = u32_at(from_here, 12).and_then(|more| length(u64::from(more) + 1));
+            let size = u32_at(from_here, 12).and_then(|more| self.byte_len(u64::from(more) + 1));
             let page = size.and_then(|size| from_here.get(..size)).ok_or(damaged)?;
             todo.extend(self.page(id, page)?);
         }
+
         Ok(())
+    }
+
+    /// Returns the length of a number of pages, in bytes.
+    fn byte_len(&self, pages: u64) -> Option<usize> {
+        usize::try_from(pages).ok()?.checked_mul(self.page_size)
     }
 
     /// Collects the items of a leaf page, or returns the children of a branch page.
     fn page(&mut self, id: u64, page: &'a [u8]) -> Result<Vec<u64>, BoltError> {
         let damaged = BoltError::Page(id);
         let (flags, count) = u16_at(page, 8).zip(u16_at(page, 10)).ok_or(damaged)?;
+
         let mut children = Vec::new();
         for index in 0..usize::from(count) {
             let element = page.get(PAGE_HEADER + index * ELEMENT..).ok_or(damaged)?;
@@ -176,30 +199,30 @@ impl<'a> Reader<'a> {
                 _ => return Err(damaged),
             }
         }
+
         Ok(children)
     }
 }
 
 /// Parses a leaf element. Positions count from the start of the element.
 fn item(element: &[u8]) -> Option<Item<'_>> {
-    let field = |at| usize::try_from(u32_at(element, at)?).ok();
-    let key = field(4)?;
-    let size = field(8)?;
+    let key = usize_at(element, 4)?;
+    let size = usize_at(element, 8)?;
     let value = key.checked_add(size)?;
+
     Some(Item {
         key: element.get(key..value)?,
-        value: element.get(value..value.checked_add(field(12)?)?)?,
+        value: element.get(value..value.checked_add(usize_at(element, 12)?)?)?,
         is_bucket: u32_at(element, 0)? & IS_BUCKET != 0,
     })
 }
 
 /// Returns page size and root page of the valid meta page with the highest transaction number.
 fn newest_meta(file: &[u8]) -> Option<(usize, u64)> {
-    let metas = PAGE_SIZES
+    PAGE_SIZES
         .iter()
-        .flat_map(|size| [(*size, 0), (*size, *size)]);
-    let valid = metas.filter_map(|(size, start)| meta(file.get(start..)?, size));
-    valid
+        .flat_map(|size| [(*size, 0), (*size, *size)])
+        .filter_map(|(size, start)| meta(file.get(start..)?, size))
         .max_by_key(|meta| meta.2)
         .map(|(size, root, _)| (size, root))
 }
@@ -210,14 +233,16 @@ fn meta(page: &[u8], page_size: usize) -> Option<(usize, u64, u64)> {
     let is_valid = u16_at(page, 8)? == META
         && u32_at(record, 0)? == MAGIC
         && u32_at(record, 4)? == VERSION
-        && usize::try_from(u32_at(record, 8)?).ok()? == page_size
+        && usize_at(record, 8)? == page_size
         && u64_at(record, CHECKSUMMED_LEN)? == fnv1a(record.get(..CHECKSUMMED_LEN)?);
+
     is_valid.then_some((page_size, u64_at(record, 16)?, u64_at(record, 48)?))
 }
 
 fn fnv1a(bytes: &[u8]) -> u64 {
-    let step = |hash: u64, byte: &u8| (hash ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3);
-    bytes.iter().fold(0xcbf2_9ce4_8422_2325, step)
+    bytes.iter().fold(0xcbf2_9ce4_8422_2325, |hash: u64, byte| {
+        (hash ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3)
+    })
 }
 
 fn array<const N: usize>(bytes: &[u8], at: usize) -> Option<[u8; N]> {
@@ -230,6 +255,11 @@ fn u16_at(bytes: &[u8], at: usize) -> Option<u16> {
 
 fn u32_at(bytes: &[u8], at: usize) -> Option<u32> {
     array(bytes, at).map(u32::from_le_bytes)
+}
+
+/// Reads a 32-bit length or position.
+fn usize_at(bytes: &[u8], at: usize) -> Option<usize> {
+    usize::try_from(u32_at(bytes, at)?).ok()
 }
 
 fn u64_at(bytes: &[u8], at: usize) -> Option<u64> {

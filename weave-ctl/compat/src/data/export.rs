@@ -1,5 +1,4 @@
-//! The way back to Weave Net 2: its state file is written from the store (wire.md 10.3). With the file of the day of
-//! migration, Weave Net would crash as soon as it learns that it has less address space, and reuse addresses.
+//! Rollback to Weave Net 2: writes its state file from the store (wire.md 10.3). The file left over from the migration is out of date. With it, Weave Net would reuse addresses, and crash as soon as it learns that it has less address space.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -58,6 +57,7 @@ impl Export {
     pub fn write(data_dir: &Path, history: History) -> anyhow::Result<Option<Self>> {
         const LOST: &str = "this host's data is lost, so Weave Net cannot be told which addresses are in use. \
                             Launch weave-ctl, wait until 'weave-ctl status ipam' lists the hosts, and try again";
+
         let file = data_dir.join(weave_store::FILE_NAME);
         let store = file.exists().then(|| Store::open(file)).transpose()?;
         let stored = store
@@ -65,6 +65,7 @@ impl Export {
             .map(Store::load)
             .transpose()?
             .unwrap_or_default();
+
         let (Some(store), Some(identity)) = (store, &stored.identity) else {
             ensure!(history == History::Fresh, LOST);
             return Ok(None);
@@ -73,6 +74,7 @@ impl Export {
             !identity.had_ring || stored.ipam.iter().any(|ipam| !ipam.ring.entries.is_empty()),
             LOST
         );
+
         store.set_strict(true);
         let [usual, other] = FILE_NAMES.map(|name| data_dir.join(name));
         let path = [&usual, &other].into_iter().find(|path| path.exists());
@@ -85,12 +87,14 @@ impl Export {
                 .with_context(|| format!("cannot write {}", path.display()))?;
             // The next migration must not import the names of the last one.
             let _ = std::fs::remove_file(data_dir.join(names::FILE_NAME));
+
             if flag(RETURNED).is_empty() {
                 copied_to.clear();
             }
             store.set_flag(RETURNED_TO, &copied_to)?;
             store.set_flag(RETURNED, &fingerprint(data_dir))?;
         }
+
         Ok(Some(Self {
             path,
             copied_to,
@@ -140,17 +144,15 @@ pub(super) fn file_of(stored: &Stored) -> Vec<u8> {
             put_bytes(out, peer.as_bytes());
         }
     });
+
     let mut items = BTreeMap::from([(&b"version"[..], vec![MAJOR, 0]), (b"directPeers", peers)]);
     if let Some(flag) = stored.flags.get(RECLAIM_FLAG) {
         let flag = encode(&Type::String, |out| put_bytes(out, flag.as_bytes()));
         items.insert(b"flag:peer-reclaim", flag);
     }
+
     if let Some(ipam) = &stored.ipam {
         let owners = owners(Some(ipam));
-        let put_cidr = |out: &mut Vec<u8>, cidr: &Cidr| {
-            let fields = Fields::new(out).uint(cidr.addr.into());
-            fields.int(cidr.prefix_len.into()).end();
-        };
         let owned = encode(&Type::Map(&Type::String, &OWNER), |out| {
             put_uint(out, owners.len() as u64);
             for (id, (is_container, cidrs)) in &owners {
@@ -161,15 +163,24 @@ pub(super) fn file_of(stored: &Stored) -> Vec<u8> {
                     .end();
             }
         });
+
         let name = encode(&Type::Uint, |out| put_uint(out, ipam.peer.as_u64()));
         items.insert(b"peername", name);
         items.insert(b"ring", encode_ring(&ipam.ring));
         items.insert(b"ownedAddresses", owned);
     }
+
     boltdb::write(BUCKET, &items)
 }
 
-/// Drops from the store what Weave Net has ended or changed since the way back, or weave would restore it: interfaces,
+fn put_cidr(out: &mut Vec<u8>, cidr: &Cidr) {
+    Fields::new(out)
+        .uint(cidr.addr.into())
+        .int(cidr.prefix_len.into())
+        .end();
+}
+
+/// Drops from the store what Weave Net has ended or changed since the rollback, or weave would restore it: interfaces,
 /// names, Kubernetes objects, and addresses of the bridge. Owners in `imported` whose addresses are unchanged get their
 /// earlier IDs again.
 ///
@@ -196,6 +207,7 @@ pub async fn forget_outdated(
             .filter(|record| !is_unchanged(&record.id));
         new.owned = (0..).zip(kept.chain(changed).cloned()).collect();
     }
+
     let links = nl.links().await?;
     let mut outdated = BTreeSet::new();
     for (key, record) in std::mem::take(&mut stored.attached) {
@@ -210,6 +222,7 @@ pub async fn forget_outdated(
         }
         outdated.insert(attached_key(&key));
     }
+
     let names = store.load_prefixed::<serde_json::Value>(weave_node::names::PREFIX)?;
     let names = names.into_keys().filter(|name| {
         let (name, _) = weave_names::entry::NameScope::split(name);
@@ -217,10 +230,12 @@ pub async fn forget_outdated(
         !owners.any(|owner| name.ends_with(&format!(" {owner}")))
     });
     outdated.extend(names.map(|name| format!("{}{name}", weave_node::names::PREFIX)));
-    // Policies and pods from before the way back would otherwise be enforced until the API server has listed them again.
+
+    // Policies and pods from before the rollback would otherwise be enforced until the API server has listed them again.
     let objects = store.load_prefixed::<serde_json::Value>(OBJECT_PREFIX)?;
     outdated.extend(objects.keys().map(|name| format!("{OBJECT_PREFIX}{name}")));
     store.save_updates(&outdated.into_iter().map(|key| (key, None)).collect());
+
     let present = migration::bridge_addresses(nl, bridge).await?;
     stored
         .exposed

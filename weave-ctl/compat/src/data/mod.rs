@@ -1,5 +1,5 @@
 //! Import of the state of Weave Net 2, so that a host keeps its peer name, its part of the address range and the
-//! addresses of its containers (control.md 8.1, "Migration"; docs/guides/migrating.md). [`Export`] is the way back.
+//! addresses of its containers (control.md 8.1, "Migration"; docs/guides/migrating.md). [`Export`] writes it back for a rollback.
 
 mod boltdb;
 mod export;
@@ -89,6 +89,7 @@ fn parse(file: &[u8]) -> Result<Legacy, Reason> {
     let mut items = boltdb::bucket(file, BUCKET)?;
     items.retain(|_, value| !value.is_empty());
     let item = |key: &str| items.get(key.as_bytes()).copied();
+
     match item("version") {
         Some(&[MAJOR, _]) | None => {}
         Some(other) => {
@@ -96,6 +97,7 @@ fn parse(file: &[u8]) -> Result<Legacy, Reason> {
             return Err(Reason::Version(byte(0), byte(1)));
         }
     }
+
     let mut legacy = Legacy::default();
     if let (Some(name), Some(ring)) = (item("peername"), item("ring")) {
         let name = Decoder::new(name)
@@ -114,6 +116,7 @@ fn parse(file: &[u8]) -> Result<Legacy, Reason> {
             delegations: Default::default(),
         });
     }
+
     if let Some(peers) = item("directPeers") {
         let peers = Decoder::new(peers).require("directPeers")?;
         for peer in peers.as_slice("directPeers")? {
@@ -122,6 +125,7 @@ fn parse(file: &[u8]) -> Result<Legacy, Reason> {
                 .push(peer.as_str("directPeers")?.to_owned());
         }
     }
+
     for (key, value) in &items {
         if let Some(name) = key.strip_prefix(FLAG_PREFIX) {
             let value = Decoder::new(value).require("flag")?;
@@ -129,6 +133,7 @@ fn parse(file: &[u8]) -> Result<Legacy, Reason> {
             legacy.flags.insert(name, value.as_str("flag")?.to_owned());
         }
     }
+
     Ok(legacy)
 }
 
@@ -149,6 +154,7 @@ fn owned(value: &[u8]) -> Result<BTreeMap<u64, OwnedRecord>, Reason> {
         };
         records.insert(number, record);
     }
+
     Ok(records)
 }
 
@@ -185,6 +191,7 @@ pub fn find(data_dir: &Path, ours: PeerName) -> Result<Option<(PathBuf, Legacy)>
             Err(reason) => return Err(LegacyError { path, reason }),
         }
     }
+
     Ok(None)
 }
 
@@ -217,6 +224,7 @@ pub fn is_superseded(data_dir: &Path) -> anyhow::Result<bool> {
     if !file.exists() {
         return Ok(false);
     }
+
     let stored = weave_store::Store::open(file)?.load()?;
     Ok(stored.identity.is_some() && stored.flags.get(RETURNED).is_none_or(String::is_empty))
 }
@@ -228,6 +236,7 @@ pub fn fingerprint(data_dir: &Path) -> String {
     let Some(file) = files.flatten().next() else {
         return "none".to_owned();
     };
+
     let hash = Sha256::digest(&file);
     hash.iter().map(|byte| format!("{byte:02x}")).collect()
 }
@@ -244,6 +253,7 @@ fn bytes(path: &Path) -> Result<Vec<u8>, Reason> {
     if bytes.len() as u64 > MAX_FILE {
         return Err(Reason::TooLarge);
     }
+
     Ok(bytes)
 }
 

@@ -46,19 +46,24 @@ pub fn find(data_dir: &Path, ours: PeerName) -> io::Result<Option<Vec<Registered
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
         file => file?,
     };
+
     let mut text = Vec::new();
     file.take(MAX_FILE).read_to_end(&mut text)?;
     let report: Report = serde_json::from_slice(&text)?;
+
     let entries = report.dns.and_then(|dns| dns.entries).unwrap_or_default();
-    let live = |entry: &DnsEntry| entry.tombstone == 0 && entry.origin.parse() == Ok(ours);
-    let names = entries.into_iter().filter(live).filter_map(|entry| {
-        let addr: std::net::Ipv4Addr = entry.address.parse().ok()?;
-        Some(Registered {
-            container: entry.container_id,
-            addr: addr.into(),
-            hostname: entry.hostname,
-        })
-    });
+    let names = entries
+        .into_iter()
+        .filter(|entry| entry.tombstone == 0 && entry.origin.parse() == Ok(ours))
+        .filter_map(|entry| {
+            let addr: std::net::Ipv4Addr = entry.address.parse().ok()?;
+            Some(Registered {
+                container: entry.container_id,
+                addr: addr.into(),
+                hostname: entry.hostname,
+            })
+        });
+
     Ok(Some(names.collect()))
 }
 

@@ -27,14 +27,23 @@ fn records(legacy: &Legacy) -> Vec<(String, bool, Vec<String>)> {
     records
 }
 
+fn record(id: &str, cidrs: &[&str]) -> (String, bool, Vec<String>) {
+    (
+        id.to_owned(),
+        false,
+        cidrs.iter().map(|cidr| (*cidr).to_owned()).collect(),
+    )
+}
+
 #[test]
 fn the_complete_state_is_imported() {
     let legacy = parse(FILE).unwrap();
     let ipam = legacy.ipam.as_ref().unwrap();
-    let one = name("7a:00:00:00:00:01");
-    let two = name("7a:00:00:00:00:02");
-    assert_eq!((ipam.peer, ipam.ring.peer), (one, one));
-    assert_eq!(ipam.ring.seeds, [one, two]);
+    let first = name("7a:00:00:00:00:01");
+    let second = name("7a:00:00:00:00:02");
+    assert_eq!((ipam.peer, ipam.ring.peer), (first, first));
+    assert_eq!(ipam.ring.seeds, [first, second]);
+
     let entries: Vec<_> = ipam
         .ring
         .entries
@@ -43,15 +52,12 @@ fn the_complete_state_is_imported() {
         .collect();
     assert_eq!(
         entries,
-        [("10.32.0.0".to_owned(), one), ("10.40.0.0".to_owned(), two)]
+        [
+            ("10.32.0.0".to_owned(), first),
+            ("10.40.0.0".to_owned(), second)
+        ]
     );
-    let record = |id: &str, cidrs: &[&str]| {
-        (
-            id.to_owned(),
-            false,
-            cidrs.iter().map(|c| (*c).to_owned()).collect::<Vec<_>>(),
-        )
-    };
+
     assert_eq!(
         records(&legacy),
         [
@@ -62,6 +68,7 @@ fn the_complete_state_is_imported() {
             record("weave:expose", &["10.32.0.3/12"]),
         ]
     );
+
     assert_eq!(legacy.direct_peers, ["10.77.0.9:7000", "10.77.0.2"]);
     assert_eq!(
         legacy.flags,
@@ -75,6 +82,7 @@ fn a_damaged_state_file_is_an_error() {
     let dir = tempfile::tempdir().unwrap();
     let find = |dir: &Path| find(dir, name("7a:00:00:00:00:01"));
     assert!(find(dir.path()).unwrap().is_none());
+
     let path = dir.path().join("weave-netdata.db");
     std::fs::write(&path, FILE).unwrap();
     let (found, legacy) = find(dir.path()).unwrap().unwrap();
@@ -110,6 +118,7 @@ fn an_inconsistent_ring_is_refused() {
         .filter(|at| bytes[*at..].starts_with(&token))
         .collect();
     assert!(!places.is_empty());
+
     for at in places {
         bytes[at + 2] = 0x10;
     }
@@ -134,12 +143,14 @@ fn a_written_file_has_the_same_content() {
             };
             ipam.owned.insert(100 + u64::from(n), record);
         }
+
         let written = export::file_of(&weave_store::Stored {
             ipam: legacy.ipam.clone(),
             direct_peers: Some(legacy.direct_peers.clone()),
             flags: legacy.flags.clone(),
             ..Default::default()
         });
+
         let read = parse(&written).unwrap();
         assert_eq!(records(&read), records(&legacy));
         assert_eq!(

@@ -61,6 +61,7 @@ async fn allocate_from(
     params: &Params,
 ) -> RouteResult {
     subnet.map_or(Ok(()), usable::pool).map_err(bad_request)?;
+
     let allocation = Allocation {
         subnet,
         is_container: params.is_true("check-alive"),
@@ -68,6 +69,7 @@ async fn allocate_from(
     };
     let allocated = control.node.allocate(id, allocation);
     let cidr = control.while_running(id, params, allocated).await?;
+
     Ok(reply::text(cidr.to_string()))
 }
 
@@ -78,6 +80,7 @@ async fn claim(
 ) -> RouteResult {
     let cidr: Cidr = format!("{ip}/{len}").parse().map_err(bad_request)?;
     usable::interface_address(cidr.into()).map_err(bad_request)?;
+
     let options = ClaimOptions {
         is_container: params.is_true("check-alive"),
         no_error_on_unknown: params.is_true("noErrorOnUnknown"),
@@ -85,6 +88,7 @@ async fn claim(
     let claimed = control.node.claim(&id, cidr, options);
     let claimed = control.while_running(&id, &params, claimed).await;
     claimed.map_err(|e| prefixed("Unable to claim: ", e))?;
+
     Ok(reply::no_content())
 }
 
@@ -110,11 +114,14 @@ async fn owners_called(control: &Control, id: &str) -> Result<Owners, RequestErr
     } else {
         Vec::new()
     };
-    owners
-        .retain(|(owner, _)| InterfaceId::from_owner(owner).is_some_and(|one| one.container == id));
+    owners.retain(|(owner, _)| {
+        InterfaceId::from_owner(owner).is_some_and(|interface| interface.container == id)
+    });
+
     if owners.is_empty() {
         owners.push((id.to_owned(), own));
     }
+
     Ok(owners)
 }
 
@@ -132,9 +139,15 @@ async fn owned(State(control): State<Control>) -> RouteResult {
     struct Body {
         owned: Option<Vec<Owner>>,
     }
+
     let owners: Owners = control.node.owners().await?;
-    let owner = |(containerid, addrs)| Owner { containerid, addrs };
-    let owned = (!owners.is_empty()).then(|| owners.into_iter().map(owner).collect());
+    let owned = (!owners.is_empty()).then(|| {
+        owners
+            .into_iter()
+            .map(|(containerid, addrs)| Owner { containerid, addrs })
+            .collect()
+    });
+
     let json = serde_json::to_string(&Body { owned }).map_err(RequestError::internal)?;
     Ok(reply::json(json + "\n"))
 }
@@ -145,9 +158,11 @@ async fn free(
 ) -> RouteResult {
     let addr = parse_ip::<Ipv4Addr>(&ip)?.into();
     let owners = owners_called(&control, &id).await?;
-    let has_it = |cidrs: &[Cidr]| cidrs.iter().any(|cidr| cidr.addr == addr);
-    let owner = owners.iter().find(|(_, cidrs)| has_it(cidrs));
+    let owner = owners
+        .iter()
+        .find(|(_, cidrs)| cidrs.iter().any(|cidr| cidr.addr == addr));
     let owner = owner.map_or(&id, |(owner, _)| owner);
+
     let released = control.node.release(owner, Some(addr)).await;
     released.map_err(|e| prefixed("Unable to free: ", e))?;
     Ok(reply::no_content())

@@ -26,6 +26,7 @@ async fn expose(
     let cidr = address::parse(&format!("{ip}/{len}"));
     let cidr = cidr.map_err(|error| bad_request(format!("unable to parse ip addr: {error}")))?;
     usable::interface_address(cidr).map_err(bad_request)?;
+
     // Validate the option before anything is exposed.
     let skip_nat = match params.first("skipNAT") {
         None | Some("") => false,
@@ -40,6 +41,7 @@ async fn expose(
     } else {
         Masquerade::On
     };
+
     let exposed = host.expose(&[cidr], Use::Expose, masquerade).await;
     exposed.map_err(expose_error)?;
     Ok(reply::no_content())

@@ -69,12 +69,15 @@ impl Control {
     ) -> Result<T, RequestError> {
         let check = params.is_true("check-alive");
         let mut response = std::pin::pin!(response);
-        while !(check && (self.has_ended)(id).await) {
+
+        loop {
+            if check && (self.has_ended)(id).await {
+                return Err(RequestError::Cancelled);
+            }
             if let Ok(answer) = tokio::time::timeout(LIVENESS_INTERVAL, &mut response).await {
                 return answer;
             }
         }
-        Err(RequestError::Cancelled)
     }
 }
 
@@ -92,6 +95,7 @@ pub fn control_routes(control: Control, source: Status) -> Router {
     if control.domain.is_some() {
         routes = routes.merge(names::routes());
     }
+
     let proxy_addresses = get(status::proxy_addresses).with_state(source);
     finish(
         routes

@@ -62,10 +62,12 @@ async fn add(
     let addr = parse_ip(&ip)?;
     let name = params.first("fqdn").unwrap_or_default().to_owned();
     weave_types::usable::destination(addr).map_err(super::bad_request)?;
+
     control
         .node
         .add_name((&id, None), addr, &name, IfRemoved::Restore)
         .await?;
+
     // The end of the container may have been reported before the registration.
     if params.is_true("check-alive") && (control.has_ended)(&id).await {
         let filter = Filter {
@@ -75,6 +77,7 @@ async fn add(
         };
         control.node.remove_names(filter).await?;
     }
+
     Ok(reply::no_content())
 }
 
@@ -108,8 +111,10 @@ async fn remove_address(
 }
 
 async fn remove(control: Control, params: &Params, filter: Filter) -> RouteResult {
-    let name = params.first("fqdn").filter(|name| !name.is_empty());
-    let name = name.map(str::to_owned);
+    let name = params
+        .first("fqdn")
+        .filter(|name| !name.is_empty())
+        .map(str::to_owned);
     control.node.remove_names(Filter { name, ..filter }).await?;
     Ok(reply::no_content())
 }
@@ -118,6 +123,7 @@ async fn list(State(control): State<Control>, headers: HeaderMap) -> RouteResult
     if !wants_json(&headers) {
         return Ok(StatusCode::METHOD_NOT_ALLOWED.into_response());
     }
+
     let names = control.node.names().await?;
     let entries: Vec<Entry<'_>> = names.iter().map(Entry::new).collect();
     let entries = (!entries.is_empty()).then_some(entries);

@@ -42,6 +42,7 @@ impl<S: Send + Sync> FromRequest<S> for Params {
     async fn from_request(request: Request, state: &S) -> Result<Self, Response> {
         let Query(query): Query<Vec<(String, String)>> =
             Query::try_from_uri(request.uri()).map_err(reply::bad_request)?;
+
         let with_body = [Method::POST, Method::PUT, Method::PATCH].contains(request.method());
         let kind = request.headers().get(CONTENT_TYPE);
         let is_form = kind.is_some_and(|kind| {
@@ -51,6 +52,7 @@ impl<S: Send + Sync> FromRequest<S> for Params {
         if !(with_body && is_form) {
             return Ok(Self(query));
         }
+
         let form = Form::<Vec<(String, String)>>::from_request(request, state);
         match tokio::time::timeout(FORM_TIME, form).await {
             Ok(Ok(Form(form))) => Ok(Self([form, query].concat())),

@@ -29,6 +29,7 @@ async fn connect(State(control): State<Control>, params: Params) -> RouteResult 
     } else {
         Existing::Keep
     };
+
     control
         .node
         .connect(&params.all("peer"), existing, control.port)
@@ -43,7 +44,8 @@ async fn forget(State(control): State<Control>, params: Params) -> RouteResult {
 
 async fn depart(State(control): State<Control>) -> RouteResult {
     let departed = control.node.depart().await;
-    // The daemon is stopped next, and may take unsent messages with it. So the others confirm that the labels have ended.
+
+    // The daemon is stopped next and may drop unsent messages, so wait until the other hosts confirm that the labels are withdrawn.
     let confirmed = control.node.withdraw_labels();
     if tokio::time::timeout(LEAVE_TIMEOUT, confirmed)
         .await
@@ -53,6 +55,7 @@ async fn depart(State(control): State<Control>) -> RouteResult {
             "some hosts have not confirmed that this one leaves: run 'weave rmpeer' for it"
         );
     }
+
     departed?;
     Ok(reply::no_content())
 }
@@ -67,6 +70,7 @@ async fn remove_peer(
     } else {
         Removal::Checked
     };
+
     let count = control.node.remove_peer(&peer, removal).await?;
     let line = count.map(|count| format!("{count} IPs taken over from {peer}\n"));
     Ok(reply::text(line.unwrap_or_default()))

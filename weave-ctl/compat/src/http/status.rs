@@ -58,6 +58,7 @@ async fn status(source: Status, page: Page, headers: &HeaderMap, params: &Params
     let Some(text) = text else {
         return Ok(template_failed());
     };
+
     let code = if source.is_ready.load(Ordering::Acquire) {
         StatusCode::OK
     } else {
@@ -71,20 +72,23 @@ async fn report(State(source): State<Status>, headers: HeaderMap, params: Params
         let json = (source.report)(Detail::All).await?.to_json();
         return Ok(reply::json(json.map_err(RequestError::internal)?));
     }
+
     let [format] = &params.all("format")[..] else {
         return Err(bad_request("error: must supply one format parameter").into());
     };
     let format = format.clone();
     let report = (source.report)(Detail::All).await?;
+
     // A template may take long to render, and must not block the threads that run the mesh.
-    let render = move || {
+    let rendering = tokio::task::spawn_blocking(move || {
         report
             .to_json()
             .map(|json| template::render(&format, &json))
-    };
-    let Ok(Ok(rendered)) = tokio::task::spawn_blocking(render).await else {
+    });
+    let Ok(Ok(rendered)) = rendering.await else {
         return Ok(template_failed());
     };
+
     Ok(match rendered {
         Ok(text) => reply::text(text),
         Err(e @ RenderError::Syntax { .. }) => reply::bad_request(e),
@@ -103,8 +107,13 @@ pub(super) async fn metrics(source: Status, render: fn(&Report) -> String) -> Ro
 
 pub(super) async fn proxy_addresses(State(source): State<Status>) -> RouteResult {
     let proxy = (source.report)(Detail::Metrics).await?.proxy;
-    let lines =
-        proxy.map(|proxy| String::from_iter(proxy.addresses.iter().map(|a| format!("{a}\n"))));
+    let lines = proxy.map(|proxy| {
+        proxy
+            .addresses
+            .iter()
+            .map(|address| format!("{address}\n"))
+            .collect::<String>()
+    });
     Ok(reply::optional(lines))
 }
 

@@ -37,6 +37,7 @@ impl Page {
         } else {
             connections
         };
+
         Some(match self {
             Page::Summary => summary(report),
             Page::Targets => targets(&report.router, layout),
@@ -50,18 +51,26 @@ impl Page {
 
 /// Returns the attributes in [`REASONS`] as `key="text"`.
 fn reasons(c: &Connection) -> impl Iterator<Item = String> + '_ {
-    let text = |key: &str| Some(format!("{key}=\"{}\"", c.attr(key)?));
-    REASONS.into_iter().filter_map(text)
+    REASONS
+        .into_iter()
+        .filter_map(move |key| Some(format!("{key}=\"{}\"", c.attr(key)?)))
 }
 
 /// Returns all attributes except `name` (the overlay) and those in [`REASONS`] or `hidden`, as `key=value`.
 fn attributes<'a>(c: &'a Connection, hidden: Option<&'a str>) -> impl Iterator<Item = String> + 'a {
-    let shown = move |key: &str| key != "name" && Some(key) != hidden && !REASONS.contains(&key);
-    let attrs = c.attrs.iter().flatten().filter(move |(key, _)| shown(key));
+    let attrs = c
+        .attrs
+        .iter()
+        .flatten()
+        .filter(move |(key, _)| is_shown(key, hidden));
     attrs.map(|(key, value)| match value.as_str() {
         Some(text) => format!("{key}={text}"),
         None => format!("{key}={value}"),
     })
+}
+
+fn is_shown(key: &str, hidden: Option<&str>) -> bool {
+    key != "name" && Some(key) != hidden && !REASONS.contains(&key)
 }
 
 /// Connections in aligned columns, with round-trip time and traffic, which Weave Net does not show.
@@ -74,6 +83,7 @@ fn connections_aligned(report: &Report) -> String {
     );
     let with_attrs = connections.iter().filter(|c| c.attrs.is_some());
     let infos = width(0, Layout::Aligned, with_attrs.map(|c| c.info.as_str()));
+
     let mut out = String::new();
     for c in connections {
         let mut last: Vec<String> = attributes(c, None).collect();
@@ -88,6 +98,7 @@ fn connections_aligned(report: &Report) -> String {
             }
         }
         last.extend(reasons(c));
+
         let arrow = arrow(c.outbound);
         let address = &c.address;
         let state = c.state;
@@ -96,6 +107,7 @@ fn connections_aligned(report: &Report) -> String {
         let row = format!("{arrow} {address:<addresses$} {state:<11} {info:<infos$} {last}");
         let _ = writeln!(out, "{}", row.trim_end());
     }
+
     for peer in &report.router.indirect_peers {
         out += &indirect(peer, addresses, Layout::Aligned);
     }
@@ -113,6 +125,7 @@ pub(super) fn indirect(
         (None, Some(relay)) => (format!("via {}", relay.nick_name), "relayed"),
         (None, None) => ("-".to_owned(), "pending"),
     };
+
     let mut info = format!("{}({})", peer.name, peer.nick_name);
     if peer.is_end_to_end {
         let overlay = if peer.is_fast { "fastdp" } else { "sleeve" };
@@ -126,6 +139,7 @@ pub(super) fn indirect(
         info.extend(round_trip.map(|time| format!(" rtt={}", units::latency(time))));
     }
     info.extend(peer.explanation().map(|why| format!(" reason=\"{why}\"")));
+
     format!("<> {place:<width$} {state:<11} {info}\n")
 }
 
@@ -145,7 +159,8 @@ pub(super) fn connections(report: &Report) -> String {
             "{arrow} {address:<21} {state:<11} {info} {attrs}{reason}"
         );
     }
-    // Clusters that Weave Net could be part of keep its output.
+
+    // List only peers with end-to-end sessions, so that the output stays as in Weave Net in any cluster that it could be part of.
     let peers = report
         .router
         .indirect_peers

@@ -9,10 +9,11 @@ pub(crate) fn host_addresses(out: &mut String, addresses: &[HostAddress]) {
     if !addresses.is_empty() {
         service(out, "host");
     }
-    for one in addresses {
-        let uses = one.uses.join(", ");
-        line(out, "Address", &format!("{} ({uses})", one.address));
-        line(out, "Admits", &one.admits);
+
+    for address in addresses {
+        let uses = address.uses.join(", ");
+        line(out, "Address", &format!("{} ({uses})", address.address));
+        line(out, "Admits", &address.admits);
     }
 }
 
@@ -21,9 +22,14 @@ pub(crate) fn summary(out: &mut String, services: &[ServiceStatus]) {
     if services.is_empty() {
         return;
     }
+
     service(out, "services");
     for service in services {
-        let mut names = Vec::from_iter(service.targets.iter().map(|target| target.name.as_str()));
+        let mut names: Vec<_> = service
+            .targets
+            .iter()
+            .map(|target| target.name.as_str())
+            .collect();
         names.dedup();
         let text = format!(
             "{} {} -> {}",

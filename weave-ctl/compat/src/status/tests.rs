@@ -64,17 +64,20 @@ fn disabled_components_have_no_page() {
 fn version_check_texts() {
     let mut check = VersionCheck::default();
     assert_eq!(version_check(&check), "version check update disabled");
+
     check.enabled = true;
     check.next_check_at = "2026-11-21T19:40:42.190269105Z".to_owned();
     assert_eq!(
         version_check(&check),
         "failed to check latest version - see logs; next check at 2026/11/21 19:40:42"
     );
+
     check.success = true;
     assert_eq!(
         version_check(&check),
         "up to date; next check at 2026/11/21 19:40:42"
     );
+
     check.new_version = "9.9".to_owned();
     assert_eq!(
         version_check(&check),
@@ -86,16 +89,20 @@ fn version_check_texts() {
 fn ring_states_have_their_texts() {
     let mut ipam = Ipam::default();
     assert_eq!(ipam_status(&ipam), "idle");
+
     ipam.paxos = Some(Paxos::default());
     assert_eq!(ipam_status(&ipam), "priming");
+
     ipam.entries.push(RingEntry::default());
     ipam.pending_allocates.push("c 10.0.0.0/8".to_owned());
     assert!(ipam_status(&ipam).starts_with("all IP ranges owned by unreachable peers"));
+
     ipam.entries.push(RingEntry {
         is_known_peer: true,
         ..RingEntry::default()
     });
     assert_eq!(ipam_status(&ipam), "waiting for IP(s) to become available");
+
     ipam.pending_allocates.clear();
     assert_eq!(ipam_status(&ipam), "ready");
 }
@@ -134,6 +141,7 @@ fn fast_path_section_shows_program_and_drops() {
         }),
         ..Report::default()
     };
+
     let text = summary(&report);
     let block = text.split("\n\n").last().unwrap();
     assert_eq!(
@@ -166,6 +174,7 @@ fn repairs_are_shown_if_there_are_any() {
         repairs: Some(repairs),
         ..Report::default()
     };
+
     let text = summary(&report);
     let expected = "        Service: upkeep
          Status: ready
@@ -200,6 +209,7 @@ fn an_indirect_peer_shows_its_overlay_or_its_failure() {
         indirect(&peer, 0, Layout::Aligned),
         "<> 192.0.2.1:6783 established encrypted   fastdp () path=direct rtt=20 ms\n"
     );
+
     peer.address = None;
     peer.is_fast = false;
     peer.failure = Some("why".to_owned());
@@ -230,6 +240,7 @@ fn aligned_columns_are_as_wide_as_needed() {
         .into(),
         ..Remote::default()
     });
+
     let text = Page::Connections.render(&report, Layout::Aligned).unwrap();
     let lines: Vec<&str> = text.lines().collect();
     let column = |line: &str| line.find("mtu=").unwrap();
@@ -238,6 +249,7 @@ fn aligned_columns_are_as_wide_as_needed() {
         lines[1].ends_with("mtu=1438, rtt=0.35 ms, in=2.0 KiB, out=0 B"),
         "{text}"
     );
+
     // The texts fit Weave Net's columns, so both forms are equal.
     let report: Report = golden::report("08-h3-gone.h1");
     for page in [Page::Summary, Page::Targets, Page::Peers, Page::Ipam] {

@@ -4,7 +4,7 @@ use serde_json::{Map, Value, json};
 use weave_api_types::fastdp::drops;
 use weave_api_types::{Connection, Dns, FastDatapath, Ipam, Report, Router, Sleeve, State};
 
-use super::{Page, Share, ipam_status, shares};
+use super::{Page, ipam_status, shares};
 
 impl Page {
     /// Returns the page as JSON, or `None` for a disabled component.
@@ -12,7 +12,6 @@ impl Page {
     pub fn json(self, report: &Report) -> Option<Value> {
         Some(match self {
             Page::Summary => summary(report),
-
             Page::Targets => json!(report.router.targets),
             Page::Connections => json!(report.router.connections),
             Page::Peers => json!(report.router.peers),
@@ -37,6 +36,7 @@ fn summary(report: &Report) -> Value {
         "VersionCheck": report.version_check,
         "Router": router(&report.router),
     });
+
     add(&mut view, "Problems", unless_empty(&problems));
     add(&mut view, "IPAM", report.ipam.as_ref().map(ipam_summary));
     add(&mut view, "DNS", report.dns.as_ref().map(dns_summary));
@@ -50,6 +50,7 @@ fn summary(report: &Report) -> Value {
         unless_empty(&report.host_addresses),
     );
     add(&mut view, "Services", unless_empty(&report.services));
+
     view
 }
 
@@ -74,6 +75,7 @@ fn router(router: &Router) -> Value {
             .count();
         connections.insert(state.as_str().to_owned(), json!(count));
     }
+
     let links = router.peers.iter().flat_map(|p| &p.connections);
     let (established, pending): (Vec<_>, Vec<_>) = links.partition(|c| c.established);
     let mut value = json!({
@@ -93,6 +95,7 @@ fn router(router: &Router) -> Value {
         },
         "TrustedSubnets": router.trusted_subnets,
     });
+
     add(&mut value, "Renamed", router.renamed.as_ref());
     add(
         &mut value,
@@ -104,6 +107,7 @@ fn router(router: &Router) -> Value {
         "PasswordChange",
         router.password_change.as_ref(),
     );
+
     value
 }
 
@@ -135,6 +139,7 @@ fn fast_datapath(fastdp: &FastDatapath) -> Value {
         "NextHops": fastdp.next_hops.len(),
         "Drops": drops(&fastdp.counters).map(|(why, n)| (why.to_owned(), json!(n))).collect::<Map<_, _>>(),
     });
+
     if !fastdp.interfaces.is_empty() {
         view["Interfaces"] = json!(fastdp.interfaces);
     }
@@ -151,17 +156,20 @@ fn sleeve(sleeve: &Sleeve, connections: &[Connection]) -> Value {
 }
 
 fn ipam(ipam: &Ipam, ours: &str) -> Value {
-    let owner = |share: &Share<'_>| {
-        json!({
-            "Peer": share.peer,
-            "Nickname": share.nickname,
-            "IsKnownPeer": share.known,
-            "Addresses": share.addresses,
-            "Percent": share.percent(ipam),
-            "ActiveIPs": (share.peer == ours).then_some(ipam.active_ips),
+    let owners: Vec<_> = shares(ipam, ours)
+        .iter()
+        .map(|share| {
+            json!({
+                "Peer": share.peer,
+                "Nickname": share.nickname,
+                "IsKnownPeer": share.known,
+                "Addresses": share.addresses,
+                "Percent": share.percent(ipam),
+                "ActiveIPs": (share.peer == ours).then_some(ipam.active_ips),
+            })
         })
-    };
-    let owners = Vec::from_iter(shares(ipam, ours).iter().map(owner));
+        .collect();
+
     json!({ "Owners": owners, "Conflicts": ipam.conflicts, "Lost": ipam.lost })
 }
 

@@ -47,8 +47,10 @@ pub fn render(format: &str, report: &str) -> Result<String, RenderError> {
     let data = sources
         .read("", report)
         .map_err(|error| TemplateError::Exec(error.to_string()))?;
+
     let template = Template::new("format").func("json", move |arguments| sources.json(arguments));
     let template = template.missing_key(MissingKey::Error).parse(format)?;
+
     match template.execute_to_string(&data) {
         // Fields begin with a capital and must exist. The keys of maps, such as `.Attrs.encrypted`, may be missing.
         Err(TemplateError::MissingKey { key }) if key.starts_with(char::is_lowercase) => {
@@ -91,6 +93,7 @@ impl Sources {
                 _ => Value::Float(serde_json::from_str(json)?),
             },
         };
+
         self.0
             .extend(address(&value).map(|address| (address, json.to_owned())));
         Ok(value)

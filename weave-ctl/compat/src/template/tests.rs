@@ -9,6 +9,12 @@ fn render(format: &str, scenario: &str) -> Result<String, String> {
         .map_err(|e| e.to_string())
 }
 
+fn sorted_words(text: &str) -> Vec<&str> {
+    let mut words: Vec<_> = text.split([' ', ';']).collect();
+    words.sort_unstable();
+    words
+}
+
 /// Weave Net's documents show `weave report -f '{{json .DNS}}'`. Its keys have the order of the report.
 #[test]
 fn json_keeps_the_order_of_keys_and_the_spaces_in_texts() {
@@ -18,6 +24,7 @@ fn json_keeps_the_order_of_keys_and_the_spaces_in_texts() {
         rendered,
         r#"{"B":["x\": y"],"A b":"c: d","C":null} ["x\": y"]"#
     );
+
     let dns = render("{{json .DNS}}", "04-three-dns.h1").unwrap();
     assert!(
         dns.starts_with(r#"{"Domain":"weave.local.","Upstream":"#),
@@ -32,14 +39,9 @@ fn recorded_format_gives_the_recorded_text() {
     for scenario in golden::SCENARIOS {
         let theirs = golden::text(&format!("{scenario}.report_format.txt"));
         // The order of peers differs between requests.
-        let parts = |t: &str| {
-            let mut parts: Vec<String> = t.split([' ', ';']).map(str::to_owned).collect();
-            parts.sort();
-            parts
-        };
         assert_eq!(
-            parts(&render(format, scenario).unwrap()),
-            parts(&theirs),
+            sorted_words(&render(format, scenario).unwrap()),
+            sorted_words(&theirs),
             "{scenario}"
         );
     }
