@@ -46,11 +46,13 @@ pub fn add_program(directory: &Path, program: &Path) -> Result<()> {
     for name in DIRECTORIES {
         fs::create_dir_all(directory.join(name))?;
     }
+
     copy_into(directory, program, Path::new(PROGRAM))?;
     symlink(
         "weave-ctl",
         path_in(directory, Path::new(PROGRAM)).with_file_name("weave"),
     )?;
+
     // Documentation and scripts for Weave Net's DaemonSet use this path.
     symlink(PROGRAM, directory.join("home/weave/weave"))?;
     Ok(symlink("../run", directory.join("var/run"))?)
@@ -62,10 +64,12 @@ pub fn add_program(directory: &Path, program: &Path) -> Result<()> {
 /// If a file is missing or cannot be written.
 pub fn rootfs(directory: &Path, program: &Path) -> Result<()> {
     add_program(directory, program)?;
+
     // Debug symbols are removed to reduce the size of the image. A failure is harmless.
     let _larger = Command::new("strip")
         .arg(path_in(directory, Path::new(PROGRAM)))
         .status();
+
     let mut needed = libraries(program)?;
     for tool in TOOLS {
         needed.append(&mut copy_tool(directory, tool)?);
@@ -73,6 +77,7 @@ pub fn rootfs(directory: &Path, program: &Path) -> Result<()> {
     for library in needed {
         copy_into(directory, &library, &library)?;
     }
+
     // iptables loads a library for each match and target that it lists.
     let multiarch = format!("/usr/lib/{}-linux-gnu/xtables", std::env::consts::ARCH);
     for place in [&multiarch, "/usr/lib64/xtables", "/usr/lib/xtables"] {
@@ -80,6 +85,7 @@ pub fn rootfs(directory: &Path, program: &Path) -> Result<()> {
             copy_into(directory, &entry.path(), &entry.path())?;
         }
     }
+
     Ok(())
 }
 
@@ -89,6 +95,7 @@ fn copy_tool(directory: &Path, name: &str) -> Result<BTreeSet<PathBuf>> {
     let Some(place) = places.into_iter().find(|place| place.join(name).is_file()) else {
         return Ok(BTreeSet::new());
     };
+
     copy_into(
         directory,
         &place.join(name),
@@ -99,6 +106,7 @@ fn copy_tool(directory: &Path, name: &str) -> Result<BTreeSet<PathBuf>> {
             symlink(name, directory.join("usr/sbin").join(entry.file_name()))?;
         }
     }
+
     libraries(&place.join(name))
 }
 
@@ -108,10 +116,12 @@ fn libraries(program: &Path) -> Result<BTreeSet<PathBuf>> {
     if output.contains("not found") {
         bail!("a library of {} is missing: {output}", program.display());
     }
-    let found = output
+
+    Ok(output
         .split_whitespace()
-        .filter(|word| word.starts_with('/'));
-    Ok(found.map(PathBuf::from).collect())
+        .filter(|word| word.starts_with('/'))
+        .map(PathBuf::from)
+        .collect())
 }
 
 fn path_in(directory: &Path, path: &Path) -> PathBuf {
@@ -138,7 +148,7 @@ pub fn weave_container() -> Value {
 }
 
 /// Writes a root file system as an archive in the OCI image layout. The archive also has the `manifest.json` that
-/// `docker load` needs before Docker 25. `container`: see [`weave_container`].
+/// `docker load` needs before Docker 25. `container` is a value like that of [`weave_container`].
 ///
 /// # Errors
 /// If a program is missing or fails.
@@ -146,16 +156,10 @@ pub fn archive(rootfs: &Path, tag: &str, arch: &str, container: &Value, to: &Pat
     let layout = to.with_extension("layout");
     fs::create_dir_all(layout.join("blobs/sha256"))?;
     let new = layout.join("new");
-    // Moves the file `new` to its place, and returns its descriptor.
-    let store = |kind: &str| -> Result<Value> {
-        let (sum, size) = (sha256(&new)?, fs::metadata(&new)?.len());
-        fs::rename(&new, layout.join("blobs/sha256").join(&sum))?;
-        Ok(
-            json!({"mediaType": format!("application/vnd.oci.image.{kind}"), "digest": format!("sha256:{sum}"), "size": size}),
-        )
-    };
+
     tar(rootfs, &["."], &new)?;
-    let layer = store("layer.v1.tar")?;
+    let layer = store_blob(&layout, &new, "layer.v1.tar")?;
+
     let config = json!({
         "architecture": arch,
         "os": "linux",
@@ -164,14 +168,15 @@ pub fn archive(rootfs: &Path, tag: &str, arch: &str, container: &Value, to: &Pat
         "rootfs": {"type": "layers", "diff_ids": [layer["digest"]]},
     });
     fs::write(&new, config.to_string())?;
-    let config = store("config.v1+json")?;
+    let config = store_blob(&layout, &new, "config.v1+json")?;
+
     let kind = "application/vnd.oci.image.manifest.v1+json";
     fs::write(
         &new,
         json!({"schemaVersion": 2, "mediaType": kind, "config": config, "layers": [layer]})
             .to_string(),
     )?;
-    let mut manifest = store("manifest.v1+json")?;
+    let mut manifest = store_blob(&layout, &new, "manifest.v1+json")?;
     let name = if tag.contains('/') {
         tag.to_owned()
     } else {
@@ -179,11 +184,7 @@ pub fn archive(rootfs: &Path, tag: &str, arch: &str, container: &Value, to: &Pat
     };
     manifest["annotations"] =
         json!({"io.containerd.image.name": name, "org.opencontainers.image.ref.name": name});
-    let path = |blob: &Value| {
-        blob["digest"]
-            .as_str()
-            .map(|digest| format!("blobs/{}", digest.replace(':', "/")))
-    };
+
     let files = [
         ("oci-layout", json!({"imageLayoutVersion": "1.0.0"})),
         (
@@ -192,18 +193,38 @@ pub fn archive(rootfs: &Path, tag: &str, arch: &str, container: &Value, to: &Pat
         ),
         (
             "manifest.json",
-            json!([{"Config": path(&config), "RepoTags": [tag], "Layers": [path(&layer)]}]),
+            json!([{"Config": blob_path(&config), "RepoTags": [tag], "Layers": [blob_path(&layer)]}]),
         ),
     ];
     for (name, content) in &files {
         fs::write(layout.join(name), content.to_string())?;
     }
+
     tar(
         &layout,
         &[&files.map(|(name, _)| name)[..], &["blobs"]].concat(),
         to,
     )?;
+
     Ok(fs::remove_dir_all(layout)?)
+}
+
+/// Moves `file` into the blobs of an image layout, and returns its descriptor.
+fn store_blob(layout: &Path, file: &Path, kind: &str) -> Result<Value> {
+    let (sum, size) = (sha256(file)?, fs::metadata(file)?.len());
+    fs::rename(file, layout.join("blobs/sha256").join(&sum))?;
+
+    Ok(json!({
+        "mediaType": format!("application/vnd.oci.image.{kind}"),
+        "digest": format!("sha256:{sum}"),
+        "size": size,
+    }))
+}
+
+/// Returns the path within the image layout of the blob with this descriptor.
+fn blob_path(descriptor: &Value) -> Option<String> {
+    let digest = descriptor["digest"].as_str()?;
+    Some(format!("blobs/{}", digest.replace(':', "/")))
 }
 
 /// Writes members of a directory as an archive, which is compressed if its name ends with `gz`. The same files always
@@ -228,6 +249,7 @@ pub fn tar(directory: &Path, members: &[&str], to: &Path) -> Result<()> {
         .arg(to)
         .args(members)
         .status()?;
+
     ensure!(status.success(), "tar cannot write {}", to.display());
     Ok(())
 }
@@ -246,11 +268,6 @@ pub fn sha256(file: &Path) -> Result<String> {
 /// request the capability for that.
 #[must_use]
 fn plugin_config() -> Value {
-    let mount = |name: &str, source: &str, destination: &str| {
-        json!({"name": name, "description": format!("the host's {source}"), "source": source,
-               "destination": destination, "type": "bind", "options": ["rbind", "rw"], "settable": ["source"]})
-    };
-    let variable = |(name, description): &(&str, &str)| json!({"name": name, "description": description, "settable": ["value"], "value": ""});
     let variables = [
         ("LOG_LEVEL", "debug, info, warning or error"),
         ("EXTRA_ARGS", "more options for weave launch"),
@@ -274,6 +291,7 @@ fn plugin_config() -> Value {
         ),
         ("WEAVE_NO_FASTDP", "1: disables the fast path"),
     ];
+
     json!({
         "description": "Weave networks for Docker in swarm mode",
         "documentation": "docs/reference/docker.md",
@@ -283,14 +301,30 @@ fn plugin_config() -> Value {
         "network": {"type": "host"},
         "linux": {"capabilities": ["CAP_SYS_ADMIN", "CAP_NET_ADMIN"]},
         "mounts": [
-            mount("proc", "/proc", "/host/proc"),
-            mount("docker", "/var/run/docker.sock", "/var/run/docker.sock"),
-            mount("lib", "/var/lib", "/host/var/lib"),
-            mount("etc", "/etc", "/host/etc"),
-            mount("bpf", "/sys/fs/bpf", "/sys/fs/bpf"),
+            plugin_mount("proc", "/proc", "/host/proc"),
+            plugin_mount("docker", "/var/run/docker.sock", "/var/run/docker.sock"),
+            plugin_mount("lib", "/var/lib", "/host/var/lib"),
+            plugin_mount("etc", "/etc", "/host/etc"),
+            plugin_mount("bpf", "/sys/fs/bpf", "/sys/fs/bpf"),
         ],
-        "env": variables.iter().map(variable).collect::<Vec<_>>(),
+        "env": variables.iter().map(plugin_variable).collect::<Vec<_>>(),
     })
+}
+
+fn plugin_mount(name: &str, source: &str, destination: &str) -> Value {
+    json!({
+        "name": name,
+        "description": format!("the host's {source}"),
+        "source": source,
+        "destination": destination,
+        "type": "bind",
+        "options": ["rbind", "rw"],
+        "settable": ["source"],
+    })
+}
+
+fn plugin_variable((name, description): &(&str, &str)) -> Value {
+    json!({"name": name, "description": description, "settable": ["value"], "value": ""})
 }
 
 /// Makes a directory that contains a `rootfs` ready for `docker plugin create`.
