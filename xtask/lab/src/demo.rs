@@ -28,6 +28,7 @@ pub fn run(docker: bool, kubernetes: bool, map: bool, built: bool) -> Result<()>
             xtask::build::programs()?;
         }
     }
+
     let mut args = vec!["demo".to_owned(), "--built".to_owned()];
     args.extend(docker.then(|| "--docker".to_owned()));
     args.extend(kubernetes.then(|| "--kubernetes".to_owned()));
@@ -67,7 +68,7 @@ pub fn run(docker: bool, kubernetes: bool, map: bool, built: bool) -> Result<()>
 /// Prints a command of weave, runs it, and returns its output.
 fn weave(host: &Host, line: &str) -> Result<String> {
     println!("{}# weave {line}", host.name());
-    host.weave(&Vec::from_iter(line.split(' ')))?.ok()
+    host.weave(&line.split(' ').collect::<Vec<_>>())?.ok()
 }
 
 /// Creates an encrypted cluster. The hosts share this machine's name and service manager, so they need two further options.
@@ -76,8 +77,10 @@ fn create_cluster(first: &Host, second: &Host) -> Result<()> {
     first
         .weave(&["init", "--no-restart", "--nickname=h1"])?
         .ok()?;
+
     let token = weave(first, "invite --token-only")?;
     println!("WEAVE1-…\nh2# weave join WEAVE1-…");
+
     // A busy machine may need longer than the command waits.
     let joined = second.weave(&["join", "--no-restart", "--nickname=h2", token.trim()])?;
     let connected = second.wait_connections(1, "established encrypted");
@@ -91,6 +94,7 @@ fn request_by_name(host: &Host, client: &Container, web: &Container) -> Result<(
     // A container runtime would give the client its resolver.
     let resolver = weave(host, "expose")?;
     print!("{resolver}");
+
     let directory = host.run_dir().with_file_name("demo");
     fs::create_dir_all(&directory)?;
     fs::write(
@@ -118,16 +122,16 @@ fn show(lab: &Lab, first: &Host, second: &Host) -> Result<()> {
     create_cluster(first, second)?;
 
     heading("A request by name, over the encrypted path");
-    let (one, one_address) = first.attached("client")?;
-    let (two, two_address) = second.attached("web")?;
+    let (client, client_address) = first.attached("client")?;
+    let (web, web_address) = second.attached("web")?;
     println!(
-        "h1# weave attach netns:client\n{one_address}\nh2# weave attach netns:web\n{two_address}"
+        "h1# weave attach netns:client\n{client_address}\nh2# weave attach netns:web\n{web_address}"
     );
     println!("h2# weave dns-add netns:web -h web.weave.local");
     second
-        .weave(&["dns-add", &two.id(), "-h", "web.weave.local"])?
+        .weave(&["dns-add", &web.id(), "-h", "web.weave.local"])?
         .ok()?;
-    request_by_name(first, &one, &two)?;
+    request_by_name(first, &client, &web)?;
 
     heading("On a LAN that you trust: the fast path without encryption");
     for (host, other) in [(first, second), (second, first)] {
@@ -140,10 +144,11 @@ fn show(lab: &Lab, first: &Host, second: &Host) -> Result<()> {
     for host in lab.hosts() {
         host.wait_connections(1, "established unencrypted fastdp")?;
     }
-    one.wait_ping(two_address)?;
+    client.wait_ping(web_address)?;
     print!("{}", weave(first, "hosts")?);
     println!("Path:     BPF programs in the kernel, over VXLAN");
-    let ping = one
+
+    let ping = client
         .exec(&[
             "ping",
             "-n",
@@ -151,7 +156,7 @@ fn show(lab: &Lab, first: &Host, second: &Host) -> Result<()> {
             "4",
             "-i",
             "0.2",
-            &two_address.to_string(),
+            &web_address.to_string(),
         ])?
         .ok()?;
     let average = ping
@@ -159,11 +164,13 @@ fn show(lab: &Lab, first: &Host, second: &Host) -> Result<()> {
         .next()
         .and_then(|times| times.split('/').nth(1));
     println!("ping:     {} ms", average.context("ping gave no summary")?);
+
     println!(
         "iperf3:   {} Gb/s",
-        iperf3(&one, &two, &two_address.to_string())?
+        iperf3(&client, &web, &web_address.to_string())?
     );
     println!("bpftool:  {}", map_entries(first)?);
+
     for host in [second, first] {
         host.weave(&["reset", "--force"])?.ok()?;
     }
@@ -176,9 +183,11 @@ fn iperf3(from: &Container, to: &Container, address: &str) -> Result<String> {
     process::wait_for("iperf3 to listen", LIMIT, || {
         Ok(netns::listens(server.pid(), 5201).then_some(()))
     })?;
+
     let report = from
         .exec(&["iperf3", "-c", address, "-t", "3", "-f", "g"])?
         .ok()?;
+
     let summary = report.lines().find(|line| line.ends_with("receiver"));
     let rate = summary.and_then(|line| line.split(" Gbits/sec").next()?.rsplit(' ').next());
     Ok(rate
@@ -190,30 +199,34 @@ fn iperf3(from: &Container, to: &Container, address: &str) -> Result<String> {
 fn map_entries(host: &Host) -> Result<String> {
     let mut pins = Vec::new();
     files(host.bpf_dir(), &mut pins)?;
-    let count = |name: &str| {
-        let pin = pins
-            .iter()
-            .find(|pin| pin.ends_with(name))
-            .with_context(|| format!("no map {name} is pinned"))?;
-        let dump = process::run(
-            Command::new("bpftool")
-                .args(["map", "dump", "pinned"])
-                .arg(pin),
-            LIMIT,
-        )?
-        .ok()?;
-        // Only maps with BTF are shown with named fields.
-        ensure!(
-            dump.contains("\"key\":"),
-            "bpftool shows no named fields in {name}:\n{dump}"
-        );
-        Ok(dump.matches("\"key\":").count())
-    };
+
     Ok(format!(
         "on h1, the map MACS knows the hosts of {} addresses, and PEERS the path to {}",
-        count("MACS")?,
-        count("PEERS")?
+        count_entries(&pins, "MACS")?,
+        count_entries(&pins, "PEERS")?
     ))
+}
+
+/// Returns the number of entries in the pinned map with this name.
+fn count_entries(pins: &[PathBuf], name: &str) -> Result<usize> {
+    let pin = pins
+        .iter()
+        .find(|pin| pin.ends_with(name))
+        .with_context(|| format!("no map {name} is pinned"))?;
+    let dump = process::run(
+        Command::new("bpftool")
+            .args(["map", "dump", "pinned"])
+            .arg(pin),
+        LIMIT,
+    )?
+    .ok()?;
+
+    // Only maps with BTF are shown with named fields.
+    ensure!(
+        dump.contains("\"key\":"),
+        "bpftool shows no named fields in {name}:\n{dump}"
+    );
+    Ok(dump.matches("\"key\":").count())
 }
 
 fn files(directory: &Path, found: &mut Vec<PathBuf>) -> Result<()> {

@@ -46,6 +46,7 @@ impl<'a> Docker<'a> {
             (None, "")
         };
         println!("{}# {prompt}docker {}", self.host.name(), args.join(" "));
+
         let mut command: Command = self.host.command("docker")?;
         command
             .args(args)
@@ -69,6 +70,7 @@ impl<'a> Docker<'a> {
             let cidr = line.and_then(|line| line.split_whitespace().nth(3));
             Ok(cidr.and_then(|cidr| cidr.split('/').next()?.parse().ok()))
         })?;
+
         println!("    {name} {address}");
         let name = name.to_owned();
         Ok(RunningContainer {
@@ -86,11 +88,13 @@ pub fn show(lab: &Lab) -> Result<()> {
     first.launch(&[])?;
     second.launch(&[&first.host.address().to_string()])?;
     first.host.wait_connections(1, "established")?;
+
     let status = first.engine.weave(&["status"])?.ok()?;
     for service in ["Service: proxy", "Service: plugin"] {
         ensure!(status.contains(service), "no {service} in\n{status}");
     }
     print!("{status}");
+
     let run = ["run", "--detach", "--name"];
     let sleep = ["box", "sleep", "100000"];
 
@@ -134,6 +138,7 @@ pub fn show(lab: &Lab) -> Result<()> {
             println!("{} -> {} ok", from.name, to.name);
         }
     }
+
     let named = wait_for("the name of the proxied container", LIMIT, || {
         let found = first.engine.weave(&["dns-lookup", "proxied"])?.ok()?;
         Ok((!found.trim().is_empty()).then_some(found))
@@ -141,12 +146,13 @@ pub fn show(lab: &Lab) -> Result<()> {
     println!("h1# weave-ctl dns-lookup proxied\n{}", named.trim());
     let expected = all
         .iter()
-        .find(|one| one.name == "proxied")
+        .find(|container| container.name == "proxied")
         .context("started")?;
     ensure!(
         named.trim() == expected.address.to_string(),
         "another address"
     );
+
     print!(
         "{}",
         second.docker(&["exec", "proxied", "ping", "-c", "1", "plain"], false)?

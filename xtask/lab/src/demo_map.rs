@@ -39,6 +39,7 @@ const CALLS: [(&str, &str, usize); 8] = [
 pub fn show(lab: &Lab) -> Result<()> {
     heading("A shop on three hosts");
     lab.launch_all(&["--allow-inspection"])?;
+
     let (host, mut running) = (lab.host(1)?, Vec::<(&str, Container, SocketAddr)>::new());
     for (namespace, service, port, hosts) in SERVICES {
         for number in hosts {
@@ -52,6 +53,7 @@ pub fn show(lab: &Lab) -> Result<()> {
                 .attach(&container, &[&options[0], &options[1]])?
                 .pop()
                 .context("no address")?;
+
             let listener = netns::inside(container.netns(), || {
                 Ok(TcpListener::bind((address, port))?)
             })?;
@@ -64,12 +66,14 @@ pub fn show(lab: &Lab) -> Result<()> {
             running.push((service, container, (address, port).into()));
         }
     }
+
     let ingress = json!({"ingress": [{"from": [{"podSelector": {"matchLabels": {"app": "api"}}}], "ports": [{"port": 5432}]}]});
     let mut policy = network_policy("db-for-api", "db", ingress);
     policy["metadata"]["namespace"] = "shop".into();
     apply(host, &[policy])?;
+
     for (client, server, kilobytes) in CALLS {
-        let replicas = |name| running.iter().filter(move |one| one.0 == name);
+        let replicas = |name| running.iter().filter(move |replica| replica.0 == name);
         for (from, to) in replicas(client)
             .flat_map(|from| replicas(server).map(move |to| (from.1.netns().to_owned(), to.2)))
         {
@@ -85,6 +89,7 @@ pub fn show(lab: &Lab) -> Result<()> {
             });
         }
     }
+
     wait_for("the denied connection", LIMIT, || {
         Ok(host
             .weave(&["flows", "--denied"])?
@@ -92,16 +97,18 @@ pub fn show(lab: &Lab) -> Result<()> {
             .contains("DENIED")
             .then_some(()))
     })?;
+
     let file = target().join("map.html").display().to_string();
     host.weave(&["map", "--output", &file])?.ok()?;
     for line in ["flows", "ping web api:8080", "ping grafana db:5432"] {
         println!(
             "\nh1# weave {line}\n{}",
-            host.weave(&Vec::from_iter(line.split(' ')))?
+            host.weave(&line.split(' ').collect::<Vec<_>>())?
                 .stdout
                 .trim_end()
         );
     }
+
     heading("The map");
     println!("h1# weave map --output {file}\nOpen file://{file}");
     if std::io::stdin().is_terminal() {

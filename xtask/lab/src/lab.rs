@@ -67,6 +67,7 @@ pub fn run(task: Task) -> Result<()> {
             if rerun_as_root(&args)? {
                 return Ok(());
             }
+
             match task {
                 Task::Attach {
                     host,
@@ -95,6 +96,7 @@ pub fn load() -> Result<Lab> {
 fn up(hosts: u8, line: bool, launch: bool, built: bool) -> Result<()> {
     ensure!((1..=250).contains(&hosts), "between 1 and 250 hosts");
     ensure!(!line || hosts >= 2, "a line has at least 2 hosts");
+
     let plan = if line {
         Plan::line(hosts)
     } else {
@@ -103,6 +105,7 @@ fn up(hosts: u8, line: bool, launch: bool, built: bool) -> Result<()> {
     let Some(lab) = create(plan, built)? else {
         return Ok(());
     };
+
     heading(&format!(
         "{hosts} hosts{}",
         if line { " in a line" } else { "" }
@@ -115,6 +118,7 @@ fn up(hosts: u8, line: bool, launch: bool, built: bool) -> Result<()> {
             host.netns()
         );
     }
+
     if launch {
         lab.launch_all(&[])?;
         println!("  weave is launched on each");
@@ -140,19 +144,23 @@ pub fn create(plan: Plan, built: bool) -> Result<Option<Lab>> {
         !state_file().exists(),
         "there is a lab already; remove it first: cargo xtask lab down"
     );
+
     if !built {
         build()?;
     }
+
     let mut args: Vec<String> = std::env::args().skip(1).collect();
     args.push("--built".to_owned());
     if rerun_as_root(&args)? {
         return Ok(None);
     }
+
     let lab = plan.build_kept()?;
     if let Err(error) = fs::write(state_file(), serde_json::to_string_pretty(&lab)?) {
         lab.remove()?;
         return Err(error).context("cannot keep the lab's state");
     }
+
     Ok(Some(lab))
 }
 
@@ -160,6 +168,7 @@ fn attach(host: &str, container: &str, addresses: &[String]) -> Result<()> {
     let lab = load()?;
     let host = lab.host_named(host)?;
     let container = host.container(container)?;
+
     let addresses: Vec<&str> = addresses.iter().map(String::as_str).collect();
     let got = host.attach(&container, &addresses)?;
     println!(
@@ -175,6 +184,7 @@ fn attach(host: &str, container: &str, addresses: &[String]) -> Result<()> {
 /// Replaces this process with the command, so that the command has the terminal, the signals and the exit status.
 fn exec(place: &str, command_line: &[String]) -> Result<()> {
     use std::os::unix::process::CommandExt;
+
     let lab = load()?;
     let (program, args) = command_line.split_first().context("no command given")?;
     let mut command: Command = match place.split_once('/') {
@@ -184,6 +194,7 @@ fn exec(place: &str, command_line: &[String]) -> Result<()> {
             .command(program)?,
         None => lab.host_named(place)?.command(program)?,
     };
+
     let error = command.args(args).exec();
     bail!("cannot run {program}: {error}")
 }

@@ -174,6 +174,7 @@ fn main() -> ExitCode {
             connections,
         } => bench::control::load(&task, addresses, connections),
     };
+
     match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {

@@ -25,6 +25,7 @@ pub fn ensure_release_build_as_root(built: bool) -> Result<bool> {
 pub fn build_and_rerun() -> Result<()> {
     setup::run(setup::Detail::Changes)?;
     let program = xtask::build::release(Arch::HOST)?.with_file_name("xtask-lab");
+
     // This program must be optimised too, because it sends, receives and relays the traffic.
     let optimised = ["xtask-lab", "weave-tests"]
         .map(|name| format!("--config=profile.dev.package.{name}.opt-level=2"));
@@ -33,6 +34,7 @@ pub fn build_and_rerun() -> Result<()> {
             .args(["build", "--workspace", "--bin=xtask-lab", "--locked"])
             .args(optimised),
     )?;
+
     let built = target().join("debug/xtask-lab");
     // Another run may be using the file, and starts its helpers from that path.
     if fs::read(&program).ok() != Some(fs::read(&built)?) {
@@ -40,6 +42,7 @@ pub fn build_and_rerun() -> Result<()> {
         fs::copy(built, &partial)?;
         fs::rename(partial, &program)?;
     }
+
     let mut released = Command::new(program);
     released.args(std::env::args().skip(1)).arg("--built");
     run(&mut released)

@@ -54,6 +54,7 @@ pub fn run(args: &Args) -> Result<()> {
     if !args.built {
         return build_and_rerun();
     }
+
     let (first, last) = args.seeds.unwrap_or((args.seed, args.seed));
     for seed in first..=last {
         let options = Options {
@@ -67,9 +68,11 @@ pub fn run(args: &Args) -> Result<()> {
             },
             verbose: args.verbose,
         };
+
         heading(&options.to_string());
         let statistics = simulate(&options);
         println!("{statistics}");
+
         if args.compare {
             let weave_net = simulate(&Options {
                 weave_net_percent: 100,
@@ -84,5 +87,6 @@ pub fn run(args: &Args) -> Result<()> {
             );
         }
     }
+
     Ok(())
 }

@@ -16,6 +16,7 @@ use xtask::test::{Results, Tier};
 
 /// Number of simulated clusters that a hostile member attacks.
 const HOSTILE_SEEDS: usize = 200;
+
 #[derive(clap::Args)]
 pub struct Args {
     /// Duration of each part, in minutes
@@ -67,6 +68,7 @@ pub fn run(args: &Args) -> Result<()> {
         "between a quarter of a minute and a week"
     );
     ensure!((3..=30).contains(&args.hosts), "between 3 and 30 hosts");
+
     let wanted = |part| args.only.is_none_or(|only| only == part);
     let needs_package = wanted(Part::Packaged) || wanted(Part::Steady);
     if needs_package && !args.hostile && !args.built {
@@ -74,12 +76,14 @@ pub fn run(args: &Args) -> Result<()> {
         // This program makes the package.
         xtask::build::program("xtask")?;
     }
+
     if !ensure_release_build_as_root(args.built)? {
         return Ok(());
     }
     if args.hostile {
         return hostile(args);
     }
+
     let sleeve = if wanted(Part::Sleeve) {
         sleeve(minutes)
     } else {
@@ -88,6 +92,7 @@ pub fn run(args: &Args) -> Result<()> {
     if let Err(error) = &sleeve {
         println!("FAILED: {error:#}");
     }
+
     if wanted(Part::Chaos) {
         chaos(args)?;
     }
@@ -95,39 +100,18 @@ pub fn run(args: &Args) -> Result<()> {
         packaged(args)?;
     }
     if wanted(Part::Steady) {
-        heading(&format!(
-            "Everyday use for {minutes} minutes with the package, systemd and Docker"
-        ));
-        let lab = installed::plan().build("steady")?;
-        steady::run(&lab, Duration::from_secs_f64(minutes * 60.0))?;
+        steady_use(minutes)?;
     }
     if wanted(Part::Policy) {
-        let plan = || Plan::mesh(2).trusted().dual_stack();
-        heading("A million connections under network policy, with a table of 16 flows");
-        policy::many_connections(
-            &plan()
-                .options(Options::new().arg("--max-flows=16"))
-                .build("soak-flows")?,
-            1_000_000,
-        )?;
-        heading("A thousand containers that send as they start");
-        policy::many_starts(&plan().build("soak-starts")?, 1000)?;
-        println!("No forbidden packet has passed, and no allowed one was lost.");
+        policy_load()?;
     }
     if wanted(Part::Reachability) {
         reachability(args)?;
     }
     if wanted(Part::Sim) {
-        heading(&format!("Simulated clusters for {minutes} minutes"));
-        let time = Duration::from_secs_f64(minutes * 60.0);
-        println!("{}", weave_sim::soak(time, seed_from_clock())?);
-        let first = seed_from_clock();
-        (first..)
-            .take(HOSTILE_SEEDS)
-            .for_each(weave_sim::hostile::run);
-        println!("hostile member: no harm in {HOSTILE_SEEDS} runs from seed {first}");
-        println!("{}", weave_sim::ephemeral::churn(seed_from_clock(), 5000));
+        simulations(minutes)?;
     }
+
     sleeve
 }
 
@@ -137,12 +121,51 @@ fn seed_from_clock() -> u64 {
         .map_or(0, |since| since.as_secs() % 1_000_000)
 }
 
+fn steady_use(minutes: f64) -> Result<()> {
+    heading(&format!(
+        "Everyday use for {minutes} minutes with the package, systemd and Docker"
+    ));
+    let lab = installed::plan().build("steady")?;
+    steady::run(&lab, Duration::from_secs_f64(minutes * 60.0))?;
+    Ok(())
+}
+
+fn policy_load() -> Result<()> {
+    let plan = Plan::mesh(2).trusted().dual_stack();
+
+    heading("A million connections under network policy, with a table of 16 flows");
+    let small_table = plan.clone().options(Options::new().arg("--max-flows=16"));
+    policy::many_connections(&small_table.build("soak-flows")?, 1_000_000)?;
+
+    heading("A thousand containers that send as they start");
+    policy::many_starts(&plan.build("soak-starts")?, 1000)?;
+
+    println!("No forbidden packet has passed, and no allowed one was lost.");
+    Ok(())
+}
+
+fn simulations(minutes: f64) -> Result<()> {
+    heading(&format!("Simulated clusters for {minutes} minutes"));
+    let time = Duration::from_secs_f64(minutes * 60.0);
+    println!("{}", weave_sim::soak(time, seed_from_clock())?);
+
+    let first = seed_from_clock();
+    (first..)
+        .take(HOSTILE_SEEDS)
+        .for_each(weave_sim::hostile::run);
+    println!("hostile member: no harm in {HOSTILE_SEEDS} runs from seed {first}");
+
+    println!("{}", weave_sim::ephemeral::churn(seed_from_clock(), 5000));
+    Ok(())
+}
+
 fn chaos(args: &Args) -> Result<()> {
     let Args { minutes, hosts, .. } = args;
     let seed = args.seed.unwrap_or_else(seed_from_clock);
     heading(&format!(
         "Chaos for {minutes} minutes on {hosts} hosts, seed {seed}"
     ));
+
     let chaos = Chaos {
         seed,
         hosts: *hosts,
@@ -151,6 +174,7 @@ fn chaos(args: &Args) -> Result<()> {
             "cargo xtask soak --only chaos --minutes {minutes} --hosts {hosts} --seed {seed}"
         ),
     };
+
     let lab = chaos.plan().build("chaos")?;
     match chaos.run(&lab) {
         Ok(summary) => println!("{summary}"),
@@ -168,6 +192,7 @@ fn packaged(args: &Args) -> Result<()> {
     heading(&format!(
         "Chaos for {minutes} minutes with the package, systemd and Docker, seed {seed}"
     ));
+
     let chaos = PackagedChaos {
         seed,
         time: Duration::from_secs_f64(minutes * 60.0),
@@ -185,6 +210,7 @@ fn reachability(args: &Args) -> Result<()> {
         "Reachability in {} configurations, from seed {first}",
         args.configurations
     ));
+
     let mut summary = reachability::Summary::default();
     for seed in (first..=u64::MAX).take(args.configurations.div_ceil(reachability::PER_LAB)) {
         let lab = reachability::plan().build("reach")?;
@@ -200,10 +226,12 @@ fn hostile(args: &Args) -> Result<()> {
         seed: args.seed.unwrap_or_else(seed_from_clock),
         time: Duration::from_secs_f64(args.minutes * 60.0),
     };
+
     heading(&format!(
         "An unauthorized host attacks for {} minutes",
         args.minutes
     ));
+
     let plan = Hostile::plan();
     let lab = plan.build("hostile")?;
     let summary = hostile
@@ -219,6 +247,7 @@ fn sleeve(minutes: f64) -> Result<()> {
     heading(&format!(
         "Sleeve for {minutes} minutes: 2 % lost, 10 % reordered, 2 % doubled"
     ));
+
     let soaks = [false, true].map(|sealed| Soak::new(sealed, time));
     let results = std::thread::scope(|scope| {
         let threads = soaks.map(|soak| {
@@ -234,6 +263,7 @@ fn sleeve(minutes: f64) -> Result<()> {
         });
         threads.map(|thread| thread.join().map_err(|_| anyhow!("the soak panicked"))?)
     });
+
     let mut outcome = Ok(());
     for result in results {
         match result {

@@ -1,4 +1,7 @@
 //! `cargo xtask bench cluster`: the costs of many real daemons on this machine, each with one container.
+//!
+//! For each size, with and without host keys, it launches a cluster and prints one row of a table: the time to launch, the idle
+//! load, the first pings that were lost, and the time of commands that ask all hosts.
 
 use std::fs;
 use std::net::Ipv4Addr;
@@ -75,6 +78,7 @@ pub fn run(arguments: &Arguments) -> Result<()> {
         return Ok(());
     }
     check_arp_limit(arguments.hosts.iter().copied().max().unwrap_or(0))?;
+
     let mut rows = Vec::new();
     for keys in &arguments.keys {
         for hosts in &arguments.hosts {
@@ -84,6 +88,7 @@ pub fn run(arguments: &Arguments) -> Result<()> {
             rows.push(row);
         }
     }
+
     heading("Result");
     println!("{HEADINGS}\n{}\n\n- {}", rows.join("\n"), machine()?);
     Ok(())
@@ -95,6 +100,7 @@ fn check_arp_limit(hosts: u8) -> Result<()> {
     let Ok(limit) = fs::read_to_string(format!("/proc/sys/{ARP_LIMIT}")) else {
         return Ok(());
     };
+
     ensure!(
         limit.trim().parse::<usize>()? >= needed,
         "the hosts may not fit into the kernel's ARP table: run 'sysctl -w {ARP_LIMIT}={needed}'"
@@ -110,11 +116,13 @@ fn measure(arguments: &Arguments, keys: Keys, hosts: u8) -> Result<String> {
         "without"
     };
     heading(&format!("{hosts} hosts {has_keys} keys"));
+
     let lab = plan(arguments, hosts)?.build(&format!("bench-cluster{hosts}"))?;
     let start = Instant::now();
     let (containers, load) = with_highest_load(|| launch(&lab, keys));
     let launch = start.elapsed().as_secs_f64();
     let containers = containers?;
+
     let logs = lab.hosts().iter().map(Host::log);
     let fallbacks: usize = logs.map(|log| log.matches(FALLBACK).count()).sum();
 
@@ -123,11 +131,13 @@ fn measure(arguments: &Arguments, keys: Keys, hosts: u8) -> Result<String> {
     let Idle { cpu, sent, memory } = idle(&lab, Duration::from_secs(arguments.rest))?;
     let mean = sent.iter().sum::<f64>() / f64::from(hosts);
     let most = sent.into_iter().fold(0.0, f64::max);
+
     let (answered, pings) = first_pings(&containers)?;
     let lost = pings - answered;
     let ls = query(&lab, &["ls", "--json"])?;
     let doctor = query(&lab, &["doctor", "--all", "--json"])?;
     lab.remove()?;
+
     Ok(format!(
         "| {has_keys} | {hosts} | {launch:.1} | {load:.1} | {fallbacks} | {lost} of {pings} | {cpu:.1} \
          | {mean:.0} / {most:.0} | {memory:.1} | {ls} | {doctor} |"
@@ -140,11 +150,13 @@ fn plan(arguments: &Arguments, hosts: u8) -> Result<Plan> {
     let Some(binary) = &arguments.binary else {
         return Ok(plan);
     };
+
     // The lab recognises daemons by the name of their process.
     ensure!(
         binary.ends_with("weave-ctl"),
         "the file must be called weave-ctl"
     );
+
     let path = binary.canonicalize();
     Ok(plan.binary(path.with_context(|| binary.display().to_string())?))
 }
@@ -170,6 +182,7 @@ fn launch(lab: &Lab, keys: Keys) -> Result<Vec<(Container, Ipv4Addr)>> {
         creator.launch(&[])?;
         None
     };
+
     let mut containers = vec![creator.attached("c")?];
     for host in lab.hosts().iter().skip(1) {
         match &token {
@@ -185,6 +198,7 @@ fn launch(lab: &Lab, keys: Keys) -> Result<Vec<(Container, Ipv4Addr)>> {
             );
         }
     }
+
     Ok(containers)
 }
 
@@ -204,15 +218,17 @@ fn idle(lab: &Lab, time: Duration) -> Result<Idle> {
         "{} of {hosts} daemons run",
         daemons.len()
     );
-    let mut processes = Vec::from_iter(
-        lab.hosts()
-            .iter()
-            .flat_map(|host| netns::pids(host.netns())),
-    );
+
+    let mut processes: Vec<_> = lab
+        .hosts()
+        .iter()
+        .flat_map(|host| netns::pids(host.netns()))
+        .collect();
     // A daemon's child may end at any time, and then counts for the daemon.
     processes.retain(|pid| {
         fs::read_to_string(format!("/proc/{pid}/comm")).is_ok_and(|name| name.starts_with("weave"))
     });
+
     let sent_before = sent_bytes(lab)?;
     let cpu_before = cpu_seconds(&processes)?;
     let start = Instant::now();
@@ -220,6 +236,7 @@ fn idle(lab: &Lab, time: Duration) -> Result<Idle> {
     let cpu = cpu_seconds(&processes)? - cpu_before;
     let sent = sent_bytes(lab)?.into_iter().zip(sent_before);
     let seconds = start.elapsed().as_secs_f64();
+
     let memory = daemons.iter().map(|pid| Ok(sample(*pid)?.memory));
     Ok(Idle {
         cpu: cpu / seconds * 100.0,
@@ -231,20 +248,18 @@ fn idle(lab: &Lab, time: Duration) -> Result<Idle> {
 /// Returns the bytes that the underlay has received from each host.
 fn sent_bytes(lab: &Lab) -> Result<Vec<f64>> {
     let devices = netns::run_in(&lab.underlay(), &["cat", "/proc/net/dev"])?.ok()?;
-    let ports = devices
+
+    devices
         .lines()
-        .filter(|line| line.trim_start().starts_with('p'));
-    let received = |line: &str| {
-        line.split_once(':')?
-            .1
-            .split_whitespace()
-            .next()?
-            .parse()
-            .ok()
-    };
-    ports
-        .map(|line| received(line).with_context(|| format!("no counter in {line:?}")))
+        .filter(|line| line.trim_start().starts_with('p'))
+        .map(|line| received_bytes(line).with_context(|| format!("no counter in {line:?}")))
         .collect()
+}
+
+/// Parses the first counter in a line of `/proc/net/dev`.
+fn received_bytes(line: &str) -> Option<f64> {
+    let (_, counters) = line.split_once(':')?;
+    counters.split_whitespace().next()?.parse().ok()
 }
 
 /// Runs a command that asks all hosts on the last one. Returns its time, with the number of hosts that did not answer.
@@ -254,11 +269,13 @@ fn query(lab: &Lab, command: &[&str]) -> Result<String> {
     // `doctor` fails if it has findings.
     let output = host.weave(command)?;
     let seconds = start.elapsed().as_secs_f64();
+
     let answer: serde_json::Value =
         serde_json::from_str(&output.stdout).with_context(|| output.to_string())?;
     for finding in answer["findings"].as_array().into_iter().flatten().take(5) {
         println!("doctor: {}", finding["what"]);
     }
+
     let silent = answer["silent"]
         .as_array()
         .with_context(|| output.to_string())?;
@@ -270,30 +287,29 @@ fn query(lab: &Lab, command: &[&str]) -> Result<String> {
 
 /// Runs `work`, and returns its result with the highest load average that the machine had meanwhile.
 fn with_highest_load<T>(work: impl FnOnce() -> T) -> (T, f64) {
-    let load = || {
-        fs::read_to_string("/proc/loadavg")
-            .ok()?
-            .split(' ')
-            .next()?
-            .parse()
-            .ok()
-    };
     let (working, ended) = channel::<()>();
+
     std::thread::scope(|scope| {
         let highest = scope.spawn(move || {
             let mut highest = 0.0_f64;
             loop {
                 let wait = ended.recv_timeout(Duration::from_secs(1));
-                highest = highest.max(load().unwrap_or(0.0));
+                highest = highest.max(load_average().unwrap_or(0.0));
                 if wait != Err(RecvTimeoutError::Timeout) {
                     return highest;
                 }
             }
         });
+
         let result = work();
         drop(working);
         (result, highest.join().unwrap_or(f64::NAN))
     })
+}
+
+fn load_average() -> Option<f64> {
+    let text = fs::read_to_string("/proc/loadavg").ok()?;
+    text.split(' ').next()?.parse().ok()
 }
 
 /// Sends one ping each between random pairs that have not talked yet: twice as many pairs as hosts, if there are so
@@ -302,8 +318,10 @@ fn first_pings(containers: &[(Container, Ipv4Addr)]) -> Result<(usize, usize)> {
     let mut pairs: Vec<_> = (0..containers.len())
         .flat_map(|a| (0..a).map(move |b| (a, b)))
         .collect();
-    let (mut random, count, mut answered) =
-        (Random::new(1), pairs.len().min(2 * containers.len()), 0);
+    let mut random = Random::new(1);
+    let count = pairs.len().min(2 * containers.len());
+    let mut answered = 0;
+
     for _ in 0..count {
         let (a, b) = pairs.swap_remove(random.below(pairs.len() as u64) as usize);
         let (from, to) = if random.chance(50) { (a, b) } else { (b, a) };
@@ -321,5 +339,6 @@ fn first_pings(containers: &[(Container, Ipv4Addr)]) -> Result<(usize, usize)> {
             Err(_) => println!("no answer from host {} to host {}", to + 1, from + 1),
         }
     }
+
     Ok((answered, count))
 }

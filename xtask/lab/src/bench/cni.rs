@@ -51,12 +51,14 @@ impl<'a> Candidate<'a> {
     fn new(name: &'static str, host: &'a Host, config: Value) -> Result<Self> {
         let runtime = Runtime::new(host)?;
         runtime.add_reference_plugins()?;
+
         // containerd takes the first file.
         fs::write(runtime.conf().join("00-bench.conf"), config.to_string())?;
         // The first call sets up the bridge.
         runtime
             .call("ADD", &host.container("first")?, "eth0", &config)?
             .ok()?;
+
         Ok(Self {
             name,
             runtime,
@@ -81,6 +83,7 @@ impl Times {
         work: impl Fn(&T) -> Result<R> + Sync,
     ) -> Result<Vec<R>> {
         std::thread::sleep(PAUSE);
+
         let mut results = Vec::new();
         for items in items.chunks(group) {
             let start = std::sync::OnceLock::new();
@@ -93,6 +96,7 @@ impl Times {
             self.calls.extend(times);
             results.extend(done);
         }
+
         Ok(results)
     }
 
@@ -100,17 +104,20 @@ impl Times {
     fn cell(&mut self) -> String {
         self.calls.sort();
         let count = self.calls.len();
-        let at = |percent| {
-            self.calls
-                .get(count * percent / 100)
-                .map_or(0.0, |time: &Duration| time.as_secs_f64() * 1e3)
-        };
+
         format!(
             "{:.1} / {:.1} ms, {:.1} a second",
-            at(50),
-            at(99),
+            self.percentile_ms(50),
+            self.percentile_ms(99),
             count as f64 / self.total.as_secs_f64()
         )
+    }
+
+    /// Returns a percentile of the calls, which must be sorted, in milliseconds.
+    fn percentile_ms(&self, percent: usize) -> f64 {
+        self.calls
+            .get(self.calls.len() * percent / 100)
+            .map_or(0.0, |time| time.as_secs_f64() * 1e3)
     }
 }
 
@@ -120,9 +127,11 @@ pub fn run(arguments: &Arguments) -> Result<()> {
     if !ensure_release_build_as_root(arguments.built)? {
         return Ok(());
     }
+
     println!("{}", super::machine()?);
     let lab = super::paths::for_benchmark(Plan::mesh(3)).build("bench-cni")?;
     lab.host(1)?.launch(&[])?;
+
     let reference = json!({
         "cniVersion": "1.0.0", "name": "reference", "type": "bridge", "isDefaultGateway": true, "hairpinMode": true,
         "ipam": {"type": "host-local", "subnet": "10.88.0.0/16", "dataDir": lab.host(2)?.data_dir()},
@@ -131,6 +140,7 @@ pub fn run(arguments: &Arguments) -> Result<()> {
         Candidate::new("weave-net", lab.host(1)?, config("1.0.0"))?,
         Candidate::new("bridge + host-local", lab.host(2)?, reference)?,
     ];
+
     heading("Calls: p50 / p99, and rate. VERSION shows the cost of starting the plugin");
     println!(
         "| call | {} | {} |\n|---|---|---|",
@@ -142,6 +152,7 @@ pub fn run(arguments: &Arguments) -> Result<()> {
     if arguments.cri_pods > 0 {
         pods(&candidates, arguments.cri_pods)?;
     }
+
     leaks(lab.host(3)?, arguments.leak_pods.div_ceil(BATCH))?;
     lab.remove()
 }
@@ -160,6 +171,7 @@ fn print_rows<const N: usize>(names: [&str; N], group: usize, [ours, theirs]: [[
 fn calls(candidates: &[Candidate<'_>; 2], rounds: usize, group: usize) -> Result<()> {
     let commands = ["VERSION", "ADD", "DEL"];
     let mut times: [[Times; 3]; 2] = Default::default();
+
     for _ in 0..rounds {
         for (
             Candidate {
@@ -177,6 +189,7 @@ fn calls(candidates: &[Candidate<'_>; 2], rounds: usize, group: usize) -> Result
             pod_churn::remove(runtime.host(), &pods)?;
         }
     }
+
     print_rows(commands, group, times);
     Ok(())
 }
@@ -185,6 +198,7 @@ fn calls(candidates: &[Candidate<'_>; 2], rounds: usize, group: usize) -> Result
 fn pods(candidates: &[Candidate<'_>; 2], count: usize) -> Result<()> {
     let names: Vec<String> = (0..count).map(|n| format!("pod{n}")).collect();
     let mut times: [[Times; 2]; 2] = Default::default();
+
     for (Candidate { runtime, .. }, [starts, removals]) in candidates.iter().zip(&mut times) {
         let containerd = Containerd::start(runtime.host(), runtime.bin(), &runtime.conf())?;
         containerd.run_pod("warm-up", &[])?;
@@ -193,6 +207,7 @@ fn pods(candidates: &[Candidate<'_>; 2], count: usize) -> Result<()> {
         })?;
         removals.measure(&ids, CRI_CONCURRENCY, |id| containerd.remove_pod(id))?;
     }
+
     print_rows(
         ["containerd starts a pod", "containerd removes a pod"],
         CRI_CONCURRENCY,
@@ -205,9 +220,11 @@ fn leaks(host: &Host, rounds: usize) -> Result<()> {
     heading(&format!("{} pods, created and removed", rounds * BATCH));
     host.launch(&[])?;
     let usages = pod_churn::check_leaks(&Runtime::new(host)?, rounds)?;
+
     let memory: Vec<f64> = usages.iter().map(|usage| usage.memory).collect();
     println!("No interface, address, map entry, file or file descriptor is left.");
     println!("Memory of the daemon after every {BATCH} pods, in MB: {memory:.1?}");
+
     let growth = memory
         .last()
         .zip(memory.get(rounds / 2))

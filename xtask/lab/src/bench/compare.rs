@@ -29,10 +29,12 @@ pub fn run(arguments: &Arguments) -> Result<()> {
     if rerun_as_root(&args)? {
         return Ok(());
     }
+
     let plan = paths::for_benchmark(Plan::mesh(2));
     let plain = plan.clone().build("bench-plain")?;
     let mut paths = vec![paths::native("native", &plain)?];
     let mut labs = vec![plain];
+
     let sleeve = Options::new().no_fastdp().password(PASSWORD);
     for (overlay, options, binaries) in [
         ("fastdp", Options::new(), &arguments.fastdp),
@@ -51,8 +53,10 @@ pub fn run(arguments: &Arguments) -> Result<()> {
             labs.push(lab);
         }
     }
+
     let series = measure_in_turns(&paths, arguments.rounds.max(1), Times::PUBLISHED)?;
     println!("\n{}\n\n{}", machine()?, table(&series));
+
     drop(paths);
     labs.into_iter().try_for_each(Lab::remove)
 }

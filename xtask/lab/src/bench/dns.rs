@@ -18,6 +18,7 @@ use weave_tests::load::{self, CONTROL, Request};
 use weave_tests::process::{self, Background, wait_for};
 use weave_tests::soak::sample;
 
+use super::control::disk::percentile;
 use super::report::{Spread, spread};
 use crate::released::ensure_release_build_as_root;
 use crate::setup;
@@ -79,14 +80,17 @@ pub fn run(arguments: &Arguments) -> Result<()> {
     if !ensure_release_build_as_root(arguments.built)? {
         return Ok(());
     }
+
     let machine = super::machine()?;
     println!("{machine}");
+
     let lab = super::paths::for_benchmark(Plan::mesh(2)).build("bench-dns")?;
     let (host, other) = (lab.host(1)?, lab.host(2)?);
     let directory = host.data_dir();
     fs::create_dir_all(&directory)?;
     let resolv = directory.join("upstream.conf");
     fs::write(&resolv, format!("nameserver {UPSTREAM}\n"))?;
+
     let launch = ["--docker-api=", "--resolv-conf", &path(&resolv)?];
     host.launch(&launch)?;
     let join = host.address().to_string();
@@ -102,12 +106,14 @@ pub fn run(arguments: &Arguments) -> Result<()> {
         "{rate:.0} names a second; {before:.1} MB before, {after:.1} MB with {} names",
         arguments.names
     );
+
     let propagation = (0..5).map(|i| measure_propagation(host, other, arguments.names + i));
     let propagation = spread(propagation.collect::<Result<Vec<_>>>()?);
     println!(
         "another peer answers for a new name after {} ms",
         text(propagation, 1)
     );
+
     let dnsmasq = start_dnsmasq(host, arguments.names, &directory)?;
     let theirs = sample(dnsmasq.pid().cast_signed())?.memory;
     println!("dnsmasq: {theirs:.1} MB with the same names");
@@ -121,12 +127,14 @@ pub fn run(arguments: &Arguments) -> Result<()> {
             .map(|i| format!("{} A\n", (kind.name)(i)))
             .collect();
         fs::write(&queries, lines)?;
+
         let mut samples = [Vec::new(), Vec::new()];
         for _ in 0..arguments.rounds.max(1) {
             for (server, samples) in [WEAVE_DNS, DNSMASQ].iter().zip(&mut samples) {
                 samples.push(measure(host, server, &path(&queries)?, arguments.seconds)?);
             }
         }
+
         for (who, samples) in ["weave", "dnsmasq"].iter().zip(&samples) {
             println!("{who:8} {}", cells(samples));
         }
@@ -135,6 +143,7 @@ pub fn run(arguments: &Arguments) -> Result<()> {
 
     heading("Result");
     println!("{}\n\n- {machine}", table(&rows));
+
     let all = json!({
         "machine": machine,
         "names_per_second": rate,
@@ -157,6 +166,7 @@ fn kinds(names: u32) -> [Kind; 4] {
             upstream_ttl,
         }
     }
+
     [
         kind("local name", local, names, 0),
         kind(
@@ -206,6 +216,7 @@ pub(super) fn dnsmasq(host: &Host, listen: &str, extra_args: &[&str]) -> Result<
         "--no-hosts",
         &listen,
     ];
+
     let started = host.spawn(&[&common_args[..], extra_args].concat())?;
     wait_for("dnsmasq to listen", GRACE_PERIOD, || {
         let sockets = host.exec(&["ss", "-Hlnup"])?.ok()?;
@@ -229,6 +240,7 @@ fn start_dnsmasq(host: &Host, names: u32, directory: &Path) -> Result<Background
         .map(|i| format!("{} {}\n", address(i), local(i)))
         .collect();
     fs::write(&hosts, lines)?;
+
     let hosts = format!("--addn-hosts={}", path(&hosts)?);
     let server = format!("--server={UPSTREAM}");
     dnsmasq(
@@ -267,6 +279,7 @@ fn register(host: &Host, names: u32) -> Result<f64> {
             &AtomicUsize::new(0),
         )
     })?;
+
     let answers = done.answers.into_iter().flatten();
     let good = answers
         .filter(|answer| (200..300).contains(&answer.status))
@@ -275,6 +288,7 @@ fn register(host: &Host, names: u32) -> Result<f64> {
         good == names as usize,
         "{good} of {names} names were registered"
     );
+
     Ok(f64::from(names) / done.seconds)
 }
 
@@ -290,6 +304,7 @@ fn measure_propagation(host: &Host, other: &Host, number: u32) -> Result<f64> {
             GRACE_PERIOD,
         )
     })?;
+
     // DNS header with one question and the flag "recursion desired". The name, type A and class IN follow.
     let mut query = b"\x12\x34\x01\0\0\x01\0\0\0\0\0\0".to_vec();
     for label in local(number).split('.') {
@@ -297,10 +312,12 @@ fn measure_propagation(host: &Host, other: &Host, number: u32) -> Result<f64> {
         query.extend(label.bytes());
     }
     query.extend([0, 0, 1, 0, 1]);
+
     netns::inside(other.netns(), || {
         let socket = UdpSocket::bind("127.0.0.1:0")?;
         socket.connect((WEAVE_DNS, 53))?;
         socket.set_read_timeout(Some(GRACE_PERIOD))?;
+
         let mut answer = [0; 512];
         while start.elapsed() < GRACE_PERIOD {
             socket.send(&query)?;
@@ -310,42 +327,26 @@ fn measure_propagation(host: &Host, other: &Host, number: u32) -> Result<f64> {
                 return Ok(start.elapsed().as_secs_f64() * 1e3);
             }
         }
+
         bail!("{} is not known on another host", local(number))
     })
 }
 
 /// Measures the maximum rate, then the latencies at a steady rate.
 fn measure(host: &Host, server: &str, queries: &str, seconds: u64) -> Result<Sample> {
-    let core = std::thread::available_parallelism().map_or(0, |cores| cores.get() - 1);
-    let run = |extra_args: &[&str]| {
-        let mut command = host.command("taskset")?;
-        command.args([
-            "-c",
-            &core.to_string(),
-            "dnsperf",
-            "-s",
-            server,
-            "-d",
-            queries,
-            "-T",
-            "1",
-            "-c",
-            "4",
-        ]);
-        command.args(["-l", &seconds.to_string()]).args(extra_args);
-        process::run(&mut command, GRACE_PERIOD + Duration::from_secs(seconds))?.ok()
-    };
-    let fast = run(&[])?;
-    let steady = run(&["-v", "-Q", &STEADY_RATE.to_string()])?;
+    let fast = dnsperf(host, server, queries, seconds, &[])?;
+    let steady = dnsperf(
+        host,
+        server,
+        queries,
+        seconds,
+        &["-v", "-Q", &STEADY_RATE.to_string()],
+    )?;
+
     let mut latencies: Vec<f64> = steady.lines().filter_map(latency).collect();
     latencies.sort_by(f64::total_cmp);
     ensure!(!latencies.is_empty(), "dnsperf printed no latencies");
-    let percentile = |part: usize| {
-        latencies
-            .get(latencies.len() * part / 100)
-            .copied()
-            .unwrap_or_default()
-    };
+
     Ok(Sample {
         rate: number(&fast, "Queries per second:")?,
         lost: number(
@@ -353,9 +354,29 @@ fn measure(host: &Host, server: &str, queries: &str, seconds: u64) -> Result<Sam
                 .map_or("", |(_, rest)| rest),
             "(",
         )?,
-        p50: percentile(50),
-        p99: percentile(99),
+        p50: percentile(&latencies, 50),
+        p99: percentile(&latencies, 99),
     })
+}
+
+/// Runs dnsperf on the last core, and returns its output.
+fn dnsperf(
+    host: &Host,
+    server: &str,
+    queries: &str,
+    seconds: u64,
+    extra_args: &[&str],
+) -> Result<String> {
+    let core = std::thread::available_parallelism().map_or(0, |cores| cores.get() - 1);
+
+    let mut command = host.command("taskset")?;
+    command
+        .args(["-c", &core.to_string(), "dnsperf"])
+        .args(["-s", server, "-d", queries, "-T", "1", "-c", "4"])
+        .args(["-l", &seconds.to_string()])
+        .args(extra_args);
+
+    process::run(&mut command, GRACE_PERIOD + Duration::from_secs(seconds))?.ok()
 }
 
 /// Parses the latency in microseconds from a line like `> NOERROR name A 0.000123`.

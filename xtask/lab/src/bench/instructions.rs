@@ -85,12 +85,15 @@ pub fn run(arguments: &Arguments) -> Result<()> {
             arguments.only.as_slice()
         };
         return selected.iter().copied().try_for_each(print_rows);
-    } else if !ensure_release_build_as_root(arguments.no_release)? {
+    }
+    if !ensure_release_build_as_root(arguments.no_release)? {
         return Ok(());
     }
+
     packages::install(&[rivals::WG])?;
     let current_exe = quote(&std::env::current_exe()?.to_string_lossy());
     let mut machine = Machine::emulate(&Guest::prepare(arguments.kernel, Arch::HOST)?, None, true)?;
+
     let options: Vec<String> = std::env::args().skip(1).map(|word| quote(&word)).collect();
     // On a real host udev loads the module.
     let command = format!(
@@ -163,16 +166,17 @@ fn default_network(lab: &Lab, from: &Container) -> Result<()> {
 
 /// Prints the rows of the paths within a named network.
 fn named_network(lab: &Lab) -> Result<()> {
-    let join = |host: &Host, name| {
-        host.weave(&["network", "create", "bench"])?.ok()?;
-        container(host, name, &["--network", "bench"])
-    };
-    let (from, _) = join(lab.host(1)?, "member")?;
+    let (from, _) = join_named_network(lab.host(1)?, "member")?;
     for (name, host) in [("named network", 2), ("named network on one host", 1)] {
-        let (to, address) = join(lab.host(host)?, "other")?;
+        let (to, address) = join_named_network(lab.host(host)?, "other")?;
         between(name, &from, &to, address)?;
     }
     Ok(())
+}
+
+fn join_named_network(host: &Host, name: &str) -> Result<(Container, Ipv4Addr)> {
+    host.weave(&["network", "create", "bench"])?.ok()?;
+    container(host, name, &["--network", "bench"])
 }
 
 fn encrypted() -> Options {
@@ -214,9 +218,11 @@ fn without_offload(measure: impl FnOnce() -> Result<()>) -> Result<()> {
             Ok(removed.status.success().then_some(()))
         })?;
     }
+
     let file = Path::new(MODPROBE_SETTINGS).join("weave-bench.conf");
     fs::create_dir_all(MODPROBE_SETTINGS)?;
     fs::write(&file, "install esp4_offload /bin/false\n")?;
+
     let result = measure();
     fs::remove_file(file)?;
     result
@@ -282,7 +288,9 @@ fn launched(
     let (first, second) = (lab.host(1)?, lab.host(2)?);
     first.wait_connection_to(second, &["established", overlay])?;
     second.wait_connection_to(first, &["established", overlay])?;
+
     measure(&lab, &container(first, "from", &[])?.0)?;
+
     first.wait_connection_to(second, &["established", overlay])?;
     lab.remove()
 }
@@ -296,6 +304,7 @@ fn container(host: &Host, name: &str, options: &[&str]) -> Result<(Container, Ip
     if host.weave(&["status"])?.ok()?.contains("Attach: tcx") {
         wait_linked(host, &container)?;
     }
+
     Ok((container, address))
 }
 
@@ -331,11 +340,13 @@ fn row(name: &str, from: &str, to: &str, address: IpAddr) -> Result<()> {
     sender.connect(target)?;
     receiver.set_read_timeout(Some(LIMIT))?;
     client.set_nodelay(true)?;
+
     let (mut small, mut large) = ([0; 64], vec![0; LARGE]);
     let udp = count(|| {
         sender.send(&small)?;
         Ok(receiver.recv(&mut small).map(drop)?)
     })?;
+
     let round_trip = count(|| {
         for (mut from, mut to) in [(&client, &server), (&server, &client)] {
             from.write_all(&small)?;
@@ -343,6 +354,7 @@ fn row(name: &str, from: &str, to: &str, address: IpAddr) -> Result<()> {
         }
         Ok(())
     })?;
+
     let bulk = count(|| {
         (&client).write_all(&large)?;
         // The receiver discards the data, as its copy is the same on all paths.
@@ -356,6 +368,7 @@ fn row(name: &str, from: &str, to: &str, address: IpAddr) -> Result<()> {
         );
         Ok(())
     })?;
+
     println!("| {name} | {udp} | {round_trip} | {bulk} |");
     Ok(())
 }
@@ -366,10 +379,12 @@ fn count(work: impl FnMut() -> Result<()>) -> Result<u128> {
 }
 
 fn median(mut work: impl FnMut() -> Result<()>) -> Result<Duration> {
-    let time = |_| {
+    let mut times = Vec::with_capacity(REPEATS);
+    for _ in 0..REPEATS {
         let start = Instant::now();
-        work().map(|()| start.elapsed())
-    };
-    let mut times = (0..REPEATS).map(time).collect::<Result<Vec<_>>>()?;
+        work()?;
+        times.push(start.elapsed());
+    }
+
     Ok(*times.select_nth_unstable(REPEATS / 2).1)
 }

@@ -82,6 +82,7 @@ impl Path {
         let current_exe = current_exe
             .to_str()
             .context("the path of xtask is not UTF-8")?;
+
         let [pingpong, udp] =
             [PINGPONG, UDP].map(|port| SocketAddr::new(address, port).to_string());
         let commands: [(&[&str], u16); 3] = [
@@ -89,6 +90,7 @@ impl Path {
             (&[current_exe, "pingpong-server", &pingpong], PINGPONG),
             (&[current_exe, "udp-receiver", &udp], UDP),
         ];
+
         let mut servers = Vec::new();
         for (args, port) in commands {
             let server = Background::start(&mut pinned_command(to, cores().1, args)?)?;
@@ -97,6 +99,7 @@ impl Path {
             })?;
             servers.push(server);
         }
+
         Ok(Self {
             name,
             from: from.to_owned(),
@@ -110,6 +113,7 @@ impl Path {
         let before = busy_milliseconds()?;
         let (tcp1, gigabits) = self.iperf3(1, times)?;
         let cpu = (busy_milliseconds()? - before) / gigabits;
+
         let (tcp4, _) = self.iperf3(4, times)?;
         let RoundTrip {
             p50,
@@ -117,6 +121,7 @@ impl Path {
             connections,
         } = self.run_helper(&["pingpong-client"], PINGPONG, times.pingpong)?;
         let Udp { delivered, .. } = self.run_helper(&["udp-sender"], UDP, times.udp)?;
+
         Ok(Sample {
             tcp1,
             tcp4,
@@ -146,6 +151,7 @@ impl Path {
             "iperf3", "-J", "-c", &address, "-P", &streams, "-t", &seconds,
         ];
         let report: Value = serde_json::from_str(&self.run(&args)?)?;
+
         let sum = &report["end"]["sum_received"];
         let rate = sum["bits_per_second"]
             .as_f64()
@@ -165,6 +171,7 @@ impl Path {
             SocketAddr::new(self.address, port).to_string(),
             milliseconds.to_string(),
         );
+
         let mut args = vec![
             current_exe
                 .to_str()
@@ -205,11 +212,13 @@ fn busy_milliseconds() -> Result<f64> {
         .skip(1)
         .filter_map(|word| word.parse().ok())
         .collect();
+
     // The columns are: user nice system idle iowait irq softirq. The guest columns are contained in user.
     let busy: f64 = [0, 1, 2, 5, 6]
         .iter()
         .filter_map(|column| ticks.get(*column))
         .sum();
+
     // SAFETY: sysconf has no memory effects.
     let per_second = unsafe { libc::sysconf(libc::_SC_CLK_TCK) } as f64;
     Ok(busy * 1000.0 / per_second)

@@ -40,15 +40,18 @@ pub fn run(arguments: &Arguments) -> Result<()> {
         return Ok(());
     }
     println!("{}", super::machine()?);
+
     heading(&format!("{} neighbours", arguments.peers));
     let start = Instant::now();
     let lab =
         super::paths::for_benchmark(Plan::mesh(arguments.peers + 1)).build("bench-metrics")?;
     let (scraped, others) = lab.hosts().split_first().context("no hosts")?;
     scraped.launch(&["--docker-api="])?;
+
     // Registered before other peers join, which would have to receive each change.
     register(scraped, arguments.names)?;
     println!("{} names registered", arguments.names);
+
     launch(others, &scraped.address().to_string())?;
     wait_for("the connections", STEP_TIMEOUT, || {
         let page = scraped.weave(&["status", "connections"])?.ok()?;
@@ -65,16 +68,18 @@ pub fn run(arguments: &Arguments) -> Result<()> {
     };
     let kept = send_requests(scraped, vec![vec![request.clone(); arguments.scrapes]])?;
     print_results("one after the other on one connection", kept)?;
+
     let new = (0..arguments.scrapes).map(|_| send_requests(scraped, vec![vec![request.clone()]]));
     let new: Vec<Vec<Answer>> = new.collect::<Result<_>>()?;
     print_results("each on a connection of its own", new.concat())?;
+
     lab.remove()
 }
 
 fn launch(hosts: &[Host], first: &str) -> Result<()> {
-    for some in hosts.chunks(CONCURRENCY) {
+    for batch in hosts.chunks(CONCURRENCY) {
         std::thread::scope(|scope| {
-            let running: Vec<_> = some
+            let running: Vec<_> = batch
                 .iter()
                 .map(|host| {
                     scope.spawn(move || host.launch(&["--docker-api=", "--no-discovery", first]))
@@ -89,12 +94,14 @@ fn launch(hosts: &[Host], first: &str) -> Result<()> {
 }
 
 fn register(host: &Host, names: u32) -> Result<()> {
-    let put = |number: u32| Request {
-        method: "PUT",
-        path: format!("/name/{number:064x}/10.40.0.1?fqdn=n{number}.weave.local"),
-    };
-    let script: Vec<Request> = (0..names).map(put).collect();
+    let script: Vec<Request> = (0..names)
+        .map(|number| Request {
+            method: "PUT",
+            path: format!("/name/{number:064x}/10.40.0.1?fqdn=n{number}.weave.local"),
+        })
+        .collect();
     let answers = send_requests(host, vec![script])?;
+
     ensure!(
         answers.len() == names as usize,
         "{} of {names} names were registered",
@@ -113,8 +120,11 @@ fn send_requests(host: &Host, scripts: Vec<Vec<Request>>) -> Result<Vec<Answer>>
             &AtomicUsize::new(0),
         )
     })?;
+
     let answers = done.answers.into_iter().flatten();
-    Ok(answers.filter(|a| (200..300).contains(&a.status)).collect())
+    Ok(answers
+        .filter(|answer| (200..300).contains(&answer.status))
+        .collect())
 }
 
 fn print_results(how: &str, answers: Vec<Answer>) -> Result<()> {
@@ -124,12 +134,12 @@ fn print_results(how: &str, answers: Vec<Answer>) -> Result<()> {
         .map(|answer| answer.microseconds / 1e3)
         .collect();
     took.sort_by(f64::total_cmp);
-    let at = |part: usize| {
-        took.get(took.len().saturating_sub(1) * part / 100)
-            .copied()
-            .unwrap_or(f64::NAN)
-    };
-    let (p50, p99, most, count) = (at(50), at(99), at(100), took.len());
+
+    let [p50, p99, most] = [50, 99, 100].map(|percent| {
+        let index = took.len().saturating_sub(1) * percent / 100;
+        took.get(index).copied().unwrap_or(f64::NAN)
+    });
+    let count = took.len();
     println!(
         "{how}: p50 {p50:.2} ms, p99 {p99:.2} ms, most {most:.2} ms ({count} scrapes of {bytes} bytes)"
     );

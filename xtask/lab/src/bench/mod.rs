@@ -73,14 +73,17 @@ pub fn run(arguments: &Arguments) -> Result<()> {
     if !ensure_release_build_as_root(arguments.built)? {
         return Ok(());
     }
+
     let machine = machine()?;
     println!("{machine}");
+
     heading("Launch to first ping");
     let launch = spread(
         (0..rounds.min(3))
             .map(launch_to_ping)
             .collect::<Result<Vec<_>>>()?,
     );
+
     heading("Run time of the BPF programs");
     let programs = programs::run_times(rounds.min(3))?;
 
@@ -90,61 +93,16 @@ pub fn run(arguments: &Arguments) -> Result<()> {
     } else {
         Underlay::default()
     };
-    let defaults = || {
-        if arguments.ipv6 {
-            Options::new().arg("--ipv6")
-        } else {
-            Options::new()
-        }
-    };
     let plain = paths::for_benchmark(Plan::mesh(2).underlay(underlay)).build("bench-plain")?;
-    let (sleeve, fast) = ("established sleeve", "established fastdp");
-    let with_keys = || Plan::mesh(2).without_firewall();
-    let open = || paths::for_benchmark(Plan::mesh(2));
     let has_esp = plain.host(1)?.has_esp()?;
-    let mut overlays = Vec::new();
-    if has_esp {
-        overlays.push((
-            page::INIT_ESP,
-            with_keys(),
-            defaults(),
-            "established encrypted fastdp",
-        ));
-    }
-    let without_esp = if has_esp {
-        defaults().arg("--no-esp")
-    } else {
-        defaults()
-    };
-    overlays.extend([
-        (
-            page::INIT_SLEEVE,
-            with_keys(),
-            without_esp,
-            "established encrypted sleeve",
-        ),
-        ("weave", open(), defaults(), fast),
-        ("weave, Kubernetes", open(), defaults().kubernetes(), fast),
-        (
-            "weave, relayed",
-            paths::for_benchmark(Plan::line(3)),
-            defaults(),
-            fast,
-        ),
-        (
-            "weave, XDP on veth",
-            open(),
-            defaults().arg("--xdp=native"),
-            fast,
-        ),
-        ("sleeve", open(), defaults().no_fastdp(), sleeve),
-    ]);
+
     let (mut labs, mut tunnels, mut memory) = (Vec::new(), Vec::new(), Vec::new());
     let mut paths = vec![paths::native("native", &plain)?];
     if !arguments.ipv6 {
         paths.push(paths::kernel_vxlan(&plain)?);
     }
-    for (name, plan, options, state) in overlays {
+
+    for (name, plan, options, state) in overlays(arguments.ipv6, has_esp) {
         let plan = plan.underlay(underlay).options(options);
         let lab = plan.build(&format!("bench{}", labs.len()))?;
         paths.push(paths::weave(name, &lab, state)?);
@@ -155,6 +113,7 @@ pub fn run(arguments: &Arguments) -> Result<()> {
         }
         labs.push(lab);
     }
+
     let rivals = match rivals::download() {
         Err(error) if !arguments.write => {
             println!("wireguard-go and Nebula are left out: {error:#}");
@@ -173,12 +132,14 @@ pub fn run(arguments: &Arguments) -> Result<()> {
             tunnels.push(tunnel);
         }
     }
+
     if !arguments.ipv6 && rivals::has_kernel_wireguard(plain.host(1)?)? {
         crate::packages::install(&[rivals::WG])?;
         let tunnel = Tunnel::create(Rival::KernelWireguard, &plain)?;
         paths.push(tunnel.path()?);
         tunnels.push(tunnel);
     }
+
     let series = measure_in_turns(&paths, rounds, Times::PUBLISHED)?;
     memory.iter_mut().try_for_each(Memory::measure_again)?;
     drop((paths, tunnels));
@@ -207,6 +168,56 @@ pub fn run(arguments: &Arguments) -> Result<()> {
     }
 }
 
+/// Returns the overlays to measure. Each has a name, a plan, its options, and the state that its connections must reach.
+fn overlays(ipv6: bool, has_esp: bool) -> Vec<(&'static str, Plan, Options, &'static str)> {
+    let defaults = if ipv6 {
+        Options::new().arg("--ipv6")
+    } else {
+        Options::new()
+    };
+    let with_keys = Plan::mesh(2).without_firewall();
+    let open = paths::for_benchmark(Plan::mesh(2));
+    let line = paths::for_benchmark(Plan::line(3));
+    let (sleeve, fast) = ("established sleeve", "established fastdp");
+
+    let mut overlays = Vec::new();
+    let mut without_esp = defaults.clone();
+    if has_esp {
+        overlays.push((
+            page::INIT_ESP,
+            with_keys.clone(),
+            defaults.clone(),
+            "established encrypted fastdp",
+        ));
+        without_esp = without_esp.arg("--no-esp");
+    }
+
+    overlays.extend([
+        (
+            page::INIT_SLEEVE,
+            with_keys,
+            without_esp,
+            "established encrypted sleeve",
+        ),
+        ("weave", open.clone(), defaults.clone(), fast),
+        (
+            "weave, Kubernetes",
+            open.clone(),
+            defaults.clone().kubernetes(),
+            fast,
+        ),
+        ("weave, relayed", line, defaults.clone(), fast),
+        (
+            "weave, XDP on veth",
+            open.clone(),
+            defaults.clone().arg("--xdp=native"),
+            fast,
+        ),
+        ("sleeve", open, defaults.no_fastdp(), sleeve),
+    ]);
+    overlays
+}
+
 /// Measures all paths in each round, and prints the progress.
 fn measure_in_turns(paths: &[Path], rounds: usize, times: Times) -> Result<Vec<Series>> {
     let mut series: Vec<Series> = paths
@@ -216,6 +227,7 @@ fn measure_in_turns(paths: &[Path], rounds: usize, times: Times) -> Result<Vec<S
             rounds: Vec::new(),
         })
         .collect();
+
     for round in 1..=rounds {
         heading(&format!("Round {round} of {rounds}"));
         for (path, series) in paths.iter().zip(&mut series) {
@@ -232,6 +244,7 @@ fn measure_in_turns(paths: &[Path], rounds: usize, times: Times) -> Result<Vec<S
             series.rounds.push(sample);
         }
     }
+
     Ok(series)
 }
 
@@ -244,22 +257,24 @@ fn daemons(lab: &Lab) -> Vec<i32> {
 fn launch_to_ping(attempt: usize) -> Result<f64> {
     let lab = paths::for_benchmark(Plan::mesh(2)).build(&format!("bench-launch{attempt}"))?;
     let (first, second) = (lab.host(1)?, lab.host(2)?);
-    let (one, two) = (first.container("c1")?, second.container("c2")?);
+    let (client, server) = (first.container("c1")?, second.container("c2")?);
+
     let start = Instant::now();
     first.launch(&[])?;
     second.launch(&[&first.address().to_string()])?;
-    first.attach(&one, &[])?;
+    first.attach(&client, &[])?;
     let address = second
-        .attach(&two, &[])?
+        .attach(&server, &[])?
         .first()
         .copied()
         .context("attach printed no address")?;
+
     process::wait_for(
         &format!("an answer from {address}"),
         Duration::from_secs(60),
         || {
             // `-W 1` would add up to a second after a lost first packet.
-            let ping = one.exec(&[
+            let ping = client.exec(&[
                 "ping",
                 "-n",
                 "-c",
@@ -273,6 +288,7 @@ fn launch_to_ping(attempt: usize) -> Result<f64> {
             ping.ok().map(Some)
         },
     )?;
+
     Ok(start.elapsed().as_secs_f64())
 }
 
@@ -286,12 +302,14 @@ fn machine() -> Result<String> {
         .unwrap_or("unknown CPU");
     let model = model.trim_start_matches([' ', '\t', ':']);
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
+
     let iperf3 = process::run(Command::new("iperf3").arg("--version"), process::LIMIT)?.ok()?;
     let iperf3 = iperf3
         .split_whitespace()
         .take(2)
         .collect::<Vec<_>>()
         .join(" ");
+
     Ok(format!(
         "kernel {}, {cores} cores, {model}, {iperf3}",
         kernel.trim()

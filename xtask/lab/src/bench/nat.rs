@@ -43,6 +43,7 @@ pub fn run(arguments: &Arguments) -> Result<()> {
     if !ensure_release_build_as_root(arguments.built)? {
         return Ok(());
     }
+
     println!(
         "{}\n| hosts | weave | Nebula | Nebula without its relay |\n|---|---|---|---|",
         rivals::download()?
@@ -52,35 +53,41 @@ pub fn run(arguments: &Arguments) -> Result<()> {
         |lab, internet| nebula(lab, internet, true),
         |lab, internet| nebula(lab, internet, false),
     ];
-    for [one, two] in PAIRS {
+
+    for [left, right] in PAIRS {
         let cells = programs.map(|program| {
             let plan = Plan::mesh(3)
                 .without_keys()
                 .options(Options::new().password(PASSWORD));
             let lab = paths::for_benchmark(plan).build("bench-nat")?;
-            program(&lab, &lab.internet(&[Place::Public, one, two])?)
+            program(&lab, &lab.internet(&[Place::Public, left, right])?)
         });
         let cells = cells.into_iter().collect::<Result<Vec<String>>>()?;
-        println!("| {one:?}, {two:?} | {} |", cells.join(" | "));
+        println!("| {left:?}, {right:?} | {} |", cells.join(" | "));
     }
+
     Ok(())
 }
 
 fn weave(lab: &Lab, internet: &Internet<'_>) -> Result<String> {
     let [relay, left, right] = [lab.host(1)?, lab.host(2)?, lab.host(3)?];
     relay.launch(&[])?;
+
     left.launch(&["198.51.1.2"])?;
     let from = left.container("c")?;
     left.attach(&from, &["10.32.9.2/24"])?;
+
     right.launch(&[])?;
     let to = right.container("c")?;
     right.attach(&to, &["10.32.9.3/24"])?;
     right.weave(&["connect", "198.51.1.2"])?.ok()?;
+
     for host in [left, right] {
         wait_for("a route", LIMIT, || {
             Ok((host.report()?.router.unicast_routes.len() == 3).then_some(()))
         })?;
     }
+
     measure(
         lab,
         internet,
@@ -97,44 +104,50 @@ fn nebula(lab: &Lab, internet: &Internet<'_>, has_relay: bool) -> Result<String>
     relay.sh(&format!(
         "{cert} ca -name bench -out-crt {ca}.crt -out-key {ca}.key"
     ))?;
-    let start = |(number, host): (u8, &Host)| {
-        let files = format!("{ca}{number}");
-        host.sh(&format!("{cert} sign -ca-crt {ca}.crt -ca-key {ca}.key -name h{number} -networks 10.77.0.{number}/24 -out-crt {files}.crt -out-key {files}.key"))?;
-        let (all, first) = (
-            json!([{"port": "any", "proto": "any", "host": "any"}]),
-            Vec::from_iter((number > 1).then_some("10.77.0.1")),
-        );
-        let settings = json!({
-            "pki": {"ca": format!("{ca}.crt"), "cert": format!("{files}.crt"), "key": format!("{files}.key")},
-            "static_host_map": {"10.77.0.1": ["198.51.1.2:4242"]},
-            "lighthouse": {"am_lighthouse": number == 1, "hosts": first},
-            "relay": {"am_relay": number == 1, "relays": first, "use_relays": has_relay},
-            "punchy": {"punch": true, "respond": true, "delay": "100ms", "respond_delay": "1s"},
-            "listen": {"host": "0.0.0.0", "port": 4242},
-            "tun": {"dev": "nebula"},
-            "firewall": {"outbound": all, "inbound": all},
-        });
-        fs::write(format!("{files}.yml"), settings.to_string())?;
-        let daemon = host.spawn(&[
-            &rivals::program("nebula"),
-            "-config",
-            &format!("{files}.yml"),
-        ])?;
-        // A host without UDP never gets this far.
-        let _unreached = wait_for("the lighthouse", TIMEOUT, || {
-            Ok(host
-                .exec(&["ping", "-c1", "-W1", "10.77.0.1"])?
-                .success()
-                .then_some(()))
-        });
-        Ok(daemon)
-    };
+
     let _daemons = (1..)
         .zip(lab.hosts())
-        .map(start)
+        .map(|(number, host)| start_nebula(host, number, &ca, has_relay))
         .collect::<Result<Vec<_>>>()?;
+
     let ends = [lab.host(2)?.netns(), lab.host(3)?.netns()];
     measure(lab, internet, ends, Ipv4Addr::new(10, 77, 0, 3))
+}
+
+/// Starts Nebula with a certificate from the CA whose files begin with `ca`. Host 1 is the lighthouse and the relay.
+fn start_nebula(host: &Host, number: u8, ca: &str, has_relay: bool) -> Result<Background> {
+    let cert = rivals::program("nebula-cert");
+    let files = format!("{ca}{number}");
+    host.sh(&format!("{cert} sign -ca-crt {ca}.crt -ca-key {ca}.key -name h{number} -networks 10.77.0.{number}/24 -out-crt {files}.crt -out-key {files}.key"))?;
+
+    let all = json!([{"port": "any", "proto": "any", "host": "any"}]);
+    let first: Vec<_> = (number > 1).then_some("10.77.0.1").into_iter().collect();
+    let settings = json!({
+        "pki": {"ca": format!("{ca}.crt"), "cert": format!("{files}.crt"), "key": format!("{files}.key")},
+        "static_host_map": {"10.77.0.1": ["198.51.1.2:4242"]},
+        "lighthouse": {"am_lighthouse": number == 1, "hosts": first},
+        "relay": {"am_relay": number == 1, "relays": first, "use_relays": has_relay},
+        "punchy": {"punch": true, "respond": true, "delay": "100ms", "respond_delay": "1s"},
+        "listen": {"host": "0.0.0.0", "port": 4242},
+        "tun": {"dev": "nebula"},
+        "firewall": {"outbound": all, "inbound": all},
+    });
+    fs::write(format!("{files}.yml"), settings.to_string())?;
+
+    let daemon = host.spawn(&[
+        &rivals::program("nebula"),
+        "-config",
+        &format!("{files}.yml"),
+    ])?;
+
+    // A host without UDP never reaches the lighthouse, so a timeout is no error.
+    let _unreached = wait_for("the lighthouse", TIMEOUT, || {
+        Ok(host
+            .exec(&["ping", "-c1", "-W1", "10.77.0.1"])?
+            .success()
+            .then_some(()))
+    });
+    Ok(daemon)
 }
 
 /// Sends packets between two network namespaces, and describes their path.
@@ -146,6 +159,7 @@ fn measure(
 ) -> Result<String> {
     let relay = lab.host(1)?;
     let received = || netns::counter(relay.netns(), "eth1", netns::Counter::ReceivedBytes);
+
     let mut ping = std::process::Command::new("ping");
     netns::enter(
         ping.args([
@@ -159,6 +173,7 @@ fn measure(
         from,
     )?;
     let pings = Background::start(&mut ping)?;
+
     let start = Instant::now();
     let mut answers_before = 0;
     let mut bytes_before = received()?;
@@ -173,9 +188,11 @@ fn measure(
             bytes_before = bytes;
         }
     }
+
     if answers_before == 0 {
         return Ok("no traffic".to_owned());
     }
+
     let path = if is_direct { "direct" } else { "relayed" };
     let (rate, _) = Path::new("nat", from, to, address)?.iperf3(
         1,
@@ -184,6 +201,7 @@ fn measure(
             ..Times::PUBLISHED
         },
     )?;
+
     internet.renumber(lab.host(2)?, 3)?;
     let (start, before) = (Instant::now(), answered(&pings.printed()?).len());
     let back = wait_for_without_backoff("answers at the new address", TIMEOUT, || {
@@ -192,5 +210,6 @@ fn measure(
     let gap = back.map_or(format!("over {} s", TIMEOUT.as_secs()), |time| {
         format!("{:.1} s", time.as_secs_f64())
     });
+
     Ok(format!("{path}; {rate:.2} Gb/s; {gap}"))
 }

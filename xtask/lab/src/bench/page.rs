@@ -79,6 +79,7 @@ impl Results {
             "The kernel of this machine has no ESP, so that page has only counts of instructions."
         };
         let Spread { median, min, max } = self.launch;
+
         let values = [
             ("{version}", env!("CARGO_PKG_VERSION").to_owned()),
             ("{date}", output_of("date", &["+%F"]).unwrap_or_default()),
@@ -102,6 +103,7 @@ impl Results {
             ),
             ("{launch}", format!("{median:.1} s [{min:.1}, {max:.1}]")),
         ];
+
         values
             .iter()
             .fold(template.to_owned(), |text, (name, value)| {
@@ -112,15 +114,16 @@ impl Results {
     /// Draws a bar for the throughput of one TCP stream on each path, as a part of the native one.
     fn chart(&self, path: &Path) -> Result<()> {
         let native = self.series.first().context("nothing was measured")?;
-        let bar = |(path, label, is_ours): &(&str, &'static str, bool)| {
-            let series = self.series.iter().find(|series| series.path == *path)?;
-            Some((
-                *label,
-                report::tcp_ratio(series, native).median,
-                if *is_ours { OURS } else { OTHERS },
-            ))
-        };
-        let bars: Vec<_> = BARS.iter().rev().filter_map(bar).collect();
+        let bars: Vec<_> = BARS
+            .iter()
+            .rev()
+            .filter_map(|&(path, label, is_ours)| {
+                let series = self.series.iter().find(|series| series.path == path)?;
+                let colour = if is_ours { OURS } else { OTHERS };
+                Some((label, report::tcp_ratio(series, native).median, colour))
+            })
+            .collect();
+
         let area =
             SVGBackend::new(path, (720, 90 + 34 * u32::try_from(bars.len())?)).into_drawing_area();
         area.fill(&WHITE)?;
@@ -128,6 +131,7 @@ impl Results {
             "Throughput of one TCP stream (1.0 = the hosts' own network)",
             ("sans-serif", 20),
         )?;
+
         let widest = bars.iter().map(|(_, ratio, _)| *ratio).fold(1.0, f64::max);
         let mut chart = ChartBuilder::on(&area)
             .margin(12)
@@ -142,6 +146,7 @@ impl Results {
             .x_labels(6)
             .x_label_style(font())
             .draw()?;
+
         for (row, (label, ratio, colour)) in (0..).map(f64::from).zip(bars) {
             let text = |text: String, side, shift| {
                 Text::new(text, (shift, 0), font().pos(Pos::new(side, VPos::Center)))
@@ -159,6 +164,7 @@ impl Results {
                     + text(format!("{ratio:.2}"), HPos::Left, 6)),
             )?;
         }
+
         Ok(area.present()?)
     }
 }

@@ -50,6 +50,7 @@ pub fn encrypted_kernel_tunnel(lab: &Lab) -> Result<(Container, Container, Ipv4A
             ip xfrm policy add dir out src {own} dst {other} proto udp dport {VXLAN_PORT} tmpl proto esp"
         ))?;
     }
+
     let (from, to, address) = kernel_tunnel(lab)?;
     // ESP needs room for its header, padding and tag.
     for container in [&from, &to] {
@@ -63,6 +64,7 @@ pub fn encrypted_kernel_tunnel(lab: &Lab) -> Result<(Container, Container, Ipv4A
             "1416",
         ])?;
     }
+
     Ok((from, to, address))
 }
 
@@ -71,15 +73,17 @@ pub fn encrypted_kernel_tunnel(lab: &Lab) -> Result<(Container, Container, Ipv4A
 pub fn weave(name: &'static str, lab: &Lab, state: &str) -> Result<Path> {
     let (first, last) = (lab.host(1)?, lab.host(lab.hosts().len())?);
     lab.launch_all(&[])?;
-    let (one, _) = first.attached("c1")?;
-    let (two, address) = last.attached("c2")?;
+    let (client, _) = first.attached("c1")?;
+    let (server, address) = last.attached("c2")?;
+
     // Containers use the family of their hosts, like the native path that they are compared with.
     let address = in_family_of(first.address(), address);
-    one.wait_ping(address)?;
+    client.wait_ping(address)?;
     for host in [first, last] {
         host.wait_connections(1, state)?;
     }
-    Path::new(name, one.netns(), two.netns(), address)
+
+    Path::new(name, client.netns(), server.netns(), address)
 }
 
 /// Changes the plan of a lab for benchmarks: no firewall on the hosts.
@@ -104,6 +108,7 @@ impl<'a> End<'a> {
             format!("02:77:00:00:00:{number:02x}"),
         );
         let container = host.container("vx")?;
+
         let (here, there, local) = (host.netns(), container.netns(), host.address().to_string());
         #[rustfmt::skip]
         let steps: [&[&str]; 9] = [
@@ -122,10 +127,12 @@ impl<'a> End<'a> {
         for step in steps {
             netns::ip(step)?;
         }
+
         host.exec(&[
             "bridge", "fdb", "replace", &mac, "dev", "vxc", "master", "static",
         ])?
         .ok()?;
+
         Ok(Self {
             host,
             container,
@@ -144,6 +151,7 @@ impl<'a> End<'a> {
                 "bridge", "fdb", "replace", mac, "dev", "vx", "master", "static",
             ])?
             .ok()?;
+
         let address = other.address.to_string();
         #[rustfmt::skip]
         netns::ip(&["-n", self.container.netns(), "neighbor", "add", &address,

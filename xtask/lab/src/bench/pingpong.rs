@@ -38,6 +38,7 @@ pub fn measure(server: SocketAddr, milliseconds: u64) -> Result<()> {
     let mut stream = TcpStream::connect_timeout(&server, LIMIT)?;
     stream.set_nodelay(true)?;
     stream.set_read_timeout(Some(LIMIT))?;
+
     let mut message = [0x55; MESSAGE];
     let mut nanoseconds = Vec::with_capacity(1 << 18);
     let end = Instant::now() + Duration::from_millis(milliseconds);
@@ -51,27 +52,32 @@ pub fn measure(server: SocketAddr, milliseconds: u64) -> Result<()> {
         }
     }
     drop(stream);
+
     // The first messages open the TCP window and warm up the caches.
     nanoseconds.drain(..nanoseconds.len().min(1000) / 2);
     nanoseconds.sort_unstable();
-    let at = |percent: usize| -> Result<f64> {
-        let index = (nanoseconds.len() * percent / 100).min(nanoseconds.len() - 1);
-        Ok(*nanoseconds.get(index).context("no round trip")? as f64 / 1000.0)
-    };
+
     println!(
         "{}",
         serde_json::to_string(&RoundTrip {
-            p50: at(50)?,
-            p99: at(99)?,
+            p50: percentile_us(&nanoseconds, 50)?,
+            p99: percentile_us(&nanoseconds, 99)?,
             connections: connections(server, milliseconds)?,
         })?
     );
     Ok(())
 }
 
+/// Returns a percentile of sorted times, in microseconds.
+fn percentile_us(nanoseconds: &[u64], percent: usize) -> Result<f64> {
+    let index = (nanoseconds.len() * percent / 100).min(nanoseconds.len() - 1);
+    Ok(*nanoseconds.get(index).context("no round trip")? as f64 / 1000.0)
+}
+
 fn connections(server: SocketAddr, milliseconds: u64) -> Result<f64> {
     // Otherwise closed connections use up the ports of this network namespace, which belongs to the lab.
     std::fs::write("/proc/sys/net/ipv4/tcp_max_tw_buckets", "1000")?;
+
     let (start, mut count, mut message) = (Instant::now(), 0.0, [0; MESSAGE]);
     while start.elapsed() < Duration::from_millis(milliseconds.min(500)) {
         let mut stream = TcpStream::connect_timeout(&server, LIMIT)?;
@@ -79,5 +85,6 @@ fn connections(server: SocketAddr, milliseconds: u64) -> Result<f64> {
         stream.read_exact(&mut message)?;
         count += 1.0;
     }
+
     Ok(count / start.elapsed().as_secs_f64())
 }

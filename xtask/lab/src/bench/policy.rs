@@ -37,6 +37,7 @@ pub fn run(arguments: &Arguments) -> Result<()> {
     if !ensure_release_build_as_root(arguments.built)? {
         return Ok(());
     }
+
     let (mut labs, mut ours, mut theirs) = (Vec::new(), Vec::new(), Vec::new());
     for (rules, our_name, their_name) in SIZES {
         let lab = |name| paths::for_benchmark(Plan::mesh(2)).build(&format!("bench-{name}{rules}"));
@@ -45,21 +46,24 @@ pub fn run(arguments: &Arguments) -> Result<()> {
         theirs.push(nftables(their_name, &plain_lab, rules)?);
         labs.extend([weave_lab, plain_lab]);
     }
-    let paths = Vec::from_iter(ours.into_iter().chain(theirs));
+
+    let paths: Vec<_> = ours.into_iter().chain(theirs).collect();
     let times = Times {
         tcp: 1,
         pingpong: 500,
         udp: 150,
     };
     let series = measure_in_turns(&paths, arguments.rounds, times)?;
+
     heading("Result");
     println!(
         "Medians; after = the median and [lowest, highest] of the ratios to the first row. {}",
         machine()?
     );
-    series
-        .chunks(SIZES.len())
-        .for_each(|group| println!("\n{}", report::table(group)));
+    for group in series.chunks(SIZES.len()) {
+        println!("\n{}", report::table(group));
+    }
+
     drop(paths);
     labs.into_iter().try_for_each(Lab::remove)
 }
@@ -75,16 +79,26 @@ fn weave(name: &'static str, lab: &Lab, rules: u32) -> Result<Path> {
     lab.hosts()
         .iter()
         .try_for_each(|host| host.wait_connections(1, "established fastdp"))?;
+
     let mut documents = only_between("client", "server", PORTS.0);
     for (document, (section, peers)) in documents
         .iter_mut()
         .zip([("egress", "to"), ("ingress", "from")])
     {
         let mut last = document["spec"][section][0].take();
-        (0..2).for_each(|protocol| last["ports"][protocol]["endPort"] = PORTS.1.into());
-        let rule = |(ip, port)| json!({peers: [{"ipBlock": {"cidr": format!("{ip}/32")}}], "ports": [{"port": port}]});
-        document["spec"][section] = other_rules(rules).map(rule).chain([last]).collect();
+        for protocol in 0..2 {
+            last["ports"][protocol]["endPort"] = PORTS.1.into();
+        }
+
+        document["spec"][section] = other_rules(rules)
+            .map(|(ip, port)| {
+                let block = json!({"ipBlock": {"cidr": format!("{ip}/32")}});
+                json!({peers: [block], "ports": [{"port": port}]})
+            })
+            .chain([last])
+            .collect();
     }
+
     if rules > 0 {
         let start = Instant::now();
         policy::apply(lab.host(1)?, &documents)?;
@@ -93,6 +107,7 @@ fn weave(name: &'static str, lab: &Lab, rules: u32) -> Result<Path> {
             start.elapsed().as_millis()
         );
     }
+
     Path::new(
         name,
         client.container.netns(),
@@ -105,6 +120,7 @@ fn weave(name: &'static str, lab: &Lab, rules: u32) -> Result<Path> {
 fn nftables(name: &'static str, lab: &Lab, rules: u32) -> Result<Path> {
     let mut path = paths::kernel_vxlan(lab)?;
     path.name = name;
+
     let elements: String = other_rules(rules)
         .map(|(ip, port)| format!("add element ip bench allowed {{ {ip} . {port} }}\n"))
         .collect();
@@ -122,6 +138,7 @@ fn nftables(name: &'static str, lab: &Lab, rules: u32) -> Result<Path> {
     );
     let file = crate::shell::target().join("bench-policy.nft");
     std::fs::write(&file, script)?;
+
     if rules == 0 {
         return Ok(path);
     }
@@ -130,5 +147,6 @@ fn nftables(name: &'static str, lab: &Lab, rules: u32) -> Result<Path> {
             .ok()?;
         host.exec(&["nft", "-f", &file.to_string_lossy()])?.ok()?;
     }
+
     Ok(path)
 }

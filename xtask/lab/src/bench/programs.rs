@@ -35,8 +35,10 @@ pub fn run(arguments: &Arguments) -> Result<()> {
     if !ensure_release_build_as_root(arguments.built)? {
         return Ok(());
     }
+
     let rounds = arguments.rounds.max(1);
     println!("{}\n\n{}", machine()?, run_times(rounds)?);
+
     let lab = paths::for_benchmark(Plan::mesh(2)).build("bench-programs")?;
     let plain = Plan::mesh(2).without_firewall().build("bench-plain")?;
     let paths = [
@@ -46,6 +48,7 @@ pub fn run(arguments: &Arguments) -> Result<()> {
     ];
     let series = measure_in_turns(&paths, rounds, Times::PUBLISHED)?;
     println!("\n{}", table(&series));
+
     drop(paths);
     plain.remove()?;
     lab.remove()
@@ -58,14 +61,17 @@ pub fn run_times(rounds: usize) -> Result<String> {
         .flatten()
         .map(|program| program.id())
         .max();
+
     let lab = paths::for_benchmark(Plan::mesh(2)).build("bench-programs")?;
     let with_xdp = Plan::mesh(2).options(Options::new().arg("--xdp=native"));
     let xdp_lab = paths::for_benchmark(with_xdp).build("bench-xdp")?;
     let overlay = paths::weave("weave", &lab, "established fastdp")?;
     let xdp = paths::weave("XDP", &xdp_lab, "established fastdp")?;
     let native = paths::native("native", &lab)?;
-    // The statistics slow the programs down, and end with this value.
+
+    // The statistics slow the programs down. They are switched off when this value is dropped.
     let _statistics = enable_stats(Stats::RunTime)?;
+
     let mut table =
         "| traffic | sending program | receiving program | XDP program |\n|---|---|---|---|"
             .to_owned();
@@ -83,6 +89,7 @@ pub fn run_times(rounds: usize) -> Result<String> {
                 [0, 1, 2].map(|at| Totals::read(COLUMNS[at], last_foreign).mean_since(&before[at])),
             );
         }
+
         let cells = [0, 1, 2].map(|at| {
             let times: Option<Vec<f64>> = means.iter().map(|round| round[at]).collect();
             times.map(spread).map_or_else(String::new, |time| {
@@ -91,6 +98,7 @@ pub fn run_times(rounds: usize) -> Result<String> {
         });
         table += &format!("\n| {name} | {} |", cells.join(" | "));
     }
+
     Ok(table)
 }
 

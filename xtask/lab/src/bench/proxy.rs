@@ -39,6 +39,7 @@ pub fn run(arguments: &Arguments) -> Result<()> {
     if !ensure_release_build_as_root(arguments.built)? {
         return Ok(());
     }
+
     println!("{}", super::machine()?);
     let lab = super::paths::for_benchmark(Plan::mesh(1)).build("bench-proxy")?;
     let host = lab.host(1)?;
@@ -76,6 +77,7 @@ pub fn run(arguments: &Arguments) -> Result<()> {
             }
         }
     }
+
     for ((name, ..), times) in kinds.iter().zip(times) {
         let times = spread(times);
         println!(
@@ -89,6 +91,7 @@ pub fn run(arguments: &Arguments) -> Result<()> {
         let start = Instant::now();
         let (names, timeouts) = start_concurrently(host, proxy, arguments.parallel)?;
         let seconds = start.elapsed().as_secs_f64();
+
         if proxy {
             let text = engine.weave(&["ps"])?.ok()?;
             let addresses: BTreeSet<&str> = text
@@ -106,10 +109,12 @@ pub fn run(arguments: &Arguments) -> Result<()> {
             );
         }
         println!("{name:<28} {seconds:6.1} s, none lost; the engine gave up {timeouts} times");
+
         let mut remove = vec!["rm", "--force"];
         remove.extend(names.iter().map(String::as_str));
         docker(host, false, &remove)?.ok()?;
     }
+
     lab.remove()
 }
 
@@ -122,32 +127,42 @@ fn docker(host: &Host, proxy: bool, args: &[&str]) -> Result<Output> {
     process::run(command.args(args), 5 * LIMIT)
 }
 
+/// Starts one container, and returns its name. Each timeout of the engine is added to `timeouts`, and the start is repeated.
+fn start_container(
+    host: &Host,
+    proxy: bool,
+    number: usize,
+    timeouts: &AtomicUsize,
+) -> Result<String> {
+    let name = format!("many-{proxy}-{number}");
+    let args = ["run", "--detach", "--name", &name, "box", "sleep", "100000"];
+    let mut started = docker(host, proxy, &args)?;
+
+    for _ in 0..TRIES {
+        if !started.stderr.contains(TIMEOUT_ERROR) {
+            break;
+        }
+        timeouts.fetch_add(1, Ordering::Relaxed);
+        started = docker(host, proxy, &["start", &name])?;
+    }
+
+    started.ok().map(|_| name)
+}
+
 /// Starts the given number of containers at once, each from a client of its own. Returns their names and the number
 /// of failed attempts. An overloaded engine gives up if its own processes do not answer in time; such starts are
 /// repeated.
 fn start_concurrently(host: &Host, proxy: bool, count: usize) -> Result<(Vec<String>, usize)> {
-    let timeouts = AtomicUsize::new(0);
-    let start = &|number: usize| -> Result<String> {
-        let name = format!("many-{proxy}-{number}");
-        let args = ["run", "--detach", "--name", &name, "box", "sleep", "100000"];
-        let mut started = docker(host, proxy, &args)?;
-        for _ in 0..TRIES {
-            if !started.stderr.contains(TIMEOUT_ERROR) {
-                break;
-            }
-            timeouts.fetch_add(1, Ordering::Relaxed);
-            started = docker(host, proxy, &["start", &name])?;
-        }
-        started.ok().map(|_| name)
-    };
+    let timeouts = &AtomicUsize::new(0);
     let names: Result<Vec<String>> = std::thread::scope(|scope| {
         let running: Vec<_> = (0..count)
-            .map(|number| scope.spawn(move || start(number)))
+            .map(|number| scope.spawn(move || start_container(host, proxy, number, timeouts)))
             .collect();
         running
             .into_iter()
             .map(|start| start.join().map_err(|_| anyhow!("a start panicked"))?)
             .collect()
     });
-    Ok((names?, timeouts.into_inner()))
+
+    Ok((names?, timeouts.load(Ordering::Relaxed)))
 }

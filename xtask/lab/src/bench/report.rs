@@ -71,6 +71,7 @@ pub struct Spread {
 pub fn spread(values: impl IntoIterator<Item = f64>) -> Spread {
     let mut values: Vec<f64> = values.into_iter().collect();
     values.sort_by(f64::total_cmp);
+
     let at = |index: usize| values.get(index).copied().unwrap_or(0.0);
     let last = values.len().saturating_sub(1);
     Spread {
@@ -100,22 +101,29 @@ pub fn table(series: &[Series]) -> String {
     let Some(base) = series.first() else {
         return text;
     };
+
     for path in series {
-        let cells = METRICS.iter().map(|metric| {
-            let median =
-                format_number(spread(path.rounds.iter().map(metric.extract)).median * metric.scale);
-            if path.path == base.path {
-                return format!(" {median} |");
-            }
-            let ratio = ratios(path, base, metric.extract);
-            format!(
-                " {median} = **{:.2}** [{:.2}, {:.2}] |",
-                ratio.median, ratio.min, ratio.max
-            )
-        });
-        text.push_str(&format!("\n| {} |{}", path.path, cells.collect::<String>()));
+        let cells: String = METRICS
+            .iter()
+            .map(|metric| cell(path, base, metric))
+            .collect();
+        text.push_str(&format!("\n| {} |{cells}", path.path));
     }
     text
+}
+
+fn cell(path: &Series, base: &Series, metric: &Metric) -> String {
+    let median =
+        format_number(spread(path.rounds.iter().map(metric.extract)).median * metric.scale);
+    if path.path == base.path {
+        return format!(" {median} |");
+    }
+
+    let ratio = ratios(path, base, metric.extract);
+    format!(
+        " {median} = **{:.2}** [{:.2}, {:.2}] |",
+        ratio.median, ratio.min, ratio.max
+    )
 }
 
 /// Returns the same results and all samples as JSON.
@@ -123,6 +131,7 @@ pub fn json(series: &[Series]) -> Value {
     let Some(base) = series.first() else {
         return Value::Null;
     };
+
     let paths = series.iter().map(|path| {
         let metrics = METRICS.iter().map(|metric| {
             let absolute = spread(path.rounds.iter().map(metric.extract));

@@ -34,11 +34,13 @@ pub enum Rival {
 /// Downloads and unpacks the rivals, unless an earlier run has. Nothing of sid is installed. Returns their versions.
 pub fn download() -> Result<String> {
     packages::install(&[WG])?;
+
     let (directory, versions) = (directory(), directory().join("versions"));
     if !versions.exists() {
         let _missing = fs::remove_dir_all(&directory);
         let sid = Archive::open(&directory, Arch::HOST, &["sid"])?;
         sid.download(&["wireguard-go", "nebula"].map(str::to_owned))?;
+
         let mut found = Vec::new();
         for file in fs::read_dir(directory.join("apt/archives"))?.flatten() {
             let file = file.path().display().to_string();
@@ -49,10 +51,12 @@ pub fn download() -> Result<String> {
                 ));
             }
         }
+
         sid.unpack(&directory, &[])?;
         found.sort();
         fs::write(&versions, found.join(" and "))?;
     }
+
     Ok(fs::read_to_string(versions)?)
 }
 
@@ -87,6 +91,7 @@ impl Tunnel {
         ];
         let [first, second] = &ends;
         let pairs = [(first, second), (second, first)];
+
         let (name, daemons) = match rival {
             Rival::KernelWireguard => {
                 ends.iter().try_for_each(End::create_wireguard_key)?;
@@ -119,6 +124,7 @@ impl Tunnel {
                 )
             }
         };
+
         let daemons = daemons.into_iter().collect::<Result<_>>()?;
         Ok(Self {
             name,
@@ -183,11 +189,13 @@ impl End {
             files: host.run_dir().with_file_name(&device).display().to_string(),
             device,
         };
+
         let (there, gateway, address) = (end.container.netns(), end.address(1), end.address(2));
         host.sh(&format!(
             "ip link add c{kind} mtu {MTU} type veth peer name eth0 mtu {MTU} netns {there}
             ip address add {gateway}/24 dev c{kind}; ip link set c{kind} up; sysctl -qw net.ipv4.ip_forward=1"
         ))?;
+
         netns::ip(&[
             "-n",
             there,
@@ -207,6 +215,7 @@ impl End {
             "via",
             &gateway.to_string(),
         ])?;
+
         Ok(end)
     }
 
@@ -232,6 +241,7 @@ impl End {
             Ok(host.exec(&["wg", "show", device])?.success().then_some(()))
         });
         made.with_context(|| daemon.printed().unwrap_or_default())?;
+
         self.configure_wireguard(other)?;
         Ok(daemon)
     }
@@ -266,6 +276,7 @@ impl End {
             program("nebula-cert"),
             self.network()
         ))?;
+
         let all =
             json!([{"port": "any", "proto": "any", "host": "any", "local_cidr": "0.0.0.0/0"}]);
         let settings = json!({
@@ -275,6 +286,7 @@ impl End {
             "tun": {"dev": device, "mtu": MTU, "unsafe_routes": [{"route": other.network(), "via": remote}]},
             "firewall": {"outbound": all, "inbound": all},
         });
+
         let path = format!("{files}.yml");
         fs::write(&path, settings.to_string())?;
         host.spawn(&[&program("nebula"), "-config", &path])

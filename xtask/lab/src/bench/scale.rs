@@ -34,11 +34,14 @@ pub struct Arguments {
 
 /// Prints one line for each size. The figures are simulated, so they do not depend on the machine or the build.
 pub fn run(arguments: &Arguments) -> Result<()> {
-    let is_valid = |hosts: &usize| (4..=3000).contains(hosts);
     ensure!(
-        arguments.hosts.iter().all(is_valid),
+        arguments
+            .hosts
+            .iter()
+            .all(|hosts| (4..=3000).contains(hosts)),
         "--hosts takes sizes from 4 to 3000"
     );
+
     println!("{}", Figures::HEADING);
     for &hosts in &arguments.hosts {
         let scale = Scale {

@@ -43,6 +43,7 @@ pub fn run(arguments: &Arguments) -> Result<()> {
     if !arguments.debug && !ensure_release_build_as_root(arguments.built)? {
         return Ok(());
     }
+
     let plan = Plan::mesh(3)
         .without_keys()
         .host_options(3, Options::new().no_fastdp());
@@ -53,6 +54,7 @@ pub fn run(arguments: &Arguments) -> Result<()> {
     }
     .build("bench-services")?;
     lab.launch_all(&[])?;
+
     let mut others = Vec::new();
     for (path, host) in ["local", "fast path", "sleeve"]
         .into_iter()
@@ -62,9 +64,11 @@ pub fn run(arguments: &Arguments) -> Result<()> {
         others.push((path, host.endpoint("other")?));
     }
     lab.host(1)?.wait_connection_to(lab.host(2)?, &["fastdp"])?;
+
     let deviation = limits(&lab, &others, arguments)?;
     let slowest = moves(&lab, &others)?;
     lab.remove()?;
+
     ensure!(
         deviation <= TOLERANCE,
         "a limit was missed by {:.1} %",
@@ -80,6 +84,7 @@ fn limits(lab: &Lab, others: &[(&str, Endpoint)], arguments: &Arguments) -> Resu
     println!(
         "| limit | path | direction | TCP payload | with headers | deviation |\n|---|---|---|---|---|---|"
     );
+
     let (limited, mut worst) = (lab.host(1)?.endpoint("limited")?, 0.0_f64);
     for rate in &arguments.rates {
         lab.host(1)?
@@ -96,6 +101,7 @@ fn limits(lab: &Lab, others: &[(&str, Endpoint)], arguments: &Arguments) -> Resu
             }
         }
     }
+
     Ok(worst)
 }
 
@@ -107,6 +113,7 @@ fn transfer(from: &Endpoint, to: &Endpoint, seconds: u32) -> Result<(f64, f64)> 
     wait_for("iperf3", LIMIT, || {
         Ok(netns::listens(server.pid(), PORT).then_some(()))
     })?;
+
     let client = [
         "iperf3",
         "--json",
@@ -118,6 +125,7 @@ fn transfer(from: &Endpoint, to: &Endpoint, seconds: u32) -> Result<(f64, f64)> 
         &seconds.to_string(),
     ];
     let result: Value = serde_json::from_str(&to.container.exec(&client)?.ok()?)?;
+
     let number = |path| result.pointer(path).and_then(Value::as_f64).context(path);
     let payload = number("/end/sum_received/bits_per_second")? / 1e6;
     Ok((
@@ -132,12 +140,14 @@ fn moves(lab: &Lab, clients: &[(&str, Endpoint)]) -> Result<Duration> {
     let mut host = lab.host(1)?;
     let (container, address) = host.attached("mover")?;
     let _server = Server::start(container.netns(), PORT, "mover")?;
+
     let mut slowest = Duration::ZERO;
     for next in lab.hosts().iter().cycle().skip(1).take(6) {
         for (_, client) in clients {
             client.container.wait_ping(address)?;
         }
         host.detach(&container, &[])?;
+
         let mut waiting = Vec::new();
         for (_, client) in clients {
             let socket = netns::inside(client.container.netns(), || {
@@ -145,16 +155,19 @@ fn moves(lab: &Lab, clients: &[(&str, Endpoint)]) -> Result<Duration> {
             })?;
             waiting.push(std::thread::spawn(move || first_answer(&socket, address)));
         }
+
         let start = Instant::now();
         next.attach(&container, &[&format!("{address}/12")])?;
         let mut time = Duration::ZERO;
         for client in waiting {
             time = time.max(client.join().map_err(|_| anyhow!("a client panicked"))?? - start);
         }
+
         println!("{} to {}: {time:.0?}", host.name(), next.name());
         host = next;
         slowest = slowest.max(time);
     }
+
     Ok(slowest)
 }
 

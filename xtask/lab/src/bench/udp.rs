@@ -35,6 +35,7 @@ pub struct Udp {
 pub fn receive(bind: SocketAddr) -> Result<()> {
     let socket = UdpSocket::bind(bind)?;
     enlarge_receive_buffer(&socket);
+
     let count = Arc::new(AtomicU64::new(0));
     let counted = Arc::clone(&count);
     std::thread::spawn(move || {
@@ -46,26 +47,33 @@ pub fn receive(bind: SocketAddr) -> Result<()> {
             };
         }
     });
+
     let listener = TcpListener::bind(bind)?;
     for stream in listener.incoming() {
         let mut stream = stream?;
         let mut request = [0];
         while stream.read_exact(&mut request).is_ok() {
-            let mut seen = count.load(Ordering::Relaxed);
-            loop {
-                std::thread::sleep(Duration::from_millis(20));
-                let now = count.load(Ordering::Relaxed);
-                if now == seen {
-                    break;
-                }
-                seen = now;
-            }
+            let seen = settled_count(&count);
             if stream.write_all(&seen.to_be_bytes()).is_err() {
                 break;
             }
         }
     }
+
     Ok(())
+}
+
+/// Waits until no more packets arrive, and returns their number.
+fn settled_count(count: &AtomicU64) -> u64 {
+    let mut seen = count.load(Ordering::Relaxed);
+    loop {
+        std::thread::sleep(Duration::from_millis(20));
+        let now = count.load(Ordering::Relaxed);
+        if now == seen {
+            return seen;
+        }
+        seen = now;
+    }
 }
 
 /// Result of sending at one rate.
@@ -87,37 +95,25 @@ pub fn search(receiver: SocketAddr, milliseconds: u64) -> Result<()> {
     };
     let socket = UdpSocket::bind(any)?;
     socket.connect(receiver)?;
+
     let mut control = TcpStream::connect_timeout(&receiver, LIMIT)?;
     control.set_read_timeout(Some(LIMIT))?;
-    let mut trial = |rate: f64| -> Result<Trial> {
-        let before = arrived(&mut control)?;
-        let (sent, seconds) = send_at_rate(&socket, rate, Duration::from_millis(milliseconds))?;
-        let received = arrived(&mut control)? - before;
-        ensure!(
-            received <= sent,
-            "{received} packets arrived of {sent} sent"
-        );
-        let (sent, received) = (sent as f64, received as f64);
-        Ok(Trial {
-            offered: sent / seconds,
-            delivered: received / seconds,
-            loss: 1.0 - received / sent,
-        })
-    };
+    let time = Duration::from_millis(milliseconds);
+
     let Trial {
         offered,
         mut delivered,
         loss,
-    } = trial(f64::INFINITY)?;
+    } = run_trial(&socket, &mut control, f64::INFINITY, time)?;
     if loss >= LOSS {
         delivered = 0.0;
         let (mut good, mut bad) = (0.0, offered);
         for _ in 0..TRIALS {
             let rate = f64::midpoint(good, bad);
-            let mut result = trial(rate)?;
+            let mut result = run_trial(&socket, &mut control, rate, time)?;
             if result.loss >= LOSS {
                 // Another process may have disturbed the trial, so it is repeated once.
-                result = trial(rate)?;
+                result = run_trial(&socket, &mut control, rate, time)?;
             }
             if result.loss < LOSS {
                 good = rate;
@@ -127,8 +123,32 @@ pub fn search(receiver: SocketAddr, milliseconds: u64) -> Result<()> {
             }
         }
     }
+
     println!("{}", serde_json::to_string(&Udp { delivered, offered })?);
     Ok(())
+}
+
+/// Sends at one rate, and asks the receiver over `control` how many packets have arrived.
+fn run_trial(
+    socket: &UdpSocket,
+    control: &mut TcpStream,
+    rate: f64,
+    time: Duration,
+) -> Result<Trial> {
+    let before = arrived(control)?;
+    let (sent, seconds) = send_at_rate(socket, rate, time)?;
+    let received = arrived(control)? - before;
+    ensure!(
+        received <= sent,
+        "{received} packets arrived of {sent} sent"
+    );
+
+    let (sent, received) = (sent as f64, received as f64);
+    Ok(Trial {
+        offered: sent / seconds,
+        delivered: received / seconds,
+        loss: 1.0 - received / sent,
+    })
 }
 
 fn arrived(control: &mut TcpStream) -> Result<u64> {
@@ -177,6 +197,7 @@ fn batch(
             zeroed::<[libc::mmsghdr; BATCH]>(),
         )
     };
+
     for ((part, message), buffer) in parts.iter_mut().zip(&mut messages).zip(buffers) {
         *part = libc::iovec {
             iov_base: buffer.as_mut_ptr().cast(),
@@ -185,6 +206,7 @@ fn batch(
         message.msg_hdr.msg_iov = part;
         message.msg_hdr.msg_iovlen = 1;
     }
+
     let (fd, list) = (socket.as_raw_fd(), messages.as_mut_ptr());
     // SAFETY: `list` has BATCH headers, each with one part that points to a live buffer of its size.
     let done = unsafe {

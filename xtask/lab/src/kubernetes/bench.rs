@@ -41,11 +41,13 @@ pub fn run(arguments: &Arguments) -> Result<()> {
     if !ensure_release_build_as_root(arguments.built)? {
         return Ok(());
     }
+
     let lab = Plan::mesh(3).build("bench")?;
     let (cluster, first) = (super::start(&lab, &programs()?)?, lab.host(1)?);
     let pods = cluster.run_pods(["h1", "h2", "h3"].map(|node| pod_spec(node, node)))?;
     pods.iter().try_for_each(Pod::serve)?;
     cluster.apply(&[network_policy("isolate", json!({"podSelector": {}}))])?;
+
     // Starting kubectl for each request would take longer than everything else.
     let _proxy = Background::start(cluster.client("kubectl")?.arg("proxy"))?;
     eventually("kubectl proxy", || request(first, "GET", POLICIES, ""))?;
@@ -59,9 +61,11 @@ pub fn run(arguments: &Arguments) -> Result<()> {
         let mut waiting: Vec<UdpSocket> = pairs
             .map(|(from, to)| blocked_socket(from, to))
             .collect::<Result<_>>()?;
+
         let start = Instant::now();
         request(first, "POST", POLICIES, &open)?;
         stored.push(start.elapsed().as_secs_f64() * 1e3);
+
         while !waiting.is_empty() {
             ensure!(start.elapsed() < LIMIT, "the policy has no effect");
             waiting
@@ -71,9 +75,11 @@ pub fn run(arguments: &Arguments) -> Result<()> {
             waiting.retain(|socket| socket.recv(&mut [0]).is_err());
         }
         enforced.push(start.elapsed().as_secs_f64() * 1e3);
+
         request(first, "DELETE", &format!("{POLICIES}/open"), "")?;
         eprint!("{round}\r");
     }
+
     println!(
         "{:<32}{:>8}{:>8}{:>8}",
         "ms from the request until", "p50", "p99", "max"
@@ -83,8 +89,8 @@ pub fn run(arguments: &Arguments) -> Result<()> {
         ("three nodes enforce", enforced),
     ] {
         times.sort_by(f64::total_cmp);
-        let at = |percent| percentile(&times, percent);
-        println!("{name:<32}{:>8.1}{:>8.1}{:>8.1}", at(50), at(99), at(100));
+        let [p50, p99, max] = [50, 99, 100].map(|percent| percentile(&times, percent));
+        println!("{name:<32}{p50:>8.1}{p99:>8.1}{max:>8.1}");
     }
     Ok(())
 }
@@ -107,6 +113,7 @@ fn request(host: &Host, method: &str, path: &str, body: &str) -> Result<()> {
         body.len()
     );
     stream.write_all(format!("{method} {path} HTTP/1.0\r\n{headers}\r\n\r\n{body}").as_bytes())?;
+
     let mut response = String::new();
     stream.read_to_string(&mut response)?;
     ensure!(response.starts_with("HTTP/1.0 20"), "{response}");

@@ -37,9 +37,11 @@ pub fn run(ConformanceSuite::Netpol { focus, built }: ConformanceSuite) -> Resul
     if let Some(programs) = built {
         return netpol(&programs, &focus);
     }
+
     lab::build()?;
     crate::packages::install(&setup_kubernetes::NODE_PROGRAMS)?;
     let programs = setup_kubernetes::install(Source::Debian)?;
+
     let args = std::env::args()
         .skip(1)
         .chain([format!("--built={}", programs.display())]);
@@ -55,6 +57,7 @@ fn netpol(programs: &Path, focus: &str) -> Result<()> {
     let cluster = super::start(&lab, programs)?;
     let logs = target().join("judge-netpol");
     fs::create_dir_all(&logs)?;
+
     let mut names =
         parse_passed_tests(&e2e(&cluster, r"Feature:NetworkPolicy\]", &["--ginkgo.dryRun"])?.ok()?);
     if !Path::new("/proc/net/sctp").exists() {
@@ -84,6 +87,7 @@ fn netpol(programs: &Path, focus: &str) -> Result<()> {
         }
     };
     std::thread::scope(|scope| (0..CONCURRENCY).for_each(|_| drop(scope.spawn(work))));
+
     let good = good.into_inner();
     println!("{good} passed, {} failed", names.len() - good);
     ensure!(good == names.len(), "not all tests have passed");
@@ -116,14 +120,11 @@ fn e2e(cluster: &Cluster, pattern: &str, options: &[&str]) -> Result<Output> {
 
 /// Returns the names of the passed tests in the output of `e2e.test`, which has a line of JSON for each result.
 fn parse_passed_tests(output: &str) -> Vec<String> {
-    let name = |line: &str| {
-        let progress: Value = line.trim_start_matches(|c| c != '{').parse().ok()?;
-        Some(
-            progress["msg"]
-                .as_str()?
-                .strip_prefix("PASSED ")?
-                .to_owned(),
-        )
-    };
-    output.lines().filter_map(name).collect()
+    output.lines().filter_map(passed_test).collect()
+}
+
+fn passed_test(line: &str) -> Option<String> {
+    let progress: Value = line.trim_start_matches(|c| c != '{').parse().ok()?;
+    let name = progress["msg"].as_str()?.strip_prefix("PASSED ")?;
+    Some(name.to_owned())
 }

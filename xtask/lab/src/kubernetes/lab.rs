@@ -77,12 +77,14 @@ fn kubectl(args: &[String]) -> Result<()> {
     if rerun_as_root(&std::env::args().skip(1).collect::<Vec<_>>())? {
         return Ok(());
     }
+
     let lab = lab::load()?;
     let cluster = Cluster::from_lab(&lab)?;
     ensure!(
         cluster.kubeconfig().exists(),
         "this lab has no cluster: cargo xtask lab down; cargo xtask lab kubernetes up 3"
     );
+
     bail!(
         "cannot run kubectl: {}",
         cluster.client("kubectl")?.args(args).exec()

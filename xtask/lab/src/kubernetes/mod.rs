@@ -20,10 +20,12 @@ fn start<'a>(lab: &'a Lab, programs: &Path) -> Result<Cluster<'a>> {
         lab.hosts().len()
     ));
     let cluster = Cluster::start(lab, programs)?;
+
     heading("kubectl apply -f contrib/kubernetes/weave.yaml (about 20 s)");
     cluster
         .install_weave()
         .inspect_err(|_| eprintln!("{}", cluster.diagnose()))?;
+
     print!("{}", cluster.kubectl("get nodes")?);
     Ok(cluster)
 }

@@ -46,8 +46,9 @@ pub fn converge(lab: &Lab) -> Result<f64> {
     let addresses: Vec<String> = lab
         .hosts()
         .iter()
-        .map(|h| h.address().to_string())
+        .map(|host| host.address().to_string())
         .collect();
+
     let start = Instant::now();
     std::thread::scope(|scope| {
         let launches: Vec<_> = lab
@@ -56,7 +57,7 @@ pub fn converge(lab: &Lab) -> Result<f64> {
             .map(|host| {
                 let others = addresses
                     .iter()
-                    .filter(|a| **a != host.address().to_string());
+                    .filter(|address| **address != host.address().to_string());
                 let args: Vec<&str> = others.map(String::as_str).collect();
                 scope.spawn(move || {
                     host.launch(&args)?;
@@ -69,6 +70,7 @@ pub fn converge(lab: &Lab) -> Result<f64> {
             .into_iter()
             .try_for_each(|launch| launch.join().map_err(|_| anyhow!("a launch panicked"))?)
     })?;
+
     process::wait_for("all peers to converge", CONVERGENCE_TIMEOUT, || {
         let mut rings = Vec::new();
         for host in lab.hosts() {
@@ -78,6 +80,7 @@ pub fn converge(lab: &Lab) -> Result<f64> {
         ensure!(rings.iter().all(|ring| ring == first), "the rings differ");
         Ok(Some(()))
     })?;
+
     Ok(start.elapsed().as_secs_f64())
 }
 
@@ -92,21 +95,28 @@ fn ring_when_connected(host: &Host, connections: usize) -> Result<Vec<(String, S
     let all = report["Router"]["Connections"]
         .as_array()
         .map_or(&[][..], Vec::as_slice);
-    let established = all.iter().filter(|c| c["State"] == "established").count();
+    let established = all
+        .iter()
+        .filter(|connection| connection["State"] == "established")
+        .count();
     ensure!(
         established == connections,
         "{} has {established} of {connections} connections",
         host.name()
     );
+
     let entries = report["IPAM"]["Entries"].as_array().context("no ring")?;
-    let entry = |entry: &Value| {
-        let text = |name: &str| entry[name].as_str().map(str::to_owned);
-        Some((text("Token")?, text("Peer")?, entry["Version"].as_u64()?))
-    };
-    let ring: Option<Vec<_>> = entries.iter().map(entry).collect();
+    let ring: Option<Vec<_>> = entries.iter().map(ring_entry).collect();
     let ring = ring.context("the IPAM ring has an invalid entry")?;
     ensure!(!ring.is_empty(), "{} has no ring", host.name());
     Ok(ring)
+}
+
+/// Parses the start, owner and version of a ring entry in a report.
+fn ring_entry(entry: &Value) -> Option<(String, String, u64)> {
+    let start = entry["Token"].as_str()?.to_owned();
+    let owner = entry["Peer"].as_str()?.to_owned();
+    Some((start, owner, entry["Version"].as_u64()?))
 }
 
 /// Time for new connections to come to rest: they start with frequent heartbeats and path MTU discovery.
@@ -117,14 +127,17 @@ pub fn measure_idle_load(lab: &Lab, seconds: u64) -> Result<IdleLoad> {
     for host in lab.hosts() {
         count_control_traffic(host)?;
     }
+
     let pids: Vec<i32> = lab.hosts().iter().flat_map(Host::daemon_pids).collect();
     std::thread::sleep(WARM_UP);
+
     let (cpu, sent) = (cpu_seconds(&pids)?, bytes_sent(lab)?);
     let start = Instant::now();
     // The measurement needs a period of fixed length.
     std::thread::sleep(Duration::from_secs(seconds));
     let (cpu, sent) = (cpu_seconds(&pids)? - cpu, bytes_sent(lab)? - sent);
     let minutes = start.elapsed().as_secs_f64() / 60.0;
+
     let memory = pids
         .iter()
         .map(|pid| Ok(sample(*pid)?.memory))
@@ -156,14 +169,14 @@ fn bytes_sent(lab: &Lab) -> Result<f64> {
     let mut sum = 0.0;
     for host in lab.hosts() {
         let list = netns::run_in(host.netns(), &["nft", "list", "table", "inet", "bench"])?.ok()?;
-        let bytes = list
+        sum += list
             .split(" bytes ")
             .skip(1)
-            .filter_map(|rest| rest.split_whitespace().next());
-        sum += bytes
+            .filter_map(|rest| rest.split_whitespace().next())
             .filter_map(|word| word.parse::<f64>().ok())
             .sum::<f64>();
     }
+
     Ok(sum)
 }
 
@@ -171,6 +184,7 @@ fn bytes_sent(lab: &Lab) -> Result<f64> {
 pub fn cpu_seconds(pids: &[i32]) -> Result<f64> {
     // SAFETY: sysconf has no memory effects.
     let per_second = unsafe { libc::sysconf(libc::_SC_CLK_TCK) } as f64;
+
     let mut ticks = 0.0;
     for pid in pids {
         let stat = fs::read_to_string(format!("/proc/{pid}/stat"))?;
@@ -181,5 +195,6 @@ pub fn cpu_seconds(pids: &[i32]) -> Result<f64> {
             .filter_map(|word| word.parse::<f64>().ok())
             .sum::<f64>();
     }
+
     Ok(ticks / per_second)
 }

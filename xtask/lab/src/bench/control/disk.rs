@@ -27,10 +27,12 @@ pub fn measure(directory: &Path) -> Result<Disk> {
     let file = File::create_new(&path)?;
     // The kernel frees the file when it is closed.
     std::fs::remove_file(&path)?;
+
     for block in 0..BLOCKS {
         file.write_all_at(&[0; BLOCK], block * BLOCK as u64)?;
     }
     file.sync_all()?;
+
     let mut times = Vec::new();
     for number in 0..TIMES {
         let start = Instant::now();
@@ -38,6 +40,7 @@ pub fn measure(directory: &Path) -> Result<Disk> {
         file.sync_data()?;
         times.push(start.elapsed().as_secs_f64() * 1e6);
     }
+
     times.sort_by(f64::total_cmp);
     Ok(Disk {
         p50: percentile(&times, 50),

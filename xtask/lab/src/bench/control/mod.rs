@@ -62,8 +62,10 @@ pub fn run(arguments: Arguments) -> Result<()> {
     if !ensure_release_build_as_root(arguments.built)? {
         return Ok(());
     }
+
     let machine = super::machine()?;
     println!("{machine}");
+
     let mut rows = rates()?;
     if !arguments.rates_only {
         rows.extend(three_peers()?);
@@ -73,13 +75,16 @@ pub fn run(arguments: Arguments) -> Result<()> {
             rows.extend(simulated::rows(peers)?);
         }
     }
+
     heading("Result");
     println!("{}\n", table::render(&rows));
     println!("- {machine}");
+
     let path = target().join("bench-control.json");
     let all = json!({ "machine": machine, "rows": rows });
     fs::write(&path, serde_json::to_string_pretty(&all)?)?;
     println!("\n{}", path.display());
+
     Ok(())
 }
 
@@ -92,6 +97,7 @@ fn rates() -> Result<Vec<Row>> {
         let host = lab.host(1)?;
         let found = rates::measure(host, addresses, connections)?;
         println!("{found}");
+
         let what = |text: &str| format!("{text}, {addresses} over {connections} connections");
         let baseline = |figure| (connections == 1).then_some(figure);
         if rows.is_empty() {
@@ -106,6 +112,7 @@ fn rates() -> Result<Vec<Row>> {
                 Some(weave_net::MEMORY),
             ));
         }
+
         rows.extend([
             Row::higher_is_better(
                 &what("allocations a second"),
@@ -137,13 +144,16 @@ fn rates() -> Result<Vec<Row>> {
                 (addresses == 1000).then_some(weave_net::MEMORY_1000),
             ),
         ]);
+
         lab.remove()?;
     }
+
     Ok(rows)
 }
 
 fn three_peers() -> Result<Vec<Row>> {
     heading("Three peers");
+
     let mut seconds = Vec::new();
     for attempt in 0..3 {
         let lab =
@@ -153,6 +163,7 @@ fn three_peers() -> Result<Vec<Row>> {
         seconds.push(took);
         lab.remove()?;
     }
+
     seconds.sort_by(f64::total_cmp);
     let median = seconds.get(seconds.len() / 2).copied().unwrap_or(f64::NAN);
     Ok(vec![Row::lower_is_better(
@@ -167,10 +178,12 @@ fn many_peers(peers: u8, rest: u64) -> Result<Vec<Row>> {
     let plan = super::paths::for_benchmark(Plan::mesh(peers).options(Options::new()));
     let lab = plan.build("bench-many")?;
     let what = |text: &str| format!("{peers} peers: {text}");
+
     let seconds = cluster::converge(&lab)?;
     println!("{seconds:.2} s to converge");
     let idle = cluster::measure_idle_load(&lab, rest)?;
     println!("{idle}");
+
     let peers = f64::from(peers);
     let rows = vec![
         Row::without_baseline(&what("from launch to converged, s"), seconds),
@@ -198,6 +211,7 @@ fn many_peers(peers: u8, rest: u64) -> Result<Vec<Row>> {
             Some(weave_net::MEMORY),
         ),
     ];
+
     lab.remove()?;
     Ok(rows)
 }

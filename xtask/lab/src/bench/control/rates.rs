@@ -52,6 +52,7 @@ impl fmt::Display for Rates {
                 series.rate, series.p50, series.p99
             )?;
         }
+
         let Disk { p50, p99 } = self.disk;
         writeln!(f, "fdatasync p50 {p50:.0} us, p99 {p99:.0} us")?;
         write!(
@@ -69,15 +70,18 @@ pub fn measure(host: &Host, addresses: usize, connections: usize) -> Result<Rate
     let launch = start.elapsed().as_secs_f64();
     let pids = host.daemon_pids();
     let pid = *pids.first().context("no daemon")?;
+
     // Triggers the creation of the IPAM ring and warms up the connection handling.
     run_load_client(host, "allocate", 1, 1)?;
     run_load_client(host, "free", 1, 1)?;
+
     let memory_before = sample(pid)?.memory;
     let before = disk::measure(&host.data_dir())?;
     let allocate = run_load_client(host, "allocate", addresses, connections)?;
     let memory_full = sample(pid)?.memory;
     let free = run_load_client(host, "free", addresses, connections)?;
     let after = disk::measure(&host.data_dir())?;
+
     Ok(Rates {
         launch,
         allocate,
@@ -108,6 +112,7 @@ fn run_load_client(
         &addresses.to_string(),
         &connections.to_string(),
     ]);
+
     netns::enter(&mut command, host.netns())?;
     let printed = process::run(&mut command, LIMIT)?.ok()?;
     Ok(serde_json::from_str(&printed)?)
@@ -120,16 +125,17 @@ pub fn load(task: &str, addresses: usize, connections: usize) -> Result<()> {
         _ => Request::free,
     };
     ensure!(connections > 0, "at least one connection is required");
+
     // Container IDs have 64 digits.
-    let id = |number: usize| format!("{number:064x}");
     let scripts: Vec<Vec<Request>> = (0..connections)
         .map(|first| {
             (first..addresses)
                 .step_by(connections)
-                .map(|n| request(&id(n)))
+                .map(|number| request(&format!("{number:064x}")))
                 .collect()
         })
         .collect();
+
     let load = load::run(CONTROL.parse()?, &scripts, LIMIT, &AtomicUsize::new(0))?;
     let mut times = Vec::with_capacity(addresses);
     for answer in load.answers.iter().flatten() {
@@ -141,6 +147,7 @@ pub fn load(task: &str, addresses: usize, connections: usize) -> Result<()> {
         "{} answers to {addresses} requests",
         times.len()
     );
+
     times.sort_by(f64::total_cmp);
     let series = Series {
         rate: addresses as f64 / load.seconds,

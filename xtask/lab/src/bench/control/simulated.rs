@@ -20,10 +20,12 @@ pub fn rows(peers: usize) -> Result<Vec<Row>> {
         verbose: false,
     });
     println!("{statistics}");
+
     let rest = statistics.phases.last().context("nothing was simulated")?;
     let each = |bytes: u64| bytes as f64 / peers as f64;
     let minutes = rest.time.as_secs_f64() / 60.0;
     let sent = each(rest.traffic.total().bytes) / 1024.0 / minutes;
+
     let what = |text: &str| format!("{peers} simulated peers: {text}");
     Ok(vec![
         Row::without_baseline(&what("gossip a peer at rest, KB a minute"), sent),

@@ -56,6 +56,7 @@ pub fn render(rows: &[Row]) -> String {
             format_number(row.ours)
         );
     }
+
     text.trim_end().to_owned()
 }
 

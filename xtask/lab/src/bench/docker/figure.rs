@@ -1,7 +1,7 @@
 //! The rows of the comparison, and how each is measured.
 
 use std::fs;
-use std::net::UdpSocket;
+use std::net::{IpAddr, UdpSocket};
 use std::time::Instant;
 
 use anyhow::{Context, Result, ensure};
@@ -131,19 +131,24 @@ fn run_time(network: &Network<'_>, options: &[&str]) -> Result<f64> {
 fn lookup_time(network: &mut Network<'_>, name: Name) -> Result<f64> {
     let names = name.list(network, LOOKUPS);
     let resolver = network.resolver;
-    // The C library opens a socket for each lookup too.
-    let look_up = move |name: String| -> Result<()> {
-        let socket = UdpSocket::bind("0.0.0.0:0")?;
-        socket.set_read_timeout(Some(LIMIT))?;
-        socket.send_to(&query(&name), (resolver, 53))?;
-        let mut response = [0; 512];
-        socket.recv(&mut response)?;
-        let answers = u16::from_be_bytes([response[6], response[7]]);
-        ensure!(answers > 0, "{name} does not resolve");
-        Ok(())
-    };
-    let seconds = netns::inside(&network.client, || median_time(names, look_up))?;
+
+    let seconds = netns::inside(&network.client, || {
+        median_time(names, |name| look_up(resolver, &name))
+    })?;
     Ok(seconds * 1e6)
+}
+
+/// Resolves a name with a new socket, as the C library does.
+fn look_up(resolver: IpAddr, name: &str) -> Result<()> {
+    let socket = UdpSocket::bind("0.0.0.0:0")?;
+    socket.set_read_timeout(Some(LIMIT))?;
+    socket.send_to(&query(name), (resolver, 53))?;
+
+    let mut response = [0; 512];
+    socket.recv(&mut response)?;
+    let answers = u16::from_be_bytes([response[6], response[7]]);
+    ensure!(answers > 0, "{name} does not resolve");
+    Ok(())
 }
 
 /// Returns the successful lookups in a second, with 16 under way at a time.
@@ -153,6 +158,7 @@ fn lookup_rate(network: &mut Network<'_>, name: Name) -> Result<f64> {
         .display()
         .to_string();
     fs::write(&file, name.list(network, MAX_QUERIES).join(" A\n") + " A\n")?;
+
     let resolver = network.resolver.to_string();
     let report = network.run_client(&[
         "dnsperf", "-s", &resolver, "-d", &file, "-l0.7", "-q16", "-t1",

@@ -38,6 +38,7 @@ pub fn run(arguments: &Arguments) -> Result<()> {
     if !ensure_release_build_as_root(arguments.built)? {
         return Ok(());
     }
+
     let lab = paths::for_benchmark(Plan::mesh(HOSTS)).build("bench-docker")?;
     compare(&lab, arguments.rounds.into())?;
     lab.remove()

@@ -70,10 +70,12 @@ impl<'a> Network<'a> {
         let engine = start_engine(first, outside)?;
         let client_engine = start_engine(second, outside)?;
         connect(kind, &engine, &client_engine)?;
+
         client_engine.run("client", NETWORK)?;
         client_engine.run(NEIGHBOUR, NETWORK)?;
         let server = start_server_container(kind, &engine)?;
         client_engine.wait_ping("client", server)?;
+
         Ok(Self {
             kind,
             client: client_engine.netns_of("client")?,
@@ -103,6 +105,7 @@ impl<'a> Network<'a> {
                 format!("on {}", overlay.context("the hosts are not connected")?)
             }
         };
+
         Ok(format!("{}: {path}.", self.kind.name()))
     }
 
@@ -167,6 +170,7 @@ fn connect(kind: Kind, first: &Engine<'_>, second: &Engine<'_>) -> Result<()> {
             ("weave-ctl network create", vec![first, second])
         }
     };
+
     for engine in creators {
         engine.sh(&format!("{create} {NETWORK}"))?;
     }
@@ -194,6 +198,7 @@ fn start_server_container(kind: Kind, engine: &Engine<'_>) -> Result<IpAddr> {
         )?;
         return Ok(engine.host().address());
     }
+
     engine.run("server", NETWORK)?;
     let format = format!("--format={{{{.NetworkSettings.Networks.{NETWORK}.IPAddress}}}}");
     let address = engine.docker(&["inspect", &format, "server"])?.ok()?;
@@ -225,6 +230,7 @@ fn start_servers(engine: &Engine<'_>) -> Result<[Background; 2]> {
         http {{ access_log off; keepalive_requests 1000000; server {{ listen {HTTP_PORT}; return 200 {body}; }} }}"
     );
     fs::write(&file, config)?;
+
     Ok([
         serve(
             &netns,

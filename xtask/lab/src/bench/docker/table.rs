@@ -27,10 +27,12 @@ impl Table {
         if values.is_empty() {
             return String::new();
         }
+
         let median = format_number(spread(values.iter().copied()).median);
         if !kind.is_weave() {
             return median;
         }
+
         let [to_bridge, to_swarm] = [Kind::Bridge, Kind::Swarm].map(|base| {
             let rounds = values.iter().zip(self.values(figure.baseline(), base));
             spread(rounds.map(|(value, base)| value / base)).median
