@@ -8,7 +8,7 @@ use weave_api_types::v1::VERSION;
 
 use crate::lab::repository;
 
-/// Removes the texts for people.
+/// Removes all descriptions and summaries, which may change freely.
 fn remove_prose(value: &mut Value) {
     if let Some(fields) = value.as_object_mut() {
         fields.retain(|key, inner| {
@@ -16,6 +16,7 @@ fn remove_prose(value: &mut Value) {
         });
         fields.values_mut().for_each(remove_prose);
     }
+
     value
         .as_array_mut()
         .into_iter()
@@ -29,17 +30,22 @@ fn breaks(path: &str, old: &Value, new: &Value) -> Vec<String> {
     let is_kept = match (old, new) {
         _ if required(new) > required(old) => false,
         (Value::Object(fields), Value::Object(_)) => {
-            let compare = |(key, inner): (&String, &Value)| {
-                breaks(&format!("{path} {key}"), inner, &new[key])
-            };
-            return fields.iter().flat_map(compare).collect();
+            return fields
+                .iter()
+                .flat_map(|(key, inner)| breaks(&format!("{path} {key}"), inner, &new[key]))
+                .collect();
         }
         (Value::Array(old), Value::Array(new)) => old
             .iter()
             .all(|old| new.iter().any(|new| breaks(path, old, new).is_empty())),
         _ => old == new,
     };
-    Vec::from_iter((!is_kept).then(|| path.to_owned()))
+
+    if is_kept {
+        Vec::new()
+    } else {
+        vec![path.to_owned()]
+    }
 }
 
 #[test]
@@ -48,6 +54,7 @@ fn the_api_only_extends_the_recorded_sample_of_its_version() -> Result<()> {
     let today: Value =
         fs::read_to_string(repository().join("docs/reference/openapi.json"))?.parse()?;
     let sample = repository().join(format!("tests/data/api-{VERSION}.json"));
+
     if !sample.exists() {
         ensure!(
             std::env::var_os("RECORD_SAMPLES").is_some(),
@@ -57,6 +64,7 @@ fn the_api_only_extends_the_recorded_sample_of_its_version() -> Result<()> {
         remove_prose(&mut recorded);
         fs::write(&sample, format!("{recorded}\n"))?;
     }
+
     let broken = breaks("", &fs::read_to_string(sample)?.parse()?, &today);
     ensure!(
         broken.is_empty(),

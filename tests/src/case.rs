@@ -18,6 +18,7 @@ impl Plan {
         let lab = self
             .build(name)
             .unwrap_or_else(|error| panic!("{name}: {error:?}"));
+
         let outcome = catch_unwind(AssertUnwindSafe(|| {
             body(&lab)?;
             check_no_panic(&lab)
@@ -26,6 +27,7 @@ impl Plan {
             eprintln!("{}", lab.diagnose());
         }
         drop(lab);
+
         match outcome {
             Ok(Ok(())) => {}
             Ok(Err(error)) => panic!("{name}: {error:?}"),

@@ -18,6 +18,7 @@ pub fn in_parallel<I: Send, T: Send>(
         for item in items {
             threads.push(scope.spawn(move || f(item)));
         }
+
         let mut results = Vec::new();
         for thread in threads {
             results.push(
@@ -42,17 +43,20 @@ pub fn start_engines(hosts: &[Host]) -> Result<Vec<Engine<'_>>> {
 /// Runs `init` on a host without containers and `join` on the others, and waits until all are connected.
 pub fn create_cluster(admin: &Host, members: &[Engine<'_>]) -> Result<()> {
     admin.weave(&["init", "--no-restart"])?.ok()?;
+
     for member in members {
         let line = admin.weave(&["invite"])?.ok()?;
         let mut args = vec!["join", "--no-restart"];
         args.extend(line.split_whitespace().skip(2));
         member.weave(&args)?.ok()?;
     }
+
     for engine in members {
         engine
             .host()
             .wait_connections(members.len(), "established")?;
     }
+
     Ok(())
 }
 

@@ -73,6 +73,7 @@ impl<'a> Containerd<'a> {
             directory.join("cri.sock"),
             directory.join("containerd.toml"),
         );
+
         let config = format!(
             r#"version = 2
             disabled_plugins = ["io.containerd.internal.v1.opt"]
@@ -84,12 +85,14 @@ impl<'a> Containerd<'a> {
             cni = {{ bin_dir = {bin:?}, conf_dir = {conf:?} }}"#
         );
         fs::write(&file, config)?;
+
         let process = Background::start(engine.command("containerd")?.arg("--config").arg(file))?;
         let containerd = Self {
             engine,
             process,
             socket,
         };
+
         containerd
             .import()
             .with_context(|| containerd.process.printed().unwrap_or_default())?;
@@ -118,6 +121,7 @@ impl<'a> Containerd<'a> {
         for (key, value) in annotations {
             config.extend(field(7, [field(1, key), field(2, value)].concat()));
         }
+
         let response = self.call("RuntimeService/RunPodSandbox", &field(1, config))?;
         text_at(&response, &[1])
     }
@@ -153,6 +157,7 @@ impl<'a> Containerd<'a> {
             tempfile::NamedTempFile::new()?,
         );
         fs::write(&request, [&head, message].concat())?;
+
         let mut curl = Command::new("curl");
         curl.args([
             "-sS",
@@ -170,6 +175,7 @@ impl<'a> Containerd<'a> {
         .arg(response.path())
         .arg(format!("http://localhost/runtime.v1.{method}"));
         let output = process::run(&mut curl, LIMIT)?;
+
         // A failed call has no message.
         let frame = fs::read(&response)?;
         ensure!(frame.len() >= head.len(), "{output}");

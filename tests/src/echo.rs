@@ -44,6 +44,7 @@ impl Server {
         let answer = move |client: SocketAddr| {
             format!("{name} {}\n", client.ip().to_canonical()).into_bytes()
         };
+
         let streams = thread::spawn(move || {
             while let Ok((mut stream, client)) = tcp.accept() {
                 thread::spawn(move || {
@@ -55,11 +56,13 @@ impl Server {
                 });
             }
         });
+
         let datagrams = thread::spawn(move || {
             while let Ok((_, client)) = udp.recv_from(&mut [0]) {
                 let _ = udp.send_to(&answer(client), client);
             }
         });
+
         Ok(Self(
             sockets.into_iter().zip([streams, datagrams]).collect(),
         ))
@@ -104,6 +107,7 @@ impl Client {
                 stream.set_read_timeout(Some(LIMIT))?;
                 return Ok(Self::Tcp(stream));
             }
+
             let socket = UdpSocket::bind(if to.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" })?;
             socket.connect(to)?;
             socket.set_read_timeout(Some(TIMEOUT))?;
@@ -146,6 +150,7 @@ impl Client {
                 line += str::from_utf8(&buffer[..length])?;
             }
         }
+
         let (name, client) = line.trim().split_once(' ').context("no answer")?;
         Ok(Answer {
             name: name.to_owned(),
@@ -196,6 +201,7 @@ pub fn check_closed(attempts: &[(&str, &[SocketAddr])]) -> Result<()> {
                 ));
             }
         }
+
         threads
             .into_iter()
             .try_for_each(|(from, to, protocol, thread)| {

@@ -76,11 +76,21 @@ pub fn wait_all_pings(ends: &[Endpoint]) -> Result<()> {
 ///
 /// # Errors
 /// As [`bulk_tcp`].
-pub fn bulk_tcp_both_ways(one: &Endpoint, two: &Endpoint, bytes: usize) -> Result<()> {
-    bulk_tcp(one.container.netns(), two.container.netns(), two.ip, bytes)
-        .context("the transfer to the second container failed")?;
-    bulk_tcp(two.container.netns(), one.container.netns(), one.ip, bytes)
-        .context("the transfer to the first container failed")
+pub fn bulk_tcp_both_ways(first: &Endpoint, second: &Endpoint, bytes: usize) -> Result<()> {
+    bulk_tcp(
+        first.container.netns(),
+        second.container.netns(),
+        second.ip,
+        bytes,
+    )
+    .context("the transfer to the second container failed")?;
+    bulk_tcp(
+        second.container.netns(),
+        first.container.netns(),
+        first.ip,
+        bytes,
+    )
+    .context("the transfer to the first container failed")
 }
 
 /// Sends `bytes` bytes over TCP in one direction, and calls `halfway` when half of them have arrived.
@@ -151,11 +161,13 @@ pub fn wait_broadcast_answers(ends: &[Endpoint], from: usize) -> Result<()> {
             .exec(&["sysctl", "-qw", "net.ipv4.icmp_echo_ignore_broadcasts=0"])?
             .ok()?;
     }
+
     let sender = ends.get(from).context("no container has this index")?;
     let what = format!(
         "all containers to answer the broadcast ping from {}",
         sender.ip
     );
+
     process::wait_for(&what, Duration::from_secs(60), || {
         let args = [
             "ping",
@@ -170,6 +182,7 @@ pub fn wait_broadcast_answers(ends: &[Endpoint], from: usize) -> Result<()> {
             "10.47.255.255",
         ];
         let answers = sender.container.exec(&args)?;
+
         for Endpoint { ip, .. } in ends.iter().filter(|other| other.ip != sender.ip) {
             let answer = format!(" from {ip}: ");
             ensure!(
@@ -183,18 +196,20 @@ pub fn wait_broadcast_answers(ends: &[Endpoint], from: usize) -> Result<()> {
 
 /// Returns the sequence numbers of the responses in ping's output, in their order, without duplicates.
 pub fn answered(ping: &str) -> Vec<u32> {
-    let number = |line: &str| {
-        line.split("icmp_seq=")
-            .nth(1)?
-            .split(' ')
-            .next()?
-            .parse()
-            .ok()
-    };
     ping.lines()
         .filter(|line| line.contains(" time=") && !line.contains("(DUP!)"))
-        .filter_map(number)
+        .filter_map(sequence_number)
         .collect()
+}
+
+/// Returns the sequence number in a line of ping's output.
+fn sequence_number(line: &str) -> Option<u32> {
+    line.split("icmp_seq=")
+        .nth(1)?
+        .split(' ')
+        .next()?
+        .parse()
+        .ok()
 }
 
 /// Waits until `count` more pings are answered.
@@ -212,12 +227,12 @@ pub fn wait_answers(ping: &Background, count: usize) -> Result<()> {
 ///
 /// # Errors
 /// If ping cannot be started.
-pub fn keep_busy(one: &Endpoint, two: &Endpoint) -> Result<[Background; 2]> {
+pub fn keep_busy(first: &Endpoint, second: &Endpoint) -> Result<[Background; 2]> {
     let start = |from: &Endpoint, to: &Endpoint| {
         from.container
             .spawn(&["ping", "-nq", "-i", "0.1", "-s", "1388", &to.ip.to_string()])
     };
-    Ok([start(one, two)?, start(two, one)?])
+    Ok([start(first, second)?, start(second, first)?])
 }
 
 /// Ends the ping and checks that no response is missing before the last one.
@@ -234,6 +249,7 @@ pub fn check_no_loss(mut ping: Background) -> Result<()> {
     let mut answers = answered(&output.stdout);
     // Packets may overtake each other when the overlay changes.
     answers.sort_unstable();
+
     let expected: Vec<u32> = (1..=answers.last().copied().unwrap_or(0)).collect();
     ensure!(
         !answers.is_empty() && answers == expected,

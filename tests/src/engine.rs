@@ -107,6 +107,7 @@ impl<'a> Engine<'a> {
                 .collect();
             netns::ip(&all)?;
         }
+
         Ok(())
     }
 
@@ -120,6 +121,7 @@ impl<'a> Engine<'a> {
         let mut extra_args = vec!["--tlsverify"];
         extra_args.extend(options.iter().map(String::as_str));
         let mut engine = Self::start_with_tcp_args(host, address, &extra_args)?;
+
         engine.docker_env.extend([
             ("DOCKER_TLS_VERIFY", "1".to_owned()),
             (
@@ -127,6 +129,7 @@ impl<'a> Engine<'a> {
                 tls.client_directory().display().to_string(),
             ),
         ]);
+
         Ok(engine)
     }
 
@@ -166,10 +169,12 @@ impl<'a> Engine<'a> {
         for program in ["dockerd", "containerd", "runc", "docker", "busybox"] {
             need(program)?;
         }
+
         let directory = directory(host)?;
         let runtime = directory.join("runtime");
         fs::write(&runtime, RUNTIME)?;
         fs::set_permissions(&runtime, fs::Permissions::from_mode(0o755))?;
+
         let text = directory.display().to_string();
         #[rustfmt::skip]
         let init = host.spawn(&["unshare", "--mount", "--propagation=slave", "--pid", "--uts", "--fork", "--kill-child", "--mount-proc",
@@ -178,6 +183,7 @@ impl<'a> Engine<'a> {
             Ok(directory.join("ready").exists().then_some(()))
         });
         ready.with_context(|| init.printed().unwrap_or_default())?;
+
         Ok(Self {
             host,
             init,
@@ -206,6 +212,7 @@ impl<'a> Engine<'a> {
         if let Some(programs) = selected_programs()? {
             command.env("ENGINE_PATH", programs);
         }
+
         let dockerd = Background::start(&mut command)?;
         let up = wait_for("the Docker engine", LIMIT, || {
             // The client takes much more processor time than this check.
@@ -213,6 +220,7 @@ impl<'a> Engine<'a> {
             self.docker(&["version"])?.ok().map(Some)
         });
         up.with_context(|| dockerd.printed().unwrap_or_default())?;
+
         self.dockerd = Some(dockerd);
         Ok(())
     }
@@ -252,6 +260,7 @@ impl<'a> Engine<'a> {
             "the engine has ended: {}",
             self.init.printed()?
         );
+
         let mut command = self.host.command("nsenter")?;
         command.args(["--target", init, "--mount", "--uts", "--pid", "--", program]);
         Ok(command)
@@ -433,6 +442,7 @@ pub(crate) fn owned(host: &Host) -> Result<String> {
         stream.write_all(b"GET /ip HTTP/1.0\r\n\r\n")?;
         let mut answer = String::new();
         stream.read_to_string(&mut answer)?;
+
         let (head, body) = answer
             .split_once("\r\n\r\n")
             .context("the response has no header")?;

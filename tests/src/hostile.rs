@@ -83,27 +83,31 @@ impl Hostile {
         let [first, others @ ..] = &members[..] else {
             return Err(anyhow!("the lab has no hosts"));
         };
+
         first.launch(&[])?;
         let target = first.address().to_string();
         others.iter().try_for_each(|host| host.launch(&[&target]))?;
+
         let containers: Vec<(Container, Ipv4Addr)> = members
             .iter()
             .map(|host| host.attached("c"))
             .collect::<Result<_>>()?;
-        let [(one, address), .., (last, _)] = &containers[..] else {
+        let [(server, address), .., (last, _)] = &containers[..] else {
             return Err(anyhow!("no containers were attached"));
         };
         first
-            .weave(&["dns-add", &one.id(), "-h", "web.weave.local"])?
+            .weave(&["dns-add", &server.id(), "-h", "web.weave.local"])?
             .ok()?;
         last.wait_ping(*address)?;
+
         let daemons: Vec<Vec<i32>> = members.iter().map(|host| host.daemon_pids()).collect();
-        let stream = Stream::start(last.netns(), one.netns(), *address)?;
+        let stream = Stream::start(last.netns(), server.netns(), *address)?;
         let (messages, datagrams) = self.attack(&members, attacker)?;
         stream
             .wait_more(10)
             .context("traffic stopped during the attack")?;
         stream.finish()?;
+
         let mut memory: f64 = 0.0;
         for (host, before) in members.iter().zip(&daemons) {
             let now = host.daemon_pids();
@@ -117,6 +121,7 @@ impl Hostile {
             }
         }
         ensure!(memory < MEMORY_LIMIT, "a daemon uses {memory} MB");
+
         check_recovery(&members, &containers)?;
         Ok(Summary {
             seed: self.seed,
@@ -137,10 +142,12 @@ impl Hostile {
                 .exec(&["ip", "addr", "add", &address, "dev", "eth0"])?
                 .ok()?;
         }
+
         let victims: Vec<(Ipv4Addr, PeerName)> = members
             .iter()
             .map(|host| Ok((host.ipv4()?, host.peer_name().parse()?)))
             .collect::<Result<_>>()?;
+
         let end = Instant::now() + self.time;
         let attacks = std::thread::scope(|scope| {
             let forging = scope.spawn(|| {
@@ -163,6 +170,7 @@ impl Hostile {
             });
             (forging.join(), flooding.join())
         });
+
         let panicked = |_| anyhow!("an attacking thread panicked");
         let (messages, datagrams) = (attacks.0.map_err(panicked)??, attacks.1.map_err(panicked)??);
         ensure!(
@@ -183,6 +191,7 @@ fn check_recovery(members: &[&Host], containers: &[(Container, Ipv4Addr)]) -> Re
             Ok((Some(found.trim()) == own.as_deref()).then_some(()))
         })?;
     }
+
     let mut addresses: Vec<Ipv4Addr> = containers.iter().map(|(_, address)| *address).collect();
     for host in members {
         let (container, address) = host.attached("later")?;
@@ -195,6 +204,7 @@ fn check_recovery(members: &[&Host], containers: &[(Container, Ipv4Addr)]) -> Re
         }
         addresses.push(address);
     }
+
     Ok(())
 }
 
@@ -217,10 +227,12 @@ async fn send_forged_messages(
     let mut random = Random::new(seed);
     let mut silent = Vec::new();
     let mut sent = 0;
+
     while goes_on(end, sent > MIN_MESSAGES) {
         let (victim, _) = victims[random.below(victims.len() as u64) as usize];
         let from = attacker_addresses[random.below(attacker_addresses.len() as u64) as usize];
         let to = SocketAddr::from((victim, PORT));
+
         // These connections send a part of the handshake and then nothing.
         for _ in 0..SILENT_CONNECTIONS {
             if let Ok(stream) = transport::dial(to, Some(IpAddr::V4(from))).await {
@@ -230,6 +242,7 @@ async fn send_forged_messages(
         }
         let most = SILENT_CONNECTIONS * attacker_addresses.len();
         silent.drain(..silent.len().saturating_sub(most));
+
         let features = Features {
             name: name(0x0200_0000_0000 + random.below(1 << 16) + 1)?,
             nickname: "evil\u{1b}[31m\r\nline".to_owned(),
@@ -240,6 +253,7 @@ async fn send_forged_messages(
             overlays: Some(vec!["fastdp".to_owned(), "sleeve".to_owned()]),
             extra: [("MTU".to_owned(), "576".to_owned())].into(),
         };
+
         let Ok(stream) = transport::dial(to, Some(IpAddr::V4(from))).await else {
             continue;
         };
@@ -252,6 +266,7 @@ async fn send_forged_messages(
         let Ok(Ok((mut connected, _))) = handshake else {
             continue;
         };
+
         // Received messages are modified at random and sent back.
         let until = Instant::now() + Duration::from_millis(300);
         let mut messages = vec![forged_topology(&features, victims, &mut random)];
@@ -269,6 +284,7 @@ async fn send_forged_messages(
             }
             messages.push(bytes);
         }
+
         for body in messages {
             if connected.writer.send(&body).await.is_err() {
                 break;
@@ -276,6 +292,7 @@ async fn send_forged_messages(
             sent += 1;
         }
     }
+
     Ok(sent)
 }
 
@@ -318,6 +335,7 @@ pub fn send_policy_records(attacker: &Host, victim: &Host, records: &[Value]) ->
         connected.send_and_close(&Message::Heartbeat.encode()).await;
         Ok(())
     };
+
     netns::inside(attacker.netns(), || {
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
@@ -344,6 +362,7 @@ fn forged_topology(
         full_mesh_limit: None,
         signature: None,
     };
+
     let links = victims.iter().map(|(address, name)| ConnectionSummary {
         name: *name,
         remote_addr: format!("{address}:{PORT}"),
@@ -351,6 +370,7 @@ fn forged_topology(
         established: true,
         on_demand: false,
     });
+
     let mut records = vec![record(attacker.name, 1, links.collect())];
     records.extend(
         victims
@@ -368,6 +388,7 @@ fn forged_address_ring(received: &Message, attacker: PeerName) -> Option<Vec<u8>
     if envelope.channel != "IPallocation" {
         return None;
     }
+
     let mut state = State::decode(&envelope.payload).ok()?;
     let ring = state.ring.as_mut()?;
     for entry in &mut ring.entries {
@@ -375,6 +396,7 @@ fn forged_address_ring(received: &Message, attacker: PeerName) -> Option<Vec<u8>
         entry.version = u32::MAX;
     }
     ring.peer = attacker;
+
     let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
     let now = now.map_or(0, |since| since.as_secs().cast_signed());
     Some(gossip("IPallocation", attacker, state.encode(now)))
@@ -395,6 +417,7 @@ fn send_random_packets(seed: u64, victims: &[(Ipv4Addr, PeerName)], end: Instant
     let socket = UdpSocket::bind("0.0.0.0:0")?;
     let mut random = Random::new(seed + 1);
     let mut sent = 0;
+
     while goes_on(end, sent > MIN_DATAGRAMS) {
         let (victim, _) = victims[random.below(victims.len() as u64) as usize];
         let port = if random.chance(50) {
@@ -405,10 +428,12 @@ fn send_random_packets(seed: u64, victims: &[(Ipv4Addr, PeerName)], end: Instant
         let length = random.below(1400) as usize;
         let packet = random.bytes(length);
         sent += u64::from(socket.send_to(&packet, (victim, port)).is_ok());
+
         // The rate is limited, because the daemons need the same processor cores.
         if sent % 64 == 0 {
             std::thread::sleep(Duration::from_millis(2));
         }
     }
+
     Ok(sent)
 }

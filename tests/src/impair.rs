@@ -97,6 +97,7 @@ impl Relay {
             format!("in-{port}"),
             format!("out-{port}"),
         );
+
         #[rustfmt::skip]
         let steps: [&[&str]; 4] = [
             &["link", "add", &inner, "mtu", "9000", "type", "veth", "peer", "name", &outer, "mtu", "9000"],
@@ -104,6 +105,7 @@ impl Relay {
             &["link", "set", &inner, "up"],
             &["link", "set", &port, "nomaster"],
         ];
+
         // From here on, dropping `relay` restores the original link if a step fails.
         let mut relay = Self {
             netns,
@@ -117,11 +119,13 @@ impl Relay {
         for step in steps {
             relay.ip(step)?;
         }
+
         // Packet sockets must receive frames as they would be on a real cable.
         disable_device_offloads(&relay.netns, &outer)?;
         for device in host.devices() {
             disable_device_offloads(host.netns(), &device)?;
         }
+
         let (near, far) = netns::inside(&relay.netns, || Ok((open(&port)?, open(&inner)?)))
             .context("cannot open packet sockets")?;
         let (near, far) = (Arc::new(near), Arc::new(far));
@@ -140,6 +144,7 @@ impl Relay {
                 .threads
                 .push(std::thread::spawn(move || way.run(&stop)));
         }
+
         Ok(relay)
     }
 
@@ -196,6 +201,7 @@ impl Direction {
     fn run(&mut self, stop: &AtomicBool) {
         let mut buffers = vec![[0u8; MAX_FRAME_LEN]; BATCH];
         let mut lengths = [0usize; BATCH];
+
         while !stop.load(Ordering::Relaxed) {
             let count = match receive(&self.from, &mut buffers, &mut lengths) {
                 Ok(count) => count,
@@ -205,10 +211,12 @@ impl Direction {
                     0
                 }
             };
+
             let mut out: Vec<Cow<'_, [u8]>> = Vec::with_capacity(2 * BATCH);
             for (buffer, length) in buffers.iter().zip(lengths).take(count) {
                 self.impair(buffer.get(..length).unwrap_or_default(), &mut out);
             }
+
             let now = Instant::now();
             self.release(&mut out, |held| held.until <= now);
             send(&self.to, &out);
@@ -234,6 +242,7 @@ impl Direction {
                 out.push(Cow::Borrowed(frame));
             }
         }
+
         let seen = self.seen;
         self.release(out, |held| held.after <= seen);
     }
@@ -261,6 +270,7 @@ fn receive(
     if unsafe { libc::poll(&raw mut poll, 1, HOLD_TIME.as_millis() as libc::c_int) } <= 0 {
         return Ok(0);
     }
+
     // SAFETY: all-zero is a valid value of both: null pointers, no address, no control data.
     let (mut parts, mut messages) = unsafe {
         (
@@ -274,6 +284,7 @@ fn receive(
         message.msg_hdr.msg_iov = part;
         message.msg_hdr.msg_iovlen = 1;
     }
+
     // SAFETY: each of the BATCH headers has one part that points to a live buffer of its size.
     let count = unsafe {
         libc::recvmmsg(
@@ -284,6 +295,7 @@ fn receive(
             std::ptr::null_mut(),
         )
     };
+
     let count = usize::try_from(count).map_err(|_| io::Error::last_os_error())?;
     for (length, message) in lengths.iter_mut().zip(&messages).take(count) {
         *length = message.msg_len as usize;
@@ -308,6 +320,7 @@ fn send(socket: &OwnedFd, frames: &[Cow<'_, [u8]>]) {
             message.msg_hdr.msg_iov = part;
             message.msg_hdr.msg_iovlen = 1;
         }
+
         let mut messages = messages.get_mut(..frames.len()).unwrap_or_default();
         while !messages.is_empty() {
             let count = messages.len() as u32;

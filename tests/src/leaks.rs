@@ -24,7 +24,7 @@ const INTERVAL: Duration = Duration::from_millis(10);
 /// Number of queries that a socket sends to each server. Connection tracking treats old and new sockets differently.
 const PER_SOCKET: usize = 10;
 
-/// Returns a name that no label lists, and that tells its sender.
+/// Returns a name that no label lists, and that identifies its sender.
 pub fn unlisted(sender: &str) -> String {
     format!("{sender}.{UNLISTED}.example")
 }
@@ -41,7 +41,7 @@ pub fn ways_to(upstream: &NameServer) -> [IpAddr; 3] {
 }
 
 /// Waits until a query from a namespace without rules has reached `upstream` through each of the servers. That shows that these
-/// ways are open, and that earlier queries have had their time.
+/// paths are open, and that earlier queries have had time to arrive.
 pub fn wait_sentinels(namespace: &str, servers: &[IpAddr], upstream: &NameServer) -> Result<()> {
     servers.iter().try_for_each(|server| {
         let name = sentinel();
@@ -85,6 +85,7 @@ impl Intruder {
         let state = Arc::new(State::default());
         let (namespace, shared) = (namespace.to_owned(), Arc::clone(&state));
         let thread = thread::spawn(move || netns::inside(&namespace, || shared.send(&queries)));
+
         let intruder = Self {
             state,
             thread: Some(thread),
@@ -97,6 +98,7 @@ impl Intruder {
     pub fn wait_attempts(&self) -> Result<()> {
         let used = || self.state.sockets_used.load(Ordering::Relaxed);
         let before = used();
+
         wait_for("further queries of a sandbox", LIMIT, || {
             let has_ended = self.thread.as_ref().is_none_or(JoinHandle::is_finished);
             ensure!(
@@ -126,6 +128,7 @@ impl State {
                 }
                 thread::sleep(INTERVAL);
             }
+
             self.sockets_used.fetch_add(1, Ordering::Relaxed);
         }
         Ok(())

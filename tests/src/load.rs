@@ -62,6 +62,7 @@ pub fn request(
         limit,
         &AtomicUsize::new(0),
     )?;
+
     let answer = load.answers.into_iter().flatten().next();
     match answer {
         Some(Answer { status, body, .. }) if (200..300).contains(&status) => Ok(body),
@@ -114,10 +115,12 @@ pub fn run(
         .iter()
         .map(|script| Client::connect(address, script, limit))
         .collect::<Result<Vec<_>>>()?;
+
     let start = Instant::now();
     for client in &mut clients {
         client.send_next();
     }
+
     loop {
         let mut polled: Vec<libc::pollfd> = clients.iter().map(Client::polled).collect();
         if polled.iter().all(|p| p.fd < 0) {
@@ -127,6 +130,7 @@ pub fn run(
             start.elapsed() < limit,
             "the requests were not answered within the time limit"
         );
+
         let count = libc::nfds_t::try_from(polled.len())?;
         // SAFETY: the pointer and the length are those of one live vector.
         unsafe { libc::poll(polled.as_mut_ptr(), count, 1000) };
@@ -137,6 +141,7 @@ pub fn run(
             }
         }
     }
+
     Ok(Load {
         seconds: start.elapsed().as_secs_f64(),
         answers: clients.into_iter().map(|client| client.answers).collect(),
@@ -182,6 +187,7 @@ impl<'a> Client<'a> {
             self.stream = None;
             return;
         };
+
         let text = format!("{method} {path} HTTP/1.1\r\nHost: weave\r\n{HEADERS}\r\n");
         self.sent = Instant::now();
         // The request is so short that the socket accepts it at once.
@@ -197,6 +203,7 @@ impl<'a> Client<'a> {
         let Some(stream) = &mut self.stream else {
             return Ok(false);
         };
+
         match stream.read(&mut buffer) {
             Ok(0) => self.stream = None,
             Ok(count) => self
@@ -205,6 +212,7 @@ impl<'a> Client<'a> {
             Err(error) if error.kind() == ErrorKind::WouldBlock => {}
             Err(_) => self.stream = None,
         }
+
         let Some((status, body, end)) = parse(&self.received)? else {
             return Ok(false);
         };
@@ -223,12 +231,14 @@ fn parse(bytes: &[u8]) -> Result<Option<(u16, String, usize)>> {
     let Some(head_end) = bytes.windows(4).position(|w| w == b"\r\n\r\n") else {
         return Ok(None);
     };
+
     let (head, rest) = bytes.split_at(head_end + 4);
     let head = String::from_utf8_lossy(head).to_ascii_lowercase();
     let status = head.split(' ').nth(1).and_then(|word| word.parse().ok());
     let Some(status) = status else {
         bail!("this is not an HTTP response: {head}")
     };
+
     let length = head
         .lines()
         .find_map(|line| line.strip_prefix("content-length:"))

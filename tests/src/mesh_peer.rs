@@ -38,9 +38,12 @@ pub struct Event {
 impl Event {
     /// Returns the payload; empty if it is not hexadecimal.
     pub fn payload(&self) -> Vec<u8> {
-        let digits = self.data.as_bytes().chunks(2);
-        let byte = |pair: &[u8]| u8::from_str_radix(std::str::from_utf8(pair).ok()?, 16).ok();
-        digits.map(byte).collect::<Option<_>>().unwrap_or_default()
+        self.data
+            .as_bytes()
+            .chunks(2)
+            .map(|pair| u8::from_str_radix(std::str::from_utf8(pair).ok()?, 16).ok())
+            .collect::<Option<_>>()
+            .unwrap_or_default()
     }
 
     /// Returns the payload as text.
@@ -78,8 +81,7 @@ impl Status {
 
 /// Returns the number of the peer's established connections.
 pub fn established(peer: &Peer) -> usize {
-    let connections = peer.connections.iter();
-    connections.filter(|c| c.established).count()
+    peer.connections.iter().filter(|c| c.established).count()
 }
 
 /// Running program. It is killed when this value is dropped.
@@ -110,6 +112,7 @@ impl MeshPeer {
             .stdout(Stdio::piped())
             .stderr(log);
         let mut child = command.spawn().context("cannot start mesh-peer")?;
+
         let commands = child
             .stdin
             .take()
@@ -118,6 +121,7 @@ impl MeshPeer {
             .stdout
             .take()
             .context("the program has no standard output")?;
+
         let events: Arc<Mutex<Vec<Event>>> = Arc::default();
         let sink = events.clone();
         std::thread::spawn(move || {
@@ -129,6 +133,7 @@ impl MeshPeer {
                 }
             }
         });
+
         let peer = Self {
             child,
             commands,
@@ -174,18 +179,20 @@ impl MeshPeer {
         writeln!(self.commands, "{command}").context("the mesh peer has ended")
     }
 
+    /// Returns all topologies that the program has reported so far.
+    fn statuses(&self) -> Vec<Status> {
+        self.events().into_iter().filter_map(|e| e.status).collect()
+    }
+
     /// Requests the topology as the peer sees it.
     ///
     /// # Errors
     /// If the program does not respond.
     pub fn status(&mut self) -> Result<Status> {
-        let answers = |peer: &Self| -> Vec<Status> {
-            peer.events().into_iter().filter_map(|e| e.status).collect()
-        };
-        let before = answers(self).len();
+        let before = self.statuses().len();
         self.send_command("topology")?;
         wait_for("the mesh peer's topology", LIMIT, || {
-            Ok(answers(self).into_iter().nth(before))
+            Ok(self.statuses().into_iter().nth(before))
         })
     }
 
@@ -237,6 +244,7 @@ fn build() -> Result<PathBuf> {
             format!("has no Go compiler with the mesh library (Debian: golang-go, {PACKAGE})");
         anyhow::bail!(what);
     }
+
     let built = BUILT.get_or_init(|| compile().map_err(|error| format!("{error:#}")));
     built.clone().map_err(anyhow::Error::msg)
 }
@@ -250,9 +258,11 @@ fn compile() -> Result<PathBuf> {
         .context("the program is not in a target directory")?;
     let directory = target.join("mesh-peer");
     fs::create_dir_all(&directory)?;
+
     // Other tests run in separate processes and may build or start the program at the same time.
     let lock = File::create(directory.join("lock"))?;
     lock.lock()?;
+
     let program = directory.join("mesh-peer");
     let mut command = Command::new("go");
     command

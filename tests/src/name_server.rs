@@ -53,6 +53,7 @@ impl NameServer {
             records: Box::new(records),
             queries: Mutex::default(),
         });
+
         for serve in [State::serve_udp, State::serve_tcp] {
             let state = Arc::clone(&state);
             std::thread::spawn(move || serve(&state));
@@ -144,6 +145,7 @@ impl State {
         stream.read_exact(&mut length)?;
         let mut query = vec![0; u16::from_be_bytes(length).into()];
         stream.read_exact(&mut query)?;
+
         let response = self.respond(&query, u16::MAX.into()).unwrap_or_default();
         let length = u16::try_from(response.len())?.to_be_bytes();
         Ok(stream.write_all(&[&length[..], &response].concat())?)
@@ -154,9 +156,11 @@ impl State {
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
             .push(query.to_vec());
+
         let (name, at) = read_name(query)?;
         let question = query.get(HEADER..at + 5)?;
         let addresses = (self.records)(&name);
+
         let mut answers = Vec::new();
         if !addresses.is_empty() && query[at + 2] == TYPE_A {
             let [first, second] = ["alias.cdn.example", "edge.cdn.example"].map(encode);
@@ -172,11 +176,13 @@ impl State {
             let service = [&[0; 4], &SERVICE.1.to_be_bytes()[..], &encode(SERVICE.0)].concat();
             answers.push(record(&query[HEADER..=at], TYPE_SRV, &service));
         }
+
         let mut flags: u16 = if addresses.is_empty() { 0x8183 } else { 0x8180 };
         if HEADER + question.len() + answers.concat().len() > limit {
             answers.clear();
             flags |= 0x0200;
         }
+
         let header = [flags, 1, u16::try_from(answers.len()).ok()?, 0, 0].map(u16::to_be_bytes);
         Some(
             [

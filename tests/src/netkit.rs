@@ -9,19 +9,18 @@ use weave_overlay::fastdp::loader::links_dir;
 use crate::lab::{Container, Host};
 use crate::process::{LIMIT, wait_for};
 
+fn kind_and_peer_index(link: &Value) -> Option<(String, u64)> {
+    let kind = link["linkinfo"]["info_kind"].as_str()?.to_owned();
+    Some((kind, link["link_index"].as_u64()?))
+}
+
 /// Returns the kind of a container's interface, and the index of its host end.
 pub fn interface(container: &Container) -> Result<(String, u64)> {
     let links: Vec<Value> =
         serde_json::from_str(&container.exec(&["ip", "-j", "-d", "link"])?.ok()?)?;
-    let pair = |link: &Value| {
-        Some((
-            link["linkinfo"]["info_kind"].as_str()?.to_owned(),
-            link["link_index"].as_u64()?,
-        ))
-    };
     links
         .iter()
-        .find_map(pair)
+        .find_map(kind_and_peer_index)
         .context("the container is not attached")
 }
 

@@ -53,6 +53,7 @@ impl Sender {
             self.socket.as_raw_fd(),
             size_of::<libc::sockaddr_ll>() as u32,
         );
+
         // SAFETY: the address consists of integers, and has the given length.
         let failed = unsafe {
             let mut address: libc::sockaddr_ll = zeroed();
@@ -118,6 +119,7 @@ pub fn mac(netns: &str, device: &str) -> Result<[u8; 6]> {
     let text = fields
         .nth(1)
         .with_context(|| format!("the interface has no MAC address: {output}"))?;
+
     let bytes = text.split(':').map(|byte| u8::from_str_radix(byte, 16));
     let bytes = bytes.collect::<Result<Vec<u8>, _>>()?;
     bytes
@@ -144,6 +146,7 @@ pub fn tagged(tags: &[u16], ethertype: u16, packet: &[u8]) -> Vec<u8> {
 pub fn udp(source: Ipv4Addr, target: Ipv4Addr, port: u16, payload: impl AsRef<[u8]>) -> Vec<u8> {
     let payload = payload.as_ref();
     let [udp_len, len] = [8, 28].map(|headers| (payload.len() + headers) as u16);
+
     let mut packet = vec![0x45, 0];
     packet.extend(len.to_be_bytes());
     packet.extend([0, 0, 0, 0, 64, libc::IPPROTO_UDP as u8, 0, 0]);
@@ -151,6 +154,7 @@ pub fn udp(source: Ipv4Addr, target: Ipv4Addr, port: u16, payload: impl AsRef<[u
     packet.extend(target.octets());
     let sum = checksum(&packet).to_be_bytes();
     packet.splice(10..12, sum);
+
     for word in [port, port, udp_len, 0] {
         packet.extend(word.to_be_bytes());
     }
@@ -221,6 +225,7 @@ pub fn igmp(source: Ipv4Addr, group: Ipv4Addr, message: &[u8]) -> Vec<u8> {
         0,
         0,
     ];
+
     let mut packet = [&start[..], &source.octets(), &group.octets(), message].concat();
     let header_sum = checksum(&packet[..20]).to_be_bytes();
     packet.splice(10..12, header_sum);
@@ -249,6 +254,7 @@ fn ipv6(
     let len = (message.len() as u16).to_be_bytes();
     let addresses = [source.octets(), target.octets()].concat();
     let pseudo = [&addresses[..], &[0, 0], &len, &[0, 0, 0, protocol], message].concat();
+
     let mut packet = vec![0x60, 0, 0, 0, len[0], len[1], protocol, 255];
     packet.extend(addresses);
     packet.extend(message);
@@ -276,16 +282,19 @@ pub(crate) fn open(device: &str) -> Result<OwnedFd> {
     // SAFETY: the name is NUL-terminated.
     let index = unsafe { libc::if_nametoindex(name.as_ptr()) };
     let protocol = (libc::ETH_P_ALL as u16).to_be();
+
     // SAFETY: no pointers; the result is checked.
     let fd = unsafe { libc::socket(libc::AF_PACKET, libc::SOCK_RAW | libc::SOCK_CLOEXEC, 0) };
     if fd < 0 {
         return Err(io::Error::last_os_error().into());
     }
+
     // SAFETY: the descriptor is fresh, valid, and owned by nobody else.
     let socket = unsafe { OwnedFd::from_raw_fd(fd) };
     set_socket_option(&socket, libc::SOL_PACKET, libc::PACKET_IGNORE_OUTGOING, 1)?;
     set_socket_option(&socket, libc::SOL_SOCKET, libc::SO_RCVBUFFORCE, BUFFER)?;
     set_socket_option(&socket, libc::SOL_SOCKET, libc::SO_SNDBUFFORCE, BUFFER)?;
+
     // SAFETY: all-zero is a valid address of this family.
     let mut address: libc::sockaddr_ll = unsafe { zeroed() };
     address.sll_family = libc::AF_PACKET as u16;
@@ -296,6 +305,7 @@ pub(crate) fn open(device: &str) -> Result<OwnedFd> {
     if unsafe { libc::bind(fd, (&raw const address).cast(), size) } != 0 {
         return Err(io::Error::last_os_error()).with_context(|| format!("cannot bind to {device}"));
     }
+
     Ok(socket)
 }
 

@@ -55,6 +55,16 @@ fn change_namespaces(host: &Host, verb: &str, pods: &[Container]) -> Result<()> 
     host.exec(&args.collect::<Vec<_>>())?.ok().map(drop)
 }
 
+/// Returns the number of files in the daemon's run and data directories.
+fn count_files(host: &Host) -> Result<usize> {
+    let listed = host.exec(&[
+        "sh",
+        "-c",
+        r#"find "$WEAVE_RUN_DIR" "$WEAVE_DATA_DIR" -type f"#,
+    ])?;
+    Ok(listed.stdout.lines().count())
+}
+
 /// Starts and ends [`BATCH`] pods in each of `rounds` rounds. Returns the daemon's resources after each round.
 ///
 /// # Errors
@@ -62,19 +72,12 @@ fn change_namespaces(host: &Host, verb: &str, pods: &[Container]) -> Result<()> 
 pub fn check_leaks(runtime: &Runtime<'_>, rounds: usize) -> Result<Vec<Usage>> {
     let host = runtime.host();
     let daemon = *host.daemon_pids().first().context("no daemon runs")?;
-    let inventory = || host.sh(INVENTORY);
+
     // The first pod would expose the host, which must not count as a leak.
     host.weave(&["expose"])?.ok()?;
-    let (before, descriptors) = (inventory()?, sample(daemon)?.descriptors);
-    let count_files = || -> Result<usize> {
-        let listed = host.exec(&[
-            "sh",
-            "-c",
-            r#"find "$WEAVE_RUN_DIR" "$WEAVE_DATA_DIR" -type f"#,
-        ])?;
-        Ok(listed.stdout.lines().count())
-    };
-    let files = count_files()?;
+    let (before, descriptors) = (host.sh(INVENTORY)?, sample(daemon)?.descriptors);
+    let files = count_files(host)?;
+
     let mut usages = Vec::new();
     for round in 0..rounds {
         let pods = create(host, BATCH)?;
@@ -84,30 +87,39 @@ pub fn check_leaks(runtime: &Runtime<'_>, rounds: usize) -> Result<Vec<Usage>> {
                 .call(command, pod, &format!("eth{round}"), &config("1.0.0"))?
                 .ok()
         };
-        let addresses = BTreeSet::from_iter(at_once(&pods, |pod| address(&call("ADD", pod)?))?);
+
+        let addresses: BTreeSet<_> = at_once(&pods, |pod| address(&call("ADD", pod)?))?
+            .into_iter()
+            .collect();
         ensure!(
             addresses.len() == BATCH,
             "an address was given twice: {addresses:?}"
         );
         wait_for("the pods in the BPF maps", LIMIT, || {
-            Ok(inventory()?
+            Ok(host
+                .sh(INVENTORY)?
                 .contains(&format!("SOURCES: {BATCH}"))
                 .then_some(()))
         })?;
+
         // Some runtimes delete the namespace before they send DEL.
         let (early, late) = pods.split_at(BATCH / 2);
         remove(host, early)?;
         at_once(&pods, |pod| call("DEL", pod))?;
         runtime.check_empty()?;
         remove(host, late)?;
+
         usages.push(wait_for("the state before the pods", LIMIT, || {
-            let (after, usage) = (inventory()?, sample(daemon)?);
+            let (after, usage) = (host.sh(INVENTORY)?, sample(daemon)?);
             ensure!(after == before, "before:\n{before}after:\n{after}");
             ensure!(
                 usage.descriptors <= descriptors + TOLERATED_FILES,
                 "{descriptors} descriptors before, now {usage:?}"
             );
-            ensure!(count_files()? <= files + TOLERATED_FILES, "files are left");
+            ensure!(
+                count_files(host)? <= files + TOLERATED_FILES,
+                "files are left"
+            );
             Ok(Some(usage))
         })?);
     }

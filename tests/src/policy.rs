@@ -77,15 +77,12 @@ pub fn report(host: &Host) -> Result<Policy> {
 
 /// Returns the number of packets that the hosts have denied.
 pub fn denied(lab: &Lab) -> Result<u64> {
-    let of_host = |host| {
-        Ok(report(host)?
-            .usage
-            .denied
-            .iter()
-            .map(|rule| rule.packets)
-            .sum::<u64>())
-    };
-    lab.hosts().iter().map(of_host).sum()
+    lab.hosts().iter().map(denied_by).sum()
+}
+
+fn denied_by(host: &Host) -> Result<u64> {
+    let usage = report(host)?.usage;
+    Ok(usage.denied.iter().map(|rule| rule.packets).sum())
 }
 
 /// Sends until the hosts deny a packet, and checks that the receiver gets none.
@@ -99,6 +96,7 @@ pub fn check_dropped<T, E>(
         let _ = send();
         Ok((denied(lab)? > before).then_some(()))
     })?;
+
     receiver.set_nonblocking(true)?;
     ensure!(receiver.recv(&mut [0]).is_err(), "the packet has arrived");
     Ok(receiver.set_nonblocking(false)?)
@@ -107,12 +105,11 @@ pub fn check_dropped<T, E>(
 /// Waits until all hosts know the labels of the container with an address.
 pub fn wait_known(lab: &Lab, address: IpAddr) -> Result<()> {
     lab.hosts().iter().try_for_each(|host| {
-        let show = || {
+        wait_for("the labels of a container", LIMIT, || {
             host.weave(&["policy", "show", &address.to_string()])?
                 .ok()
                 .map(|_| Some(()))
-        };
-        wait_for("the labels of a container", LIMIT, show)
+        })
     })
 }
 
@@ -159,6 +156,7 @@ impl App {
             Self::attach(first, "stranger")?,
             Self::attach(last, "server")?,
         ];
+
         for app in &apps {
             app.container.wait_ping(apps[2].ip)?;
             wait_known(lab, app.ip)?;
@@ -215,6 +213,7 @@ fn connect(listener: &TcpListener) -> Result<[TcpStream; 2]> {
     client.set_read_timeout(Some(LIMIT))?;
     let (server, from) = listener.accept()?;
     ensure!(from == client.local_addr()?, "{from} has connected");
+
     let ends = [client, server];
     exchange(&ends)?;
     Ok(ends)
@@ -230,8 +229,8 @@ pub fn receive_sender_address(socket: &UdpSocket) -> std::io::Result<SocketAddr>
 }
 
 /// Sends a byte each way.
-pub fn exchange([one, two]: &[TcpStream; 2]) -> Result<()> {
-    for (mut from, mut to) in [(one, two), (two, one)] {
+pub fn exchange([first, second]: &[TcpStream; 2]) -> Result<()> {
+    for (mut from, mut to) in [(first, second), (second, first)] {
         from.write_all(b"x")?;
         to.read_exact(&mut [0])?;
     }
@@ -244,11 +243,13 @@ pub fn many_connections(lab: &Lab, count: u32) -> Result<()> {
     let [client, outsider, server] = App::launch_trio(lab)?;
     apply(lab.host(1)?, &only_between("client", "server", 80))?;
     ensure!(report(lab.host(1)?)?.usage.flow_capacity == 16);
+
     // Otherwise closed connections use up the client's ports.
     client
         .container
         .exec(&["sysctl", "-qw", "net.ipv4.tcp_max_tw_buckets=2000"])?
         .ok()?;
+
     let (listener, _sink) = (server.listen(80)?, server.udp(80)?);
     let (to, lasting) = (listener.local_addr()?, client.connect(&listener)?);
     let mut attempts = 0;
@@ -267,6 +268,7 @@ pub fn many_connections(lab: &Lab, count: u32) -> Result<()> {
         ensure!(attempt.peer_addr().is_err(), "the outsider has connected");
         exchange(&lasting)?;
     }
+
     // TCP would hide a wrongly dropped SYN by sending it again.
     let blocked = |host| Ok::<_, anyhow::Error>(report(lab.host(host)?)?.usage.blocked);
     ensure!(blocked(1)?.is_empty(), "{:?}", blocked(1)?);
@@ -291,10 +293,12 @@ pub fn many_starts(lab: &Lab, count: usize) -> Result<()> {
     let near = App::attach(lab.host(1)?, "server1")?;
     apply(lab.host(1)?, &only_between("client", "server", 80))?;
     let (allowed, forbidden) = ([far.udp(80)?, near.udp(80)?], outsider.udp(81)?);
+
     let start = |number: usize| -> Result<IpAddr> {
         let host = lab.host(1 + number % 2)?;
         let container = host.container(&format!("c{number}"))?;
         let socket = netns::inside(container.netns(), || Ok(UdpSocket::bind("0.0.0.0:0")?))?;
+
         let attached = std::thread::scope(|scope| {
             let attaching =
                 scope.spawn(|| host.weave(&["attach", "--label=app=client", &container.id()]));
@@ -305,6 +309,7 @@ pub fn many_starts(lab: &Lab, count: usize) -> Result<()> {
             }
             attaching.join().ok().context("attach has panicked")?
         })?;
+
         let server = allowed[number % 2].local_addr()?;
         let is_confirmed = !attached.stderr.contains("has not confirmed");
         let address: IpAddr = attached.ok()?.trim().parse()?;
@@ -319,25 +324,32 @@ pub fn many_starts(lab: &Lab, count: usize) -> Result<()> {
                 Ok(check.success().then_some(()))
             })?;
         }
+
         socket.send_to(b"x", server)?;
         socket.send_to(b"x", (outsider.ip, 81))?;
         Ok(address)
     };
-    for batch in Vec::from_iter(0..count).chunks(CONCURRENCY) {
+
+    for batch in (0..count).collect::<Vec<_>>().chunks(CONCURRENCY) {
         let started: Result<BTreeSet<IpAddr>> = std::thread::scope(|scope| {
-            let threads = Vec::from_iter(batch.iter().map(|number| scope.spawn(|| start(*number))));
+            let threads: Vec<_> = batch
+                .iter()
+                .map(|number| scope.spawn(|| start(*number)))
+                .collect();
             threads
                 .into_iter()
                 .map(|thread| thread.join().ok().context("a start has panicked")?)
                 .collect()
         });
         let mut started = started?;
+
         for number in batch {
             let from = receive_sender_address(&allowed[number % 2])
                 .with_context(|| format!("nothing from {started:?}"))?;
             ensure!(started.remove(&from.ip()), "packet from {from}");
         }
     }
+
     wait_for("the forbidden packets", LIMIT, || {
         Ok((denied(lab)? >= count as u64).then_some(()))
     })?;

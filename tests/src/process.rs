@@ -121,12 +121,14 @@ impl fmt::Display for Output {
 pub fn run(command: &mut Command, limit: Duration) -> Result<Output> {
     let line = line(command);
     let (out, err) = (memory_file()?, memory_file()?);
+
     // Cargo sets this for tests. Each of thousands of programs would search the build for its libraries.
     command.env_remove("LD_LIBRARY_PATH");
     command
         .stdin(Stdio::null())
         .stdout(out.try_clone()?)
         .stderr(err.try_clone()?);
+
     let mut child = command
         .spawn()
         .with_context(|| Fatal(format!("cannot run `{line}`")))?;
@@ -137,6 +139,7 @@ pub fn run(command: &mut Command, limit: Duration) -> Result<Output> {
         stdout: contents(&out)?,
         stderr: contents(&err)?,
     };
+
     if status.is_none() {
         bail!(
             "still running after {} s and killed: {output}",
@@ -189,6 +192,7 @@ impl Background {
             .stdin(Stdio::null())
             .stdout(out.try_clone()?)
             .stderr(out.try_clone()?);
+
         let child = command
             .spawn()
             .with_context(|| format!("cannot run `{line}`"))?;
@@ -241,6 +245,7 @@ impl Background {
             stdout: contents(&self.out)?,
             stderr: String::new(),
         };
+
         if status.is_none() {
             bail!(
                 "still running after {} s and killed: {output}",
@@ -305,6 +310,7 @@ fn poll<T>(
             }
             Err(error) => Some(error),
         };
+
         if start.elapsed() > limit {
             let text = format!(
                 "timeout after {} s while waiting for {what}",
@@ -312,6 +318,7 @@ fn poll<T>(
             );
             return Err(last.map_or_else(|| anyhow::anyhow!("{text}"), |e| e.context(text.clone())));
         }
+
         // The pause is longer than the probe took, so that waiting tests leave processor time to the others.
         let mut pause = (2 * probe_started.elapsed()).max(Duration::from_millis(20));
         if backs_off {
@@ -346,6 +353,7 @@ pub fn pass_sockets(command: &mut Command, sockets: &[BorrowedFd<'_>]) -> Result
         // SAFETY: the descriptor is new and has no other owner.
         high.push(unsafe { OwnedFd::from_raw_fd(fd) });
     }
+
     // SAFETY: between fork and exec only dup2 is called.
     unsafe {
         command.pre_exec(move || {
@@ -385,6 +393,7 @@ fn sleep_until_exit(child: &Child, limit: Duration) -> Result<()> {
         "cannot watch a process: {}",
         io::Error::last_os_error()
     );
+
     let mut exit = libc::pollfd {
         fd,
         events: libc::POLLIN,

@@ -105,6 +105,7 @@ impl<'a> World<'a> {
     pub fn with_input(&self, args: &[&str], input: &str) -> Result<Output> {
         let file = self.files()?.join("input");
         fs::write(&file, input)?;
+
         let mut command = self.proxied_command("sh")?;
         command
             .args(["-c", r#"exec docker "$@" < "$0""#])
@@ -146,9 +147,12 @@ impl<'a> World<'a> {
     /// If `weave ps` fails.
     pub fn cidrs(&self, name: &str) -> Result<Vec<String>> {
         let line = self.engine.weave(&["ps", name])?.ok()?;
-        let addresses = line.split_whitespace().skip(2);
-        let ipv4 = addresses.filter(|address| !address.contains(':'));
-        Ok(ipv4.map(str::to_owned).collect())
+        Ok(line
+            .split_whitespace()
+            .skip(2)
+            .filter(|address| !address.contains(':'))
+            .map(str::to_owned)
+            .collect())
     }
 
     /// Returns the container's only address, with its prefix length.

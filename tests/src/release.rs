@@ -31,6 +31,7 @@ impl Release {
         if kind == "deb" && !Path::new("/var/lib/dpkg/status").exists() {
             anyhow::bail!("needs dpkg");
         }
+
         let release = Self(tempfile::tempdir()?);
         let program = release.0.path().join("weave-ctl");
         let mut strip = Command::new("sh");
@@ -43,6 +44,7 @@ impl Release {
             LIMIT,
         )?
         .ok()?;
+
         let mut dist = Command::new(target_dir().join("debug/xtask"));
         dist.args([
             "dist",
@@ -60,6 +62,7 @@ impl Release {
             .arg("--out")
             .arg(release.directory());
         process::run(&mut dist, 2 * LIMIT)?.ok()?;
+
         Ok(release)
     }
 

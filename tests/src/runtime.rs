@@ -172,6 +172,7 @@ impl<'a> Runtime<'a> {
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .stderr(Stdio::piped());
+
         let mut child = netns::inside(self.host.netns(), || {
             command
                 .spawn()
@@ -181,12 +182,14 @@ impl<'a> Runtime<'a> {
             // A plugin need not read its input.
             let _ = input.write_all(config.to_string().as_bytes());
         }
+
         let output = child.wait_with_output()?;
         let text = String::from_utf8(output.stdout)?;
         let json = match text.trim() {
             "" => Value::Null,
             text => serde_json::from_str(text).with_context(|| text.to_owned())?,
         };
+
         Ok(Answer {
             success: output.status.success(),
             json,
@@ -239,9 +242,9 @@ impl<'a> Runtime<'a> {
         if !directory.exists() {
             return Ok(Vec::new());
         }
-        let names = fs::read_dir(directory)?
-            .map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned()));
-        names.collect()
+        fs::read_dir(directory)?
+            .map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned()))
+            .collect()
     }
 }
 

@@ -36,6 +36,7 @@ pub fn next_sender_id(host: &Host) -> Result<[u8; 6]> {
     })?;
     let socket = UdpSocket::from(raw);
     socket.set_read_timeout(Some(LIMIT))?;
+
     wait_for_without_backoff("a packet of sleeve", LIMIT, || {
         let mut packet = [0; 64];
         let length = socket.recv(&mut packet)?;

@@ -91,6 +91,7 @@ impl fmt::Display for Summary {
             self.bytes >> 20,
             self.seconds
         )?;
+
         for (number, (early, late)) in self.usage.iter().enumerate() {
             writeln!(
                 f,
@@ -104,6 +105,7 @@ impl fmt::Display for Summary {
                 late.threads
             )?;
         }
+
         let Counts {
             passed,
             lost,
@@ -158,23 +160,24 @@ impl Soak {
         lab.launch_all(&[])?;
         let ends = attach_all(lab)?;
         wait_all_pings(&ends)?;
-        let (one, two) = first_and_last(&ends)?;
+        let (near, far) = first_and_last(&ends)?;
+
         let (first, second) = (lab.host(1)?, lab.host(2)?);
         first.wait_connection_to(second, &["established", "sleeve"])?;
         second.wait_connection_to(first, &["established", "sleeve"])?;
         let connection = connection_address(first, second)?;
         let daemons = [pid(first)?, pid(second)?];
 
-        let ping = one
+        let ping = near
             .container
-            .spawn(&["ping", "-n", "-i", "0.05", &two.ip.to_string()])?;
+            .spawn(&["ping", "-n", "-i", "0.05", &far.ip.to_string()])?;
         let stop = AtomicBool::new(false);
         let start = Instant::now();
         let (bytes, usage) = std::thread::scope(|scope| {
             let transfers = scope.spawn(|| {
                 let mut bytes = 0u64;
                 while !stop.load(Ordering::SeqCst) {
-                    for (from, to) in [(one, two), (two, one)] {
+                    for (from, to) in [(near, far), (far, near)] {
                         bulk_tcp(from.container.netns(), to.container.netns(), to.ip, CHUNK)
                             .with_context(|| format!("transfer failed after {bytes} bytes"))?;
                         bytes += CHUNK as u64;
@@ -190,6 +193,7 @@ impl Soak {
             Ok::<_, anyhow::Error>((bytes, usage?))
         })?;
         let seconds = start.elapsed().as_secs_f64();
+
         let pings = self.count_pings(ping)?;
         let now = connection_address(first, second)?;
         ensure!(
@@ -200,17 +204,20 @@ impl Soak {
             [pid(first)?, pid(second)?] == daemons,
             "a daemon has restarted"
         );
+
         self.check_memory(&usage)?;
         for (pid, (early, _)) in daemons.iter().zip(&usage) {
             wait_for("the daemon to release what it has used", LIMIT, || {
                 sample(*pid)?.check_released(*early).map(Some)
             })?;
         }
+
         let network = relay.counts();
         ensure!(
             network.lost > 0 && network.reordered > 0 && network.duplicated > 0,
             "the network was not impaired: {network:?}"
         );
+
         Ok(Summary {
             name: self.name(),
             bytes,
@@ -246,6 +253,7 @@ impl Soak {
                     memory.join(" and ")
                 );
             }
+
             for (pid, (early, late)) in daemons.iter().zip(&mut usage) {
                 let sample = sample(*pid).context("a daemon has ended")?;
                 let most = if start.elapsed() < self.warm_up {
@@ -276,6 +284,7 @@ impl Soak {
         let answers = answered(&output.stdout);
         let duplicates = output.stdout.matches("(DUP!)").count();
         let sent = answers.iter().copied().max().unwrap_or(0);
+
         // Pings are lost in both directions, and additionally when a transfer fills a queue.
         ensure!(
             answers.len() * 2 > sent as usize,
@@ -308,11 +317,10 @@ fn pid(host: &Host) -> Result<i32> {
 /// If the process has ended.
 pub fn sample(pid: i32) -> Result<Usage> {
     let status = fs::read_to_string(format!("/proc/{pid}/status"))?;
-    let field = |name| status_field(&status, name);
     Ok(Usage {
-        memory: f64::from(field("VmRSS:")?) / 1024.0,
+        memory: f64::from(status_field(&status, "VmRSS:")?) / 1024.0,
         descriptors: fs::read_dir(format!("/proc/{pid}/fd"))?.count(),
-        threads: field("Threads:")? as usize,
+        threads: status_field(&status, "Threads:")? as usize,
     })
 }
 

@@ -127,6 +127,7 @@ impl<'a> Systemd<'a> {
         for program in ["dockerd", "containerd", "runc", "docker", "busybox"] {
             need(program)?;
         }
+
         let docker = crate::engine::directory(host)?;
         let directory = docker
             .parent()
@@ -135,6 +136,7 @@ impl<'a> Systemd<'a> {
         fs::create_dir_all(directory.join("units"))?;
         fs::write(directory.join("units/lab.target"), TARGET)?;
         fs::write(directory.join("units/docker.service"), DOCKER)?;
+
         let text = |path: &Path| path.display().to_string();
         let units = crate::lab::repository().join("contrib/systemd");
         let engine = crate::engine::selected_programs()?.unwrap_or_default();
@@ -142,6 +144,7 @@ impl<'a> Systemd<'a> {
         let init = host.spawn(&["sh", "-c", CREATE_CGROUPS, "sh", &text(directory), host.netns(), BOOT,
                                 &text(program), &text(&units), &text(&engine)])?;
         let systemd = Self { host, init };
+
         let up = wait_for("systemd", LIMIT, || {
             let state = systemd.run(&["systemctl", "is-system-running"])?;
             Ok((state.stdout.trim() == "running").then_some(()))

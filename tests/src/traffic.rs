@@ -50,6 +50,7 @@ pub fn bulk_tcp_with_callback(
         }
     })
     .context("the receiver cannot listen")?;
+
     let pattern = pattern();
     std::thread::scope(|scope| {
         let receiver = scope.spawn(|| receive(&listener, &pattern, bytes, halfway));
@@ -59,6 +60,7 @@ pub fn bulk_tcp_with_callback(
             let _fails_if_connected =
                 netns::inside(to, || Ok(TcpStream::connect((address, PORT))?));
         }
+
         let received = receiver
             .join()
             .map_err(|_| anyhow!("the receiving thread panicked"))?;
@@ -75,6 +77,7 @@ fn in_use(error: &anyhow::Error) -> bool {
 fn send(address: IpAddr, pattern: &[u8], bytes: usize) -> Result<()> {
     let mut stream = TcpStream::connect_timeout(&SocketAddr::from((address, PORT)), STALL_LIMIT)?;
     stream.set_write_timeout(Some(STALL_LIMIT))?;
+
     let mut left = bytes;
     while left > 0 {
         let part = pattern.get(..left).unwrap_or(pattern);
@@ -93,6 +96,7 @@ fn receive(
     let mut halfway = Some(halfway);
     let (mut stream, _) = listener.accept()?;
     stream.set_read_timeout(Some(STALL_LIMIT))?;
+
     let mut buffer = vec![0; pattern.len()];
     let mut received = 0;
     while received < bytes {
@@ -106,6 +110,7 @@ fn receive(
             Some(&*buffer) == expected,
             "bytes {received}.. differ from what was sent"
         );
+
         received += want;
         if received * 2 >= bytes
             && let Some(halfway) = halfway.take()
@@ -140,6 +145,7 @@ impl Stream {
         output.set_write_timeout(Some(STALL_LIMIT))?;
         let (mut input, _) = listener.accept()?;
         input.set_read_timeout(Some(STALL_LIMIT))?;
+
         let (stop, received) = (
             Arc::new(AtomicBool::new(false)),
             Arc::new(AtomicU64::new(0)),
@@ -147,6 +153,7 @@ impl Stream {
         let gap = Arc::new(AtomicU64::new(0));
         let (should_stop, counted, longest) =
             (Arc::clone(&stop), Arc::clone(&received), Arc::clone(&gap));
+
         let sender = std::thread::spawn(move || {
             let mut number = 0u64;
             while !should_stop.load(Ordering::SeqCst) {
@@ -158,6 +165,7 @@ impl Stream {
             }
             Ok(number)
         });
+
         let receiver = std::thread::spawn(move || {
             let mut message = [0; 8];
             let mut expected = 0u64;
@@ -173,6 +181,7 @@ impl Stream {
                             .with_context(|| format!("message {expected} did not arrive"));
                     }
                 }
+
                 ensure!(
                     u64::from_be_bytes(message) == expected,
                     "message {expected} was expected, but another one arrived"
@@ -184,6 +193,7 @@ impl Stream {
                 counted.store(expected, Ordering::SeqCst);
             }
         });
+
         Ok(Self {
             stop,
             received,

@@ -23,6 +23,7 @@ pub fn verified_instructions() -> Result<BTreeMap<String, u32>> {
     let mut object = Object::parse(&BPF_OBJECT.bytes()?)?;
     let btf = load_btf(&mut object)?;
     let _maps = link(&mut object, &btf)?;
+
     let mut counts = BTreeMap::new();
     for (name, program) in &object.programs {
         let count =
@@ -49,6 +50,7 @@ fn load_btf(object: &mut Object) -> Result<OwnedFd> {
         .context("the kernel does not support BTF")?;
     let btf = object.fixup_and_sanitize_btf(features)?;
     let bytes = btf.context("the object has no BTF")?.to_bytes();
+
     // SAFETY: the union consists of integers, and its one address points to `bytes`.
     unsafe {
         let mut attributes: bpf_attr = std::mem::zeroed();
@@ -72,6 +74,7 @@ fn link(object: &mut Object, btf: &OwnedFd) -> Result<Vec<MapData>> {
         targets.push((name.as_str(), map.fd().as_fd().as_raw_fd(), &*definition));
         maps.push(map);
     }
+
     let sections: HashSet<usize> = object
         .functions
         .keys()
@@ -90,6 +93,7 @@ fn verify(object: &Object, program: &Program, btf: &OwnedFd) -> Result<u32> {
         ProgramSection::Xdp { .. } => bpf_prog_type::BPF_PROG_TYPE_XDP,
         _ => bpf_prog_type::BPF_PROG_TYPE_SCHED_CLS,
     };
+
     let mut log = vec![0u8; 64 * 1024];
     // SAFETY: the union consists of integers, and each address points to a buffer of the size that is given with it.
     let loaded = unsafe {
@@ -108,6 +112,7 @@ fn verify(object: &Object, program: &Program, btf: &OwnedFd) -> Result<u32> {
         fields.log_size = log.len() as u32;
         load(bpf_cmd::BPF_PROG_LOAD, &mut attributes)
     };
+
     let log = CStr::from_bytes_until_nul(&log)?.to_str()?;
     loaded.with_context(|| log.to_owned())?;
     let summary = log.lines().find_map(|line| line.strip_prefix("processed "));

@@ -44,6 +44,7 @@ pub fn leave_behind(host: &Host, engine: Option<&Engine<'_>>) -> Result<String> 
     if name == "h1" {
         host.sh(&format!("ip address add {EXPOSED} dev weave"))?;
     }
+
     let (state, command) = match engine {
         Some(engine) => {
             create_network(engine)?;
@@ -58,6 +59,7 @@ pub fn leave_behind(host: &Host, engine: Option<&Engine<'_>>) -> Result<String> 
             format!("WEAVE_PASSWORD='{PASSWORD}' weave-ctl launch"),
         ),
     };
+
     fs::create_dir_all(&state)?;
     fs::copy(format!("{DATA}/{name}.db"), state.join("weavedata.db"))?;
     Ok(format!(
@@ -72,6 +74,7 @@ pub fn create_container(engine: &Engine<'_>, options: &[&str]) -> Result<()> {
         "--volume={}/weavedb:/weavedb",
         directory(engine.host())?.display()
     );
+
     let mut args = vec!["create", "--name=weave", "--net=host", "--restart=always"];
     args.extend([&volume, "--volume=/etc:/var/run/weave/etc"]);
     args.extend(texts(&recorded["Config"]["Env"]).flat_map(|variable| ["--env", variable]));
@@ -87,11 +90,13 @@ fn create_network(engine: &Engine<'_>) -> Result<()> {
     let socket = directory.join("plugins/weavemesh.sock");
     let listener = UnixListener::bind(&socket)?;
     let responses = read("plugin.json")?;
+
     thread::spawn(move || {
         listener
             .incoming()
             .try_for_each(|stream| respond(&stream?, &responses))
     });
+
     engine.sh(&format!(
         "curl --fail --silent --show-error --unix-socket '{}/docker.sock' --header 'Content-Type: application/json' \
          --data '@{DATA}/network.json' --noproxy docker http://docker/networks/create",
@@ -103,11 +108,12 @@ fn create_network(engine: &Engine<'_>) -> Result<()> {
 fn respond(mut stream: &UnixStream, responses: &Value) -> Result<()> {
     let mut reader = BufReader::new(stream);
     let lines = reader.by_ref().lines().map_while(Result::ok);
-    let head = Vec::from_iter(lines.take_while(|line| !line.is_empty()));
+    let head: Vec<_> = lines.take_while(|line| !line.is_empty()).collect();
     let length = head
         .iter()
         .find_map(|line| line.strip_prefix("Content-Length: "));
     reader.read_exact(&mut vec![0; length.unwrap_or("0").parse()?])?;
+
     let path = head
         .first()
         .and_then(|line| line.split(' ').nth(1))
@@ -137,34 +143,38 @@ fn wait_enrolled(admin: &Host) -> Result<()> {
     })
 }
 
+fn launch_command(host: &Host) -> String {
+    format!(
+        "WEAVE_PASSWORD='{PASSWORD}' weave-ctl launch --no-restart --name {}",
+        host.peer_name()
+    )
+}
+
+/// Waits until each member is connected to the admin and to all other members.
+fn wait_connected(members: &[Engine<'_>]) -> Result<()> {
+    members
+        .iter()
+        .map(Engine::host)
+        .try_for_each(|host| host.wait_connections(members.len(), "established"))
+}
+
 /// Like [`crate::compose::create_cluster`], but the first two members began as Weave Net.
 pub fn migrate_cluster(admin: &Host, members: &[Engine<'_>]) -> Result<()> {
-    let launch = |host: &Host| {
-        format!(
-            "WEAVE_PASSWORD='{PASSWORD}' weave-ctl launch --no-restart --name {}",
-            host.peer_name()
-        )
-    };
     for (position, member) in members.iter().enumerate() {
         let command = match position {
             0 | 1 => leave_behind(member.host(), Some(member))?,
-            _ => launch(member.host()),
+            _ => launch_command(member.host()),
         };
         member.sh(&format!("{command} {}", admin.address()))?;
     }
-    let others = members
+
+    let others: Vec<_> = members
         .iter()
-        .map(|member| member.host().address().to_string());
-    admin.sh(&format!(
-        "{} {}",
-        launch(admin),
-        Vec::from_iter(others).join(" ")
-    ))?;
-    let wait_connected = || {
-        let mut hosts = members.iter().map(Engine::host);
-        hosts.try_for_each(|host| host.wait_connections(members.len(), "established"))
-    };
-    wait_connected()?;
+        .map(|member| member.host().address().to_string())
+        .collect();
+    admin.sh(&format!("{} {}", launch_command(admin), others.join(" ")))?;
+    wait_connected(members)?;
+
     switch_to_keys(admin)?;
-    wait_connected()
+    wait_connected(members)
 }

@@ -70,6 +70,7 @@ impl Wiretap {
             "-w",
         ]);
         netns::enter(command.arg(&file), &lab.underlay())?;
+
         let tcpdump = Background::start(&mut command)?;
         wait_for("tcpdump to listen", LIMIT, || {
             let printed = tcpdump.printed()?;
@@ -97,6 +98,7 @@ impl Wiretap {
             printed.contains("\n0 packets dropped by kernel"),
             "{printed}"
         );
+
         let summary = CaptureSummary::read(&fs::read(&self.file)?);
         ensure!(
             summary.clear == 0 && !summary.spis.is_empty(),
@@ -129,6 +131,7 @@ impl CaptureSummary {
                 Some((libc::IPPROTO_UDP, ports)) => is_clear |= ports as u16 == VXLAN_PORT,
                 _ => {}
             }
+
             summary.clear += usize::from(is_clear);
             rest = after;
         }

@@ -11,14 +11,16 @@ fn hosts_on_one_lan_outlive_the_public_host_and_find_it_at_the_second_address_of
         let [hub, left, right] = lab.hosts() else {
             unreachable!()
         };
+
         hub.weave(&["init", "--no-restart", "--nickname", &hub.name()])?.ok()?;
         for host in [left, right] {
             let invite = ["invite", "--token-only", "--address=198.51.1.2", "--address=198.51.1.9"];
             let token = hub.weave(&invite)?.ok()?;
             host.weave(&["join", "--no-restart", "--nickname", &host.name(), token.trim()])?.ok()?;
         }
-        let one = left.endpoint("c")?;
-        let two = right.endpoint("c")?;
+
+        let on_left = left.endpoint("c")?;
+        let on_right = right.endpoint("c")?;
         left.wait_connection_to(right, &["192.168.2.4:", "established"])?;
 
         // As after a reboot, the two have only what they have saved.
@@ -30,7 +32,7 @@ fn hosts_on_one_lan_outlive_the_public_host_and_find_it_at_the_second_address_of
             host.weave(&["launch", "--resume"])?.ok()?;
         }
         left.wait_connection_to(right, &["established"])?;
-        one.container.wait_ping(two.ip)?;
+        on_left.container.wait_ping(on_right.ip)?;
 
         hub.weave(&["launch", "--resume"])?.ok()?;
         left.wait_connection_to(hub, &["198.51.1.9:6783", "established"])?;

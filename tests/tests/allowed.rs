@@ -32,6 +32,14 @@ fn wait_refused(host: &Host) -> Result<()> {
     })
 }
 
+/// Sends `text` to the server at the address `to`, and returns whether it is the next datagram that arrives there.
+fn delivers(client: &UdpSocket, server: &UdpSocket, to: Ipv4Addr, text: &str) -> Result<bool> {
+    client.send_to(text.as_bytes(), (to, PORT))?;
+    let mut buffer = [0; 64];
+    let len = server.recv(&mut buffer)?;
+    Ok(buffer[..len] == *text.as_bytes())
+}
+
 /// Has root on the third host attack the containers of the other two, whose connection must show `state`.
 fn check_attacks(lab: &Lab, state: &[&str]) -> Result<()> {
     lab.launch_all(&[])?;
@@ -43,6 +51,7 @@ fn check_attacks(lab: &Lab, state: &[&str]) -> Result<()> {
         .attach(&spy, &["--allow-source=any"])?
         .pop()
         .context("no address")?;
+
     for (from, to) in [(&web, db_ip), (&spy, db_ip), (&spy, web_ip)] {
         from.wait_ping(to)?;
     }
@@ -50,18 +59,13 @@ fn check_attacks(lab: &Lab, state: &[&str]) -> Result<()> {
         first.wait_connection_to(other, state)?;
         other.wait_connection_to(first, state)?;
     }
+
     let db_mac = packets::mac(db.netns(), "ethwe")?;
     let web_mac = packets::mac(web.netns(), "ethwe")?;
     let mut raw = Sender::open(spy.netns(), "ethwe")?;
     let server = netns::inside(db.netns(), || Ok(UdpSocket::bind((db_ip, PORT))?))?;
     server.set_read_timeout(Some(Duration::from_secs(1)))?;
     let client = netns::inside(web.netns(), || Ok(UdpSocket::bind((web_ip, PORT))?))?;
-    let delivers = |text: &str| {
-        client.send_to(text.as_bytes(), (db_ip, PORT))?;
-        let mut buffer = [0; 64];
-        let len = server.recv(&mut buffer)?;
-        anyhow::Ok(buffer[..len] == *text.as_bytes())
-    };
 
     for tags in [&[][..], &[TAG, TAG]] {
         let forged = packets::udp(web_ip, db_ip, PORT, "forged");
@@ -71,13 +75,17 @@ fn check_attacks(lab: &Lab, state: &[&str]) -> Result<()> {
             raw.send(to, &packets::tagged(tags, ARP, &poison))?;
         }
     }
+
     wait_refused(first)?;
     wait_refused(second)?;
     let neighbour = web
         .exec(&["ip", "neighbour", "show", &db_ip.to_string()])?
         .ok()?;
     ensure!(!neighbour.contains(&mac_text(raw.mac)), "{neighbour}");
-    ensure!(delivers("genuine")?, "a forged packet has arrived");
+    ensure!(
+        delivers(&client, &server, db_ip, "genuine")?,
+        "a forged packet has arrived"
+    );
     wait_doctor(
         second,
         &[
@@ -94,18 +102,18 @@ fn check_attacks(lab: &Lab, state: &[&str]) -> Result<()> {
         let macs = second.report()?.router.macs;
         Ok(macs
             .iter()
-            .any(|one| one.mac == mac_text(db_mac) && one.nick_name == "h3")
+            .any(|entry| entry.mac == mac_text(db_mac) && entry.nick_name == "h3")
             .then_some(()))
     })?;
     wait_for("the packet for a stolen MAC address", LIMIT, || {
-        Ok(delivers("stolen")?.then_some(()))
+        Ok(delivers(&client, &server, db_ip, "stolen")?.then_some(()))
     })?;
 
     // The same happens if a container has moved, and its announcement was faster than the news of its address.
     let stale = format!("ip neighbour replace {db_ip} lladdr 02:00:00:00:00:07 dev ethwe");
     web.exec(&["sh", "-c", &stale])?.ok()?;
     wait_for("the packet for a stale MAC address", LIMIT, || {
-        Ok(delivers("stale")?.then_some(()))
+        Ok(delivers(&client, &server, db_ip, "stale")?.then_some(()))
     })
 }
 
@@ -213,6 +221,7 @@ fn check_resolution(lab: &Lab, state: &str) -> Result<()> {
     for host in [hub, last] {
         lab.grant(host, &format!("{FLOATING}/32"))?;
     }
+
     let (client, _) = first.attached("client")?;
     let (witness, _) = hub.attached("witness")?;
     let master = last.container("master")?;
@@ -232,10 +241,12 @@ fn check_resolution(lab: &Lab, state: &str) -> Result<()> {
             "ethwe",
         ])?
         .ok()?;
+
     let raw = Sender::open(master.netns(), "ethwe")?;
     let gratuitous = packets::arp_request(raw.mac, FLOATING, FLOATING);
     raw.send([0xff; 6], &packets::tagged(&[], ARP, &gratuitous))?;
     wait_announced(&client, FLOATING, &master)?;
+
     let _pings = client.spawn(&["ping", "-qi", "0.2", &FLOATING.to_string()])?;
     for (from, to) in [(first, last), (last, first)] {
         from.wait_connection_to(to, &["path=direct", &format!("{state} {}", to.peer_name())])?;
@@ -257,6 +268,7 @@ fn check_resolution(lab: &Lab, state: &str) -> Result<()> {
         let request = packets::arp_request(asker.mac, Ipv4Addr::UNSPECIFIED, target);
         packets::tagged(&[], ARP, &request)
     });
+
     asker.send([0xff; 6], &probe)?;
     asker.send([0xff; 6], &marker)?;
     let arrived = wait_for("a probe at the hub", LIMIT, || {

@@ -10,30 +10,40 @@ use weave_tests::process;
 const CHECKS: &str = "not_a_server_error,status_code_conformance,content_type_conformance,\
                       response_schema_conformance,unsupported_method";
 
+/// Sends a POST request to a route of `/v1`, and returns the response.
+fn post(host: &Host, route: &str, body: Value) -> Result<Value> {
+    let curl = "curl -s --noproxy '*' --unix-socket $WEAVE_RUN_DIR/control.sock";
+    let response = host.sh(&format!("{curl} http://weave/v1/{route} -d '{body}'"))?;
+    Ok(serde_json::from_str(&response)?)
+}
+
 /// Sends well-formed requests that no generator would find.
 fn check_absurd_requests(host: &Host, container: &str) -> Result<()> {
-    let post = |route: &str, body: Value| -> Result<Value> {
-        let curl = "curl -s --noproxy '*' --unix-socket $WEAVE_RUN_DIR/control.sock";
-        let response = host.sh(&format!("{curl} http://weave/v1/{route} -d '{body}'"))?;
-        Ok(serde_json::from_str(&response)?)
-    };
     let response = post(
+        host,
         "host-addresses/remove",
         json!({"wanted": [{"Exact": "ff02::1/64"}]}),
     )?;
     ensure!(response["code"] == "rejected", "{response}");
 
-    let found = post("endpoints/find", json!({"target": {"named": container}}))?;
+    let found = post(
+        host,
+        "endpoints/find",
+        json!({"target": {"named": container}}),
+    )?;
     let mut record = found["records"][0].clone();
     ensure!(record.is_object(), "{found}");
+
     host.weave(&["detach", container])?.ok()?;
     record["port"] = json!("eth0");
     record["addresses"] = json!([]);
     let response = post(
+        host,
         "endpoints/attach",
         json!({"record": record, "wanted": [{"Any": null}]}),
     )?;
     ensure!(response["code"] == "rejected", "{response}");
+
     host.sh("ip link show eth0")?;
     host.weave(&["attach", container])?.ok().map(drop)
 }
@@ -74,6 +84,7 @@ fn no_request_causes_a_server_error_or_a_response_outside_the_schema() {
             ]),
             Err(_) => command.args(["--phases=examples,fuzzing", "--max-examples=10", "--seed=1"]),
         };
+
         process::run(&mut command, Duration::from_secs(540))?.ok()?;
         ensure!(host.reported_pid()? == pid && !host.log().contains("panicked"));
         Ok(())

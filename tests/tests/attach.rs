@@ -4,7 +4,7 @@ use std::net::Ipv4Addr;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use weave_tests::lab::{Container, Lab, Plan, netns};
+use weave_tests::lab::{Container, Host, Lab, Plan, netns};
 use weave_tests::process::wait_for;
 
 fn address(text: &str) -> Result<Ipv4Addr> {
@@ -23,8 +23,10 @@ fn interface_addresses(container: &Container) -> Result<Vec<String>> {
         "dev",
         "ethwe",
     ])?;
-    let cidr = |line: &str| line.split_whitespace().nth(3).map(str::to_owned);
-    Ok(text.lines().filter_map(cidr).collect())
+    Ok(text
+        .lines()
+        .filter_map(|line| line.split_whitespace().nth(3).map(str::to_owned))
+        .collect())
 }
 
 #[test]
@@ -38,6 +40,7 @@ fn attach_accepts_all_forms_of_addresses() {
             "--ipalloc-default-subnet",
             "10.40.1.0/24",
         ])?;
+
         let container = host.container("c")?;
         let forms = [
             "10.60.1.1/24",
@@ -111,6 +114,16 @@ fn attach_accepts_all_forms_of_addresses() {
     });
 }
 
+/// Attaches a new container to a subnet, and returns it with its address.
+fn attach_in(host: &Host, name: &str, subnet: &[&str]) -> Result<(Container, Ipv4Addr)> {
+    let container = host.container(name)?;
+    let got = host.attach(&container, subnet)?;
+    Ok((
+        container,
+        got.first().copied().unwrap_or(Ipv4Addr::UNSPECIFIED),
+    ))
+}
+
 #[test]
 #[ignore = "needs root"]
 fn containers_in_different_subnets_are_separate() {
@@ -118,21 +131,11 @@ fn containers_in_different_subnets_are_separate() {
         lab.launch_all(&[])?;
         let (first, second) = (lab.host(1)?, lab.host(2)?);
         let (red, blue) = (["net:10.32.1.0/24"], ["net:10.32.2.0/24"]);
-        let attach = |host: &weave_tests::lab::Host,
-                      name: &str,
-                      subnet: &[&str]|
-         -> Result<(Container, Ipv4Addr)> {
-            let container = host.container(name)?;
-            let got = host.attach(&container, subnet)?;
-            Ok((
-                container,
-                got.first().copied().unwrap_or(Ipv4Addr::UNSPECIFIED),
-            ))
-        };
-        let (red1, _) = attach(first, "red", &red)?;
-        let (_, red2) = attach(second, "red", &red)?;
-        let (blue1, blue1_address) = attach(first, "blue", &blue)?;
-        let (_, blue2) = attach(second, "blue", &blue)?;
+        let (red1, _) = attach_in(first, "red", &red)?;
+        let (_, red2) = attach_in(second, "red", &red)?;
+        let (blue1, blue1_address) = attach_in(first, "blue", &blue)?;
+        let (_, blue2) = attach_in(second, "blue", &blue)?;
+
         red1.wait_ping(red2)?;
         blue1.wait_ping(blue2)?;
         red1.no_ping(blue2)?;
@@ -147,6 +150,7 @@ fn attach_refuses_invalid_addresses_and_unknown_containers() {
         let host = lab.host(1)?;
         host.launch(&[])?;
         let container = host.container("c")?;
+
         // Invalid subnets: host bits are set, fewer than four addresses, outside the allocation range.
         for (subnet, part) in [
             ("net:10.32.3.2/30", "10.32.3.2/30"),
@@ -180,6 +184,7 @@ fn attach_refuses_invalid_addresses_and_unknown_containers() {
             .weave(&["attach", &taken, &other.id()])?
             .fails_with(1)?;
         ensure!(message.contains("already"), "{message}");
+
         // A failed attach must leave neither an interface nor an address.
         ensure!(
             !other.exec(&["ip", "link", "show", "ethwe"])?.success(),
@@ -221,6 +226,7 @@ fn attach_waits_for_a_free_address_if_the_range_is_full() {
         for number in 1..=6 {
             attached.push(host.attached(&format!("c{number}"))?);
         }
+
         let seventh = host.container("c7")?;
         let waiting = host.spawn(&["weave-ctl", "attach", &seventh.id()])?;
         wait_for(
@@ -255,6 +261,7 @@ fn ps_finds_containers_among_more_namespaces_than_it_may_open() {
     Plan::mesh(1).test("many-netns", |lab: &Lab| {
         let host = lab.host(1)?;
         host.launch(&[])?;
+
         // Attached containers are spread among the others, because a directory may be listed in any order.
         let mut attached = Vec::new();
         for group in 0..8 {
@@ -263,6 +270,7 @@ fn ps_finds_containers_among_more_namespaces_than_it_may_open() {
                 host.container(&format!("other{group}-{number}"))?;
             }
         }
+
         let listed = host.sh(&format!("ulimit -n {OPEN_FILES}; weave-ctl ps"))?;
         for container in attached {
             ensure!(

@@ -65,6 +65,7 @@ fn a_restored_admin_revives_no_host_or_token_and_reuses_no_address() {
         let (client, _) = member.attached("client")?;
         let (intruder, _) = revoked.attached("intruder")?;
         intruder.wait_ping(kept)?;
+
         admin.sh("weave-ctl invite; weave-ctl dns-add 192.0.2.7 -h printer.weave.local")?;
         let exposed = admin.sh("weave-ctl expose")?.trim().parse()?;
         let file = back_up(admin, directory.path())?;
@@ -104,6 +105,7 @@ fn a_restored_admin_revives_no_host_or_token_and_reuses_no_address() {
             client.wait_ping(*address)?;
         }
         intruder.no_ping(kept)?;
+
         let owners = admin.page("/ip")?;
         ensure!(
             owners.contains("successor") && !owners.contains("ended"),
@@ -131,6 +133,7 @@ fn the_hold_outlasts_the_data_file_and_needs_force_if_no_host_answers() {
         lab.launch_all(&[])?;
         let file = back_up(host, directory.path())?;
         host.sh(LOSE_DATA)?;
+
         let held = host
             .weave(&["restore", &file, "--confirm"])?
             .fails_with(ON_HOLD)?;
@@ -159,6 +162,7 @@ fn a_host_moves_to_a_new_machine_only_when_the_original_is_gone() {
             host.launch(&[&admin.address().to_string()])?;
         }
         original.wait_connections(2, "established")?;
+
         let (client, _) = admin.attached("client")?;
         let (_server, server) = original.attached("server")?;
         let file = back_up(original, directory.path())?;
@@ -195,6 +199,7 @@ fn bad_backups_change_nothing_and_a_replaced_password_stays_replaced() {
         let policy = json!({"apiVersion": "networking.k8s.io/v1", "kind": "NetworkPolicy", "metadata": {"name": "guard"},
             "spec": {"podSelector": {"matchLabels": {"app": "none"}}}});
         fs::write(policies.join("guard.json"), policy.to_string())?;
+
         host.launch(&["--password=first", &format!("--policy-dir={}", policies.display())])?;
         lab.host(2)?.launch(&["--password=first", &host.address().to_string()])?;
         host.wait_connections(1, "established")?;
@@ -204,6 +209,7 @@ fn bad_backups_change_nothing_and_a_replaced_password_stays_replaced() {
         let busy = host.spawn(&["sh", "-c", "for n in $(seq 200); do weave-ctl dns-add 192.0.2.$n -h n$n.weave.local; done"])?;
         host.sh("for n in $(seq 10); do weave-ctl backup - >/dev/null; done")?;
         drop(busy);
+
         host.sh("weave-ctl stop")?;
         let file = back_up(host, directory.path())?;
         ensure!(host.sh(&format!("stat -c %a {file}"))? == "600\n");
@@ -217,6 +223,7 @@ fn bad_backups_change_nothing_and_a_replaced_password_stays_replaced() {
         for start in ["launch", "init"] {
             refused(host, &[start], "was interrupted")?;
         }
+
         host.sh("rmdir $WEAVE_DATA_DIR/weave-password")?;
         host.sh(&format!("weave-ctl restore - <{file} || test $? = {ON_HOLD}"))?;
         host.sh("weave-ctl restore --confirm")?;
@@ -226,6 +233,7 @@ fn bad_backups_change_nothing_and_a_replaced_password_stays_replaced() {
         for host in lab.hosts() {
             host.sh("weave-ctl stop; WEAVE_PASSWORD=second weave-ctl launch --resume")?;
         }
+
         let (_later, later) = host.attached("later")?;
         host.sh("weave-ctl stop")?;
         restore(host, &file)?;
@@ -243,9 +251,11 @@ fn check_bad_files(host: &Host, file: &str) -> Result<()> {
         anyhow::Ok(forge(VERSION, &changed))
     };
     let option = json!({"value": true, "source": "command-line"});
+
     let state = || host.sh("find $WEAVE_DATA_DIR -type f | sort | xargs sha256sum");
     let before = state()?;
     let bad = format!("{file}.bad");
+
     for (text, why) in [
         (String::new(), "not a file from"),
         (good[..good.len() / 2].to_owned(), "damaged"),
@@ -265,6 +275,7 @@ fn check_bad_files(host: &Host, file: &str) -> Result<()> {
         fs::write(&bad, text)?;
         refused(host, &["restore", &bad], why)?;
     }
+
     host.sh(&format!(
         "cat {file} /dev/zero | weave-ctl restore - 2>&1 | grep 'larger than'"
     ))?;

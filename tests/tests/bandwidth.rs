@@ -49,6 +49,7 @@ fn assert_limited(host: &Host, from: &Endpoint, to: &Endpoint) -> Result<()> {
         to.ip,
         TRANSFER,
     )?;
+
     // The first `BURST` bytes may pass without delay.
     let rate = (TRANSFER - BURST) as f64 / start.elapsed().as_secs_f64();
     ensure!(
@@ -56,6 +57,7 @@ fn assert_limited(host: &Host, from: &Endpoint, to: &Endpoint) -> Result<()> {
         "{rate} bytes per second to {}",
         to.ip
     );
+
     let queued = buckets(host)?.iter().sum::<u64>() - before;
     ensure!(
         queued >= TRANSFER as u64,
@@ -65,9 +67,9 @@ fn assert_limited(host: &Host, from: &Endpoint, to: &Endpoint) -> Result<()> {
     Ok(())
 }
 
-fn assert_both_limited(host: &Host, one: &Endpoint, other: &Endpoint) -> Result<()> {
-    assert_limited(host, one, other)?;
-    assert_limited(host, other, one)
+fn assert_both_limited(host: &Host, first: &Endpoint, second: &Endpoint) -> Result<()> {
+    assert_limited(host, first, second)?;
+    assert_limited(host, second, first)
 }
 
 /// Waits until the output of `ps` ends with `end`.

@@ -59,7 +59,8 @@ fn containers_get_distinct_addresses_while_hosts_start() {
         let first = lab.host(1)?;
         let target = first.address().to_string();
         first.launch(&[])?;
-        let (one, address) = first.attached("c1")?;
+        let (container, address) = first.attached("c1")?;
+
         let late = [lab.host(2)?, lab.host(3)?];
         let attach_loops: Result<Vec<AttachLoop<'_>>> = late
             .iter()
@@ -68,6 +69,7 @@ fn containers_get_distinct_addresses_while_hosts_start() {
         for host in late {
             host.launch(&[&target])?;
         }
+
         let attached: Result<Vec<_>> = attach_loops?.into_iter().map(AttachLoop::finish).collect();
         let attached = attached?;
         let mut addresses = vec![address];
@@ -76,7 +78,7 @@ fn containers_get_distinct_addresses_while_hosts_start() {
         attached
             .iter()
             .try_for_each(|(container, _)| container.wait_ping(address))?;
-        one.wait_ping(addresses[1])
+        container.wait_ping(addresses[1])
     });
 }
 
@@ -88,8 +90,9 @@ fn containers_get_distinct_addresses_when_a_third_host_connects_two() {
         let (left, middle, right) = (lab.host(1)?, lab.host(2)?, lab.host(3)?);
         left.launch(&[])?;
         right.launch(&[])?;
-        let [one, other] = [left, right].map(|host| host.address_towards(middle));
-        middle.launch(&[&one?.to_string(), &other?.to_string()])?;
+        let [left_address, right_address] = [left, right].map(|host| host.address_towards(middle));
+        middle.launch(&[&left_address?.to_string(), &right_address?.to_string()])?;
+
         for host in [left, right] {
             wait_for("three known peers", LIMIT, || {
                 let peers = host.weave(&["status", "peers"])?.ok()?;
@@ -98,6 +101,7 @@ fn containers_get_distinct_addresses_when_a_third_host_connects_two() {
                 Ok((count == 3).then_some(()))
             })?;
         }
+
         let attach_loops = [
             AttachLoop::start(left, "a")?,
             AttachLoop::start(right, "b")?,
@@ -128,6 +132,7 @@ fn a_cloned_host_gets_a_new_peer_name_when_it_joins() {
         .without_keys()
         .test("boot-clone", |lab: &Lab| {
             let (known, member, clone) = (lab.host(1)?, lab.host(2)?, lab.host(3)?);
+
             // Two separate hosts have the same peer name, and allocate the same address.
             launch_clone(clone, &[])?;
             let (_, duplicate) = clone.attached("c3")?;
@@ -137,7 +142,7 @@ fn a_cloned_host_gets_a_new_peer_name_when_it_joins() {
                 name == clone.reported_name()?,
                 "the hosts have different peer names"
             );
-            let (one, address) = known.attached("c1")?;
+            let (on_known, address) = known.attached("c1")?;
             ensure!(
                 duplicate == address,
                 "the containers have different addresses: {duplicate} and {address}"
@@ -145,7 +150,7 @@ fn a_cloned_host_gets_a_new_peer_name_when_it_joins() {
 
             // The clone joins the cluster of the known host. It reports the duplicate address and becomes a third peer.
             member.launch(&[&known.address().to_string()])?;
-            let (two, second) = member.attached("c2")?;
+            let (on_member, second) = member.attached("c2")?;
             clone
                 .weave(&["connect", &member.address().to_string()])?
                 .ok()?;
@@ -160,6 +165,7 @@ fn a_cloned_host_gets_a_new_peer_name_when_it_joins() {
                     Ok(text.contains(words).then_some(()))
                 })?;
             }
+
             ensure!(
                 known.reported_name()? == name,
                 "the known host has a new peer name"
@@ -170,10 +176,10 @@ fn a_cloned_host_gets_a_new_peer_name_when_it_joins() {
             );
 
             // Addresses of the cluster are not allocated a second time.
-            let (three, third) = clone.attached("c4")?;
+            let (on_clone, third) = clone.attached("c4")?;
             check_distinct(&[address, second, third])?;
-            one.wait_ping(second)?;
-            two.wait_ping(third)?;
-            three.wait_ping(second)
+            on_known.wait_ping(second)?;
+            on_member.wait_ping(third)?;
+            on_clone.wait_ping(second)
         });
 }

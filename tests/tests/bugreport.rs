@@ -56,8 +56,9 @@ fn check_absent(text: &str, secrets: &[Vec<u8>]) -> Result<()> {
             let groups = secret[start..].as_chunks::<3>().0.as_flattened();
             forms.extend([BASE64_NOPAD.encode(groups), BASE64URL_NOPAD.encode(groups)]);
         }
+
         for form in forms.iter().map(|form| form.to_lowercase()) {
-            let leaks = Vec::from_iter(text.lines().filter(|line| line.contains(&form)));
+            let leaks: Vec<_> = text.lines().filter(|line| line.contains(&form)).collect();
             ensure!(leaks.is_empty(), "{form} is in the archive: {leaks:#?}");
         }
     }
@@ -79,7 +80,10 @@ fn check_no_unknown_keys(text: &str, public: &str) -> Result<()> {
 fn check_present(text: &str, expected: &[(&str, &str)]) -> Result<()> {
     for (file, part) in expected {
         let prefix = format!("./{file}:");
-        let lines = Vec::from_iter(text.lines().filter_map(|line| line.strip_prefix(&prefix)));
+        let lines: Vec<_> = text
+            .lines()
+            .filter_map(|line| line.strip_prefix(&prefix))
+            .collect();
         ensure!(
             lines.iter().any(|line| line.contains(part)),
             "{file} lacks {part:?}: {lines:#?}"
@@ -102,6 +106,7 @@ fn create_keys(host: &Systemd<'_>) -> Result<Vec<Vec<u8>>> {
     wait_for("the enrolment", LIMIT, || {
         host.sh("weave-ctl hosts | grep ' member '").map(Some)
     })?;
+
     host.sh("weave-ctl lock")?;
     let invited = host.sh("weave-ctl invite")?;
     let token = word_after(&invited, "WEAVE1-")?;
@@ -109,6 +114,7 @@ fn create_keys(host: &Systemd<'_>) -> Result<Vec<Vec<u8>>> {
         "for key in WEAVE1-{token} WEAVE-RECOVERY-{recovery}; do weave-ctl connect $key 2>&1 | grep 'is not a peer'; done
          weave-ctl connect weave1-{token} || true"
     ))?;
+
     let credentials = fs::read(host.file("/var/lib/weave/weave-credentials.json")?)?;
     let credentials: serde_json::Value = serde_json::from_slice(&credentials)?;
     let key = credentials["key"].as_str().context("no host key")?;
@@ -185,6 +191,7 @@ fn a_bug_report_does_not_wait_for_a_hung_daemon_or_replace_a_file() {
         let host = lab.host(1)?;
         host.launch(&[])?;
         host.sh(&format!("kill -STOP {}", host.reported_pid()?))?;
+
         let file = host
             .run_dir()
             .with_file_name("report.tar.gz")
@@ -195,6 +202,7 @@ fn a_bug_report_does_not_wait_for_a_hung_daemon_or_replace_a_file() {
             output.success() && output.stderr.contains("report.txt: timed out"),
             "{output}"
         );
+
         host.weave(&["bugreport", &file])?.fails_with(1)?;
         for line in [
             "report.txt: timed out",
@@ -214,11 +222,13 @@ fn a_bug_report_has_ipsec_states_without_their_keys() {
         lab.launch_all(&["--log-level=debug"])?;
         let host = lab.host(1)?;
         host.wait_connections(1, "established encrypted fastdp")?;
+
         let states = host.sh("ip xfrm state | grep aead")?;
         let keys = states
             .lines()
             .map(|line| Ok(HEXLOWER.decode(word_after(line, "0x")?.as_bytes())?));
         let keys = keys.collect::<Result<Vec<_>>>()?;
+
         let text = host.sh(&format!(
             "{} bugreport --timeout=100s - | tar -xzO",
             host.binary().display()

@@ -29,6 +29,7 @@ fn clients_live_through_the_faults_of_a_packaged_daemon() {
         strict: false,
         replay: format!("WEAVE_CHAOS_SEED={seed} cargo xtask test chaos"),
     };
+
     installed::plan().test("packaged", |lab| {
         let events = chaos.run(lab)?;
         let _ignored = write!(std::io::stderr(), "{events}");
@@ -46,6 +47,7 @@ fn cluster_recovers_from_random_actions() {
         time: Duration::from_secs(27),
         replay: format!("WEAVE_CHAOS_SEED={seed} cargo xtask test chaos"),
     };
+
     chaos.plan().test("chaos", |lab| {
         let summary = chaos.run(lab)?;
         // `eprintln!` cannot be used, because the test harness hides its output.

@@ -23,6 +23,7 @@ fn connect_replace_and_forget() {
         let [first, second, third] = lab.hosts() else {
             anyhow::bail!("the lab does not have three hosts")
         };
+
         // Without discovery, hosts connect only to the targets that they are given.
         for host in lab.hosts() {
             host.launch(&["--no-discovery"])?;
@@ -73,6 +74,7 @@ fn connection_to_a_peer_that_starts_later_is_retried() {
         let [first, second] = lab.hosts() else {
             anyhow::bail!("the lab does not have two hosts")
         };
+
         // The second host has its address, but no daemon listens there yet.
         first.launch(&[&second.address().to_string()])?;
         let target = format!("-> {}:6783", second.address());
@@ -103,6 +105,7 @@ fn prime_waits_for_the_ring() {
         let [first, second] = lab.hosts() else {
             anyhow::bail!("the lab does not have two hosts")
         };
+
         let mode = ["--ipalloc-init", "consensus=2"];
         first.launch(&mode)?;
         let mut prime = first.spawn(&["weave-ctl", "prime"])?;
@@ -141,6 +144,7 @@ fn rmpeer_takes_over_the_addresses_of_a_lost_peer() {
         let [first, second] = lab.hosts() else {
             anyhow::bail!("the lab does not have two hosts")
         };
+
         // Each peer owns one half of the address range from the start.
         let seed = format!("seed={},{}", first.peer_name(), second.peer_name());
         lab.launch_all(&["--ipalloc-init", &seed])?;
@@ -193,6 +197,7 @@ fn rmpeer_waits_until_a_failed_host_is_disconnected() {
         for host in lab.hosts() {
             host.wait_connections(2, "established unencrypted fastdp")?;
         }
+
         // Packets are dropped first, so that the other hosts do not see the connections close.
         let _cut = [lab.block_all(first, dead)?, lab.block_all(second, dead)?];
         dead.kill_daemon()?;
@@ -202,6 +207,7 @@ fn rmpeer_waits_until_a_failed_host_is_disconnected() {
                 .contains(&dead.name()),
             "a peer has already noticed the failure"
         );
+
         let took = first.weave(&["rmpeer", &dead.name()])?.ok()?;
         ensure!(
             took.ends_with(" IPs taken over from h3\n") && !took.starts_with("0 "),

@@ -19,8 +19,10 @@ fn addresses_of(container: &Container, ifname: &str) -> Result<Vec<String>> {
     let text = container
         .exec(&["ip", "-4", "-o", "address", "show", "dev", ifname])?
         .ok()?;
-    let cidr = |line: &str| line.split_whitespace().nth(3).map(str::to_owned);
-    Ok(text.lines().filter_map(cidr).collect())
+    Ok(text
+        .lines()
+        .filter_map(|line| line.split_whitespace().nth(3).map(str::to_owned))
+        .collect())
 }
 
 #[test]
@@ -45,6 +47,7 @@ fn results_have_the_form_of_their_version() {
                 let mut config = config(version);
                 let result = runtime.call("ADD", &container, "eth0", &config)?.ok()?;
                 ensure!(result["cniVersion"] == version, "{result}");
+
                 // The bridge has the first address.
                 let (ip, gateway) = if version < "0.3.0" {
                     (&result["ip4"]["ip"], &result["ip4"]["gateway"])
@@ -58,6 +61,7 @@ fn results_have_the_form_of_their_version() {
                     routes.contains("default via 10.40.0.1 dev eth0"),
                     "{routes}"
                 );
+
                 let ipv6 = if version < "0.3.0" {
                     &result["ip6"]["ip"]
                 } else {
@@ -69,6 +73,7 @@ fn results_have_the_form_of_their_version() {
                     routes.contains("default via fd77:6561:7665::1 dev eth0"),
                     "{routes}"
                 );
+
                 if version > "0.3.0" {
                     // Interface 0 is the host's end of the veth pair, interface 1 the container's.
                     let inside = &result["interfaces"][1];
@@ -109,6 +114,7 @@ fn results_have_the_form_of_their_version() {
                         .error()?;
                     ensure!(why.contains("has lost its address 10.40.0.2/16"), "{why}");
                 }
+
                 runtime.call("DEL", &container, "eth0", &config)?.ok()?;
                 ensure!(runtime.ports()? == 0, "the interface is still there");
             }
@@ -134,6 +140,15 @@ fn set_and_clone(config: &mut Value, key: &str, value: Value) -> Value {
     config.clone()
 }
 
+/// Opens a non-blocking UDP socket at port 7 of a container, for both address families.
+fn open_socket(container: &Container) -> Result<UdpSocket> {
+    netns::inside(container.netns(), || {
+        let socket = UdpSocket::bind(("::", 7))?;
+        socket.set_nonblocking(true)?;
+        Ok(socket)
+    })
+}
+
 /// A single UDP datagram, sent as soon as ADD returns and never repeated, must arrive and be answered.
 #[test]
 #[ignore = "needs root"]
@@ -150,14 +165,8 @@ fn the_first_packet_reaches_another_host() {
             for host in lab.hosts() {
                 host.wait_connections(1, "established unencrypted fastdp")?;
             }
-            let open = |container: &Container| {
-                netns::inside(container.netns(), || {
-                    let socket = UdpSocket::bind(("::", 7))?;
-                    socket.set_nonblocking(true)?;
-                    Ok(socket)
-                })
-            };
-            let server = open(&target)?;
+
+            let server = open_socket(&target)?;
             // Each container reuses the addresses of the previous one with a new MAC address, so the target's neighbour
             // cache is stale.
             for (n, to) in both_families(target_address)
@@ -166,10 +175,11 @@ fn the_first_packet_reaches_another_host() {
                 .enumerate()
             {
                 let container = lab.host(1)?.container(&format!("c{n}"))?;
-                let client = open(&container)?;
+                let client = open_socket(&container)?;
                 here.call("ADD", &container, "eth0", &config("1.0.0"))?
                     .ok()?;
                 client.send_to(b"first", (to, 7))?;
+
                 let receive = |socket: &UdpSocket, what: &str| {
                     wait_for(&format!("{what} between c{n} and {to}"), LIMIT, || {
                         Ok(Some(socket.recv_from(&mut [0; 8])?.1))
@@ -207,6 +217,7 @@ fn the_configuration_selects_addresses_subnets_and_interfaces() {
             result["interfaces"][1]["mac"] == "02:00:00:00:00:77",
             "{result}"
         );
+
         // No other container gets this address.
         let other = host.container("d")?;
         let (_, why) = runtime.call("ADD", &other, "eth0", &chosen)?.error()?;
@@ -400,6 +411,7 @@ fn garbage_is_collected_in_its_own_network_only() {
         let (attached, _) = host.attached("by-hand")?;
 
         let collect = |config: &Value| runtime.run("weave-net", &[("CNI_COMMAND", "GC")], config);
+
         // Without a list of valid attachments, GC releases only containers whose interface has vanished. `keep`, `lost`
         // and `other` remain.
         let (vanished, _) = runtime.attached("vanished")?;
@@ -478,9 +490,11 @@ fn killing_the_daemon_while_containers_start_leaks_nothing() {
         at_once(&failed, |container| call("ADD", container)?.ok())?;
 
         // Each container has an address of its own, and nothing remains after DEL.
-        let addresses = BTreeSet::from_iter(
-            at_once(&containers, |container| addresses_of(container, "eth0"))?.concat(),
-        );
+        let addresses: BTreeSet<_> =
+            at_once(&containers, |container| addresses_of(container, "eth0"))?
+                .into_iter()
+                .flatten()
+                .collect();
         ensure!(
             addresses.len() == 30 && runtime.attachments()? == 30,
             "{addresses:?}"

@@ -95,10 +95,12 @@ fn scripts_find_addresses_and_ports_by_the_id_of_the_container() {
             );
             addresses.push(format!("{}/12", address(&result)?));
         }
+
         for path in [format!("/ip/{id}"), format!("/ip/{id}/10.32.0.0/12")] {
             let found = host.page(&path)?;
             ensure!(found == addresses.join(" "), "{found}");
         }
+
         host.sh(&format!("curl --fail -X DELETE 127.0.0.1:6784/ip/{id}"))?;
         ensure!(!host.page("/ip")?.contains(id));
         Ok(())
@@ -110,6 +112,7 @@ fn scripts_find_addresses_and_ports_by_the_id_of_the_container() {
 fn further_interfaces_of_a_container_work() {
     test("cni-further", |runtime, container| {
         let (client, _) = runtime.attached("client")?;
+
         // Two interfaces in the same network are both reachable.
         let first = runtime
             .call("ADD", container, "eth0", &config("1.0.0"))?
@@ -157,6 +160,7 @@ fn another_plugin_gets_addresses_from_weave_ipam() {
             "cniVersion": "1.0.0", "name": "other", "type": "bridge", "ipMasq": true,
             "ipam": {"type": "weave-ipam", "subnet": "10.33.0.0/24"},
         });
+
         let result = runtime.call("ADD", container, "eth0", &config)?.ok()?;
         ensure!(result["ips"][0]["address"] == "10.33.0.1/24", "{result}");
         runtime.call("DEL", container, "eth0", &config)?.ok()?;

@@ -29,6 +29,7 @@ fn test(name: &str, body: impl FnOnce(&Runtime<'_>, &Host, &Endpoint) -> Result<
             runtime.add_reference_plugins()?;
             host.enable_forwarding()?;
             lab.launch_all(&["--ip-annotation"])?;
+
             body(&runtime, other, &other.endpoint("far")?)?;
             wait_for("the release of all containers", LIMIT, || {
                 runtime.check_empty().map(Some)
@@ -39,16 +40,17 @@ fn test(name: &str, body: impl FnOnce(&Runtime<'_>, &Host, &Endpoint) -> Result<
 /// Waits until a network namespace can connect to port 8080 of a host, over IPv4 and IPv6.
 fn wait_published(client: &str, host: &Host) -> Result<()> {
     for address in host.both_families()? {
-        let connect = || {
-            Ok(TcpStream::connect_timeout(
-                &(address, 8080).into(),
-                Duration::from_secs(1),
-            )?)
-        };
         wait_for(
             &format!("a connection from {client} to {address}"),
             LIMIT,
-            || netns::inside(client, connect).map(Some),
+            || {
+                netns::inside(client, || {
+                    Ok(Some(TcpStream::connect_timeout(
+                        &(address, 8080).into(),
+                        Duration::from_secs(1),
+                    )?))
+                })
+            },
         )?;
     }
     Ok(())
@@ -64,6 +66,7 @@ fn cnitool_adds_checks_and_deletes() {
             program.exists(),
             "has no cnitool: a complete `cargo xtask test` builds it"
         );
+
         let pod = host.container("pod")?;
         let cnitool = |verb: &str| {
             // cnitool keeps results in /var/lib/cni, so a private mount namespace puts the test's directory at /var/lib.
@@ -162,6 +165,7 @@ fn podman_attaches_containers() {
             network = {{ network_backend = "cni", cni_plugin_dirs = [{bin:?}], network_config_dir = {conf:?} }}"#
             );
             fs::write(&file, config)?;
+
             let podman = |args: &str| {
                 let mut command = namespaces.command("podman")?;
                 command
@@ -225,6 +229,7 @@ fn calls_of_nomad_are_replayed() {
             let args = format!(
                 "IgnoreUnknown=true;NOMAD_REGION=global;NOMAD_NAMESPACE=default;NOMAD_JOB_ID=shop;NOMAD_GROUP_NAME=web;NOMAD_ALLOC_ID={id}"
             );
+
             // Calls the plugin at `position` in the installed list: 0 is weave-net, 1 is portmap.
             let call = |command, position: usize, path: &str, previous: &Value| {
                 let mut config = list["plugins"][position].clone();
@@ -278,6 +283,7 @@ fn calls_of_nomad_are_replayed() {
                         .request()?;
                 ensure!(answer.client == client, "{answer:?}");
             }
+
             ensure!(
                 result["dns"]["nameservers"] == json!([result["ips"][0]["gateway"]]),
                 "{result}"

@@ -24,15 +24,18 @@ impl<'a> Server<'a> {
         let host = lab.host(number)?;
         let engine = Engine::start(host)?;
         engine.install_compose()?;
+
         let directory = directory(host)?;
         host.exec(&["sh", "-c", IMAGES, "sh", &directory.display().to_string()])?
             .ok()?;
+
         let (_, rest) = PAGE
             .split_once("```yaml\n")
             .context("docs/reference/compose.md contains no Compose file")?;
         let (text, _) = rest
             .split_once("```")
             .context("the Compose file in docs/reference/compose.md has no end")?;
+
         let project = directory.join("shop");
         std::fs::create_dir_all(&project)?;
         let file = project.join("docker-compose.yml");
@@ -76,6 +79,7 @@ impl<'a> Server<'a> {
             .iter()
             .map(|id| self.inspect(id, format))
             .collect::<Result<_>>()?;
+
         // No addresses would make `wait_found` wait for an unknown name.
         ensure!(!found.is_empty(), "{service} does not run");
         found.sort_unstable();
@@ -94,6 +98,7 @@ impl<'a> Server<'a> {
                     let answer = self
                         .engine
                         .docker(&["exec", &container, "sh", "-c", script, name])?;
+
                     // The name server's own address is printed with its port.
                     let lines = answer.stdout.lines().filter(|line| !line.contains(":53"));
                     let found = lines.filter_map(|line| line.strip_prefix("Address: "));
@@ -116,21 +121,25 @@ impl<'a> Server<'a> {
 #[ignore = "needs root, Compose 2"]
 fn services_on_three_servers_find_each_other() {
     Plan::mesh(3).test("compose", |lab: &Lab| {
-        let one = Server::start(lab, 1)?;
-        let mut two = Server::start(lab, 2)?;
-        let three = Server::start(lab, 3)?;
-        let first = one.engine.host().address().to_string();
+        let first = Server::start(lab, 1)?;
+        let mut second = Server::start(lab, 2)?;
+        let third = Server::start(lab, 3)?;
+
+        let peer = first.engine.host().address().to_string();
         let subnet = "--ipalloc-default-subnet=10.32.0.0/13";
-        one.engine.launch(&["--ipalloc-init=consensus=3", subnet])?;
-        for server in [&two, &three] {
+        first
+            .engine
+            .launch(&["--ipalloc-init=consensus=3", subnet])?;
+        for server in [&second, &third] {
             server
                 .engine
-                .launch(&["--ipalloc-init=consensus=3", subnet, &first])?;
+                .launch(&["--ipalloc-init=consensus=3", subnet, &peer])?;
         }
+
         for (server, line) in [
-            (&one, "--host=host1"),
-            (&two, "--host=host2"),
-            (&three, "--host=host3"),
+            (&first, "--host=host1"),
+            (&second, "--host=host2"),
+            (&third, "--host=host3"),
         ] {
             let setup = [
                 "compose",
@@ -143,19 +152,21 @@ fn services_on_three_servers_find_each_other() {
         }
 
         // Each server runs one service. Every container resolves and reaches all services by name.
-        one.compose(&["up", "-d"])?;
-        two.compose(&["up", "-d"])?;
-        three.compose(&["up", "-d", "--scale", "cache=2"])?;
+        first.compose(&["up", "-d"])?;
+        second.compose(&["up", "-d"])?;
+        third.compose(&["up", "-d", "--scale", "cache=2"])?;
+
         let (web, db, cache) = (
-            one.addresses("web")?,
-            two.addresses("db")?,
-            three.addresses("cache")?,
+            first.addresses("web")?,
+            second.addresses("db")?,
+            third.addresses("cache")?,
         );
         ensure!(
             (web.len(), db.len(), cache.len()) == (1, 1, 2),
             "{web:?} {db:?} {cache:?}"
         );
-        let from = [(&one, "web"), (&two, "db"), (&three, "cache")];
+
+        let from = [(&first, "web"), (&second, "db"), (&third, "cache")];
         for (server, service) in from {
             for (name, addresses) in [("web", &web), ("db", &db), ("cache", &cache)] {
                 server.wait_found(service, name, addresses)?;
@@ -164,46 +175,46 @@ fn services_on_three_servers_find_each_other() {
         }
 
         // The name of a container resolves, too. Docker prints it with a leading slash.
-        let id = two.containers("db")?.concat();
-        let name = two.inspect(&id, "{{.Name}}")?;
-        one.wait_found("web", name.trim_start_matches('/'), &db)?;
+        let id = second.containers("db")?.concat();
+        let name = second.inspect(&id, "{{.Name}}")?;
+        first.wait_found("web", name.trim_start_matches('/'), &db)?;
 
         // The first command of a new container can already resolve names.
-        one.compose(&["run", "--rm", "web", "ping", "-c1", "-W60", "db"])?;
+        first.compose(&["run", "--rm", "web", "ping", "-c1", "-W60", "db"])?;
 
         // Names on other networks of the container are still resolved, also while the daemon does not run.
-        let docker = |args: &[&str]| one.engine.docker(args)?.ok();
+        let docker = |args: &[&str]| first.engine.docker(args)?.ok();
         docker(&["network", "create", "back"])?;
-        one.engine.run("aside", "back")?;
-        let web_id = one.containers("web")?.concat();
+        first.engine.run("aside", "back")?;
+        let web_id = first.containers("web")?.concat();
         docker(&["network", "connect", "back", &web_id])?;
-        let aside = vec![one.inspect("aside", "{{.NetworkSettings.Networks.back.IPAddress}}")?];
-        one.wait_found("web", "aside", &aside)?;
-        one.engine.host().kill_daemon()?;
-        one.wait_found("web", "aside", &aside)?;
-        one.engine.launch(&["--resume"])?;
-        one.wait_found("web", "aside", &aside)?;
-        one.wait_found("web", "cache", &cache)?;
+        let aside = vec![first.inspect("aside", "{{.NetworkSettings.Networks.back.IPAddress}}")?];
+        first.wait_found("web", "aside", &aside)?;
+        first.engine.host().kill_daemon()?;
+        first.wait_found("web", "aside", &aside)?;
+        first.engine.launch(&["--resume"])?;
+        first.wait_found("web", "aside", &aside)?;
+        first.wait_found("web", "cache", &cache)?;
 
         // Names still resolve after a restart of a container, and of Docker.
-        two.compose(&["restart", "db"])?;
-        one.wait_found("web", "db", &two.addresses("db")?)?;
-        two.engine.stop_dockerd()?;
-        one.wait_found("web", "db", &[])?;
-        two.engine.start_dockerd()?;
+        second.compose(&["restart", "db"])?;
+        first.wait_found("web", "db", &second.addresses("db")?)?;
+        second.engine.stop_dockerd()?;
+        first.wait_found("web", "db", &[])?;
+        second.engine.start_dockerd()?;
         wait_for("the container db to be restarted by Docker", LIMIT, || {
-            let addresses = two.addresses("db")?;
+            let addresses = second.addresses("db")?;
             Ok((!addresses.concat().is_empty()).then_some(()))
         })?;
-        one.wait_found("web", "db", &two.addresses("db")?)?;
-        two.wait_found("db", "cache", &cache)?;
+        first.wait_found("web", "db", &second.addresses("db")?)?;
+        second.wait_found("db", "cache", &cache)?;
 
         // `docker compose down` removes the names. The network stays on the other servers.
-        three.compose(&["down"])?;
-        one.wait_found("web", "cache", &[])?;
-        two.wait_found("db", "web", &web)?;
-        three.compose(&["up", "-d"])?;
-        one.wait_found("web", "cache", &three.addresses("cache")?)?;
+        third.compose(&["down"])?;
+        first.wait_found("web", "cache", &[])?;
+        second.wait_found("db", "web", &web)?;
+        third.compose(&["up", "-d"])?;
+        first.wait_found("web", "cache", &third.addresses("cache")?)?;
         Ok(())
     });
 }

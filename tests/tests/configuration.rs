@@ -19,6 +19,21 @@ fn ttl(host: &Host) -> Result<u32> {
     Ok(host.report()?.dns.unwrap_or_default().ttl)
 }
 
+/// Kills the daemon, and waits until its successor runs with the last valid configuration and reports `problem`.
+fn kill_and_wait_for_fallback(host: &Host, problem: &str) -> Result<()> {
+    let pid = host.reported_pid()?;
+    host.sh(&format!("kill -KILL {pid}"))?;
+
+    wait_for(problem, LIMIT, || {
+        let status = host.sh("weave-ctl status")?;
+        ensure!(
+            host.reported_pid()? != pid && ttl(host)? == 5 && status.contains(problem),
+            "{status}"
+        );
+        Ok(Some(()))
+    })
+}
+
 #[test]
 #[ignore = "needs root"]
 fn hosts_are_set_up_from_files_twice_with_the_same_result() {
@@ -32,10 +47,12 @@ fn hosts_are_set_up_from_files_twice_with_the_same_result() {
             second.config_file(),
             "nickname = 'two'\ntoken-file = 'token'",
         )?;
+
         let refusal = first
             .weave(&["launch", "--host-key=true"])?
             .fails_with(78)?;
         ensure!(refusal.contains("no key yet"), "{refusal}");
+
         first.sh("weave-ctl init")?;
         fs::write(
             second.config_file().with_file_name("token"),
@@ -43,6 +60,7 @@ fn hosts_are_set_up_from_files_twice_with_the_same_result() {
         )?;
         let both = second.sh("weave-ctl join & weave-ctl join && wait $!")?;
         ensure!(both.matches("Nothing was changed").count() == 1, "{both}");
+
         ensure!(option(first, "host-key")? == "true saved");
         for host in [first, second] {
             ensure!(option(host, "ipalloc-default-subnet")? == "10.40.0.0/17 cluster");
@@ -70,9 +88,11 @@ fn hosts_are_set_up_from_files_twice_with_the_same_result() {
                     .contains("dns-ttl=9")
             );
             ensure!((host.reported_pid()?, state()?) == before);
+
             host.sh(&format!("weave-ctl stop; weave-ctl {command}"))?;
             ensure!(state()? == before.1);
         }
+
         // A member needs no valid token: this one is used up, and split into words by the shell.
         let token = second.config_file().with_file_name("token");
         second.sh(&format!("weave-ctl join $(cat {})", token.display()))?;
@@ -94,6 +114,7 @@ fn a_mistake_in_the_file_leaves_the_daemon_alone_and_does_not_prevent_recovery()
         fs::write(host.config_file(), "dns-ttl = 5")?;
         host.sh("weave-ctl init")?;
         let pid = host.reported_pid()?;
+
         for mistake in [
             "nick-name = 'x'",
             "port = 0",
@@ -121,6 +142,7 @@ fn a_mistake_in_the_file_leaves_the_daemon_alone_and_does_not_prevent_recovery()
                 );
             }
         }
+
         fs::write(
             host.config_file(),
             "docker-api = 'unix:///none'\ntls = true\ntlscert = 'none'",
@@ -128,27 +150,18 @@ fn a_mistake_in_the_file_leaves_the_daemon_alone_and_does_not_prevent_recovery()
         for command in [&["options", "check"][..], &["restart"]] {
             ensure!(host.weave(command)?.fails_with(1)?.contains("tlscert"));
         }
+
         fs::write(host.config_file(), "dns-ttl = 6\nmtu =\n")?;
         ensure!(host.reported_pid()? == pid);
 
-        let recovers_with = |problem: &str| {
-            let pid = host.reported_pid()?;
-            host.sh(&format!("kill -KILL {pid}"))?;
-            wait_for(problem, LIMIT, || {
-                let status = host.sh("weave-ctl status")?;
-                ensure!(
-                    host.reported_pid()? != pid && ttl(host)? == 5 && status.contains(problem),
-                    "{status}"
-                );
-                Ok(Some(()))
-            })
-        };
-        recovers_with("config.toml:2: ")?;
+        kill_and_wait_for_fallback(host, "config.toml:2: ")?;
         fs::remove_file(host.config_file())?;
-        recovers_with("config.toml is missing")?;
+        kill_and_wait_for_fallback(host, "config.toml is missing")?;
+
         let _taken = netns::inside(host.netns(), || Ok(TcpListener::bind("127.0.0.1:7782")?))?;
         fs::write(host.config_file(), "status-addr = '127.0.0.1:7782'")?;
-        recovers_with("it did not start with")?;
+        kill_and_wait_for_fallback(host, "it did not start with")?;
+
         // A restart tries the file again, and falls back in the same way.
         let failure = host.weave(&["restart"])?.fails_with(1)?;
         ensure!(
@@ -171,6 +184,7 @@ fn a_mistake_in_the_file_leaves_the_daemon_alone_and_does_not_prevent_recovery()
                 .contains("chmod go-w")
         );
         host.sh("chmod go-w $WEAVE_CONFIG")?;
+
         let in_directory =
             |script: &str| host.sh(&format!("cd $(dirname $WEAVE_CONFIG); {script}"));
         in_directory(
@@ -185,6 +199,7 @@ fn a_mistake_in_the_file_leaves_the_daemon_alone_and_does_not_prevent_recovery()
             let refusal = host.weave(&["restart"])?.fails_with(1)?;
             ensure!(refusal.contains(culprit), "{change}: {refusal}");
         }
+
         in_directory("chown root outer")?;
         let output = host.sh("WEAVE_MTU=1300 weave-ctl restart 2>&1")?;
         ensure!(output.contains("weave options set --mtu=1300"), "{output}");
@@ -214,6 +229,7 @@ fn flags_override_variables_which_override_the_file() {
         host.sh("WEAVE_MTU=1310 WEAVE_PORT=7010 weave-ctl init --port=7020 --dns-ttl=6")?;
         ensure!(option(host, "mtu")? == "1310 variable");
         ensure!(host.report()?.router.port == 7020 && ttl(host)? == 6);
+
         ensure!(
             host.weave(&["options"])?
                 .stderr
@@ -244,6 +260,7 @@ fn systemd_starts_a_host_from_the_file_and_reads_it_at_each_start() {
         let systemd = Systemd::boot(lab.host(1)?)?;
         systemd
             .sh("umask 077; mkdir -p /etc/weave; echo kT3vX9qLm2ZpW7rB4yNc >/etc/weave/password")?;
+
         let start_with = |line: &str| {
             let file = format!("password-file = 'password'\npeers = ['192.0.2.7']\n{line}");
             systemd.sh(&format!(
@@ -251,6 +268,7 @@ fn systemd_starts_a_host_from_the_file_and_reads_it_at_each_start() {
             ))?;
             systemd.sh("weave-ctl status; weave-ctl status targets")
         };
+
         for (line, expected) in [
             ("dns-ttl = 5", "TTL: 5"),
             ("dns-ttl = 6", "TTL: 6"),

@@ -25,11 +25,11 @@ fn ip_commands(container: &Container, script: &str) -> Result<()> {
 #[ignore = "needs root"]
 fn detach_works_after_a_container_changed_its_interfaces() {
     Plan::mesh(2).trusted().test("hiding", |lab: &Lab| {
-        let (one, two) = (lab.host(1)?, lab.host(2)?);
-        one.launch(&[])?;
-        two.launch(&[&one.address().to_string()])?;
-        let (_target, target) = two.attached("target")?;
-        let (renaming, address) = one.attached("hiding")?;
+        let (first, second) = (lab.host(1)?, lab.host(2)?);
+        first.launch(&[])?;
+        second.launch(&[&first.address().to_string()])?;
+        let (_target, target) = second.attached("target")?;
+        let (renaming, address) = first.attached("hiding")?;
         renaming.wait_ping(target)?;
 
         // The container renames its interface and creates a decoy with the original name. `detach` must still
@@ -40,11 +40,12 @@ fn detach_works_after_a_container_changed_its_interfaces() {
              link add ethwe type veth peer name evil1; route replace 10.32.0.0/12 dev evil0",
         )?;
         renaming.wait_ping(target)?;
-        ensure!(one.detach(&renaming, &[])? == [address]);
+        ensure!(first.detach(&renaming, &[])? == [address]);
         renaming.no_ping(target)?;
-        let owned = one.page("/ip")?;
+        let owned = first.page("/ip")?;
         ensure!(!owned.contains(&renaming.id()), "{owned}");
-        let (next, given) = one.attached("next")?;
+
+        let (next, given) = first.attached("next")?;
         ensure!(
             given == address,
             "{given} was allocated, not the lowest free address"
@@ -53,18 +54,19 @@ fn detach_works_after_a_container_changed_its_interfaces() {
 
         // The container moves its interface to another network namespace, which clears both addresses, and adds one
         // again there. Detaching that address must block it, and detaching the other must remove the interface.
-        let (moving, first) = one.attached("moving")?;
-        one.attach(&moving, &["10.2.1.1/24"])?;
-        let nested = one.container("nested")?;
+        let (moving, address) = first.attached("moving")?;
+        first.attach(&moving, &["10.2.1.1/24"])?;
+        let nested = first.container("nested")?;
         ip_commands(&moving, &format!("link set ethwe netns {}", nested.netns()))?;
         ip_commands(
             &nested,
-            &format!("address add {first}/12 dev ethwe; link set ethwe up"),
+            &format!("address add {address}/12 dev ethwe; link set ethwe up"),
         )?;
         nested.wait_ping(target)?;
-        ensure!(one.detach(&moving, &[])? == [first]);
+
+        ensure!(first.detach(&moving, &[])? == [address]);
         nested.no_ping(target)?;
-        one.detach(&moving, &["10.2.1.1/24"])?;
+        first.detach(&moving, &["10.2.1.1/24"])?;
         let left = netns::ip(&["-n", nested.netns(), "-br", "link"])?;
         ensure!(!left.contains("ethwe"), "{left}");
         Ok(())
@@ -85,16 +87,16 @@ fn other_machines_cannot_query_weave_dns() {
         .without_firewall()
         .test("strangers", |lab: &Lab| {
             need("dig")?;
-            let (one, two) = (lab.host(1)?, lab.host(2)?);
-            one.launch(&["--resolv-conf=/dev/null"])?;
-            two.launch(&["--resolv-conf=/dev/null", &one.address().to_string()])?;
-            let (container, _) = two.attached("asking")?;
-            let server = one.weave(&["expose", "-h", "one.weave.local"])?.ok()?;
+            let (first, second) = (lab.host(1)?, lab.host(2)?);
+            first.launch(&["--resolv-conf=/dev/null"])?;
+            second.launch(&["--resolv-conf=/dev/null", &first.address().to_string()])?;
+            let (container, _) = second.attached("asking")?;
+            let server = first.weave(&["expose", "-h", "one.weave.local"])?.ok()?;
             let server = server.trim();
             container.wait_ping(server.parse::<Ipv4Addr>()?)?;
 
             // WeaveDNS answers a container of the cluster and its own host.
-            for near in [container.netns(), one.netns()] {
+            for near in [container.netns(), first.netns()] {
                 let answer = wait_for("a response from WeaveDNS", LIMIT, || {
                     Ok(dig(near, server, "one.weave.local")
                         .ok()
@@ -104,10 +106,10 @@ fn other_machines_cannot_query_weave_dns() {
             }
 
             // WeaveDNS refuses queries that arrive through the underlay instead of the overlay, for any domain.
-            let via = one.address().to_string();
-            netns::ip(&["-n", two.netns(), "route", "add", server, "via", &via])?;
+            let via = first.address().to_string();
+            netns::ip(&["-n", second.netns(), "route", "add", server, "via", &via])?;
             for name in ["one.weave.local", "www.example"] {
-                let answer = dig(two.netns(), server, name)?;
+                let answer = dig(second.netns(), server, name)?;
                 ensure!(answer.contains("status: REFUSED"), "{answer}");
             }
             Ok(())
@@ -118,32 +120,32 @@ fn other_machines_cannot_query_weave_dns() {
 #[ignore = "needs root"]
 fn a_host_that_lost_its_data_creates_no_second_address_ring() {
     Plan::mesh(2).trusted().test("lost", |lab: &Lab| {
-        let (one, two) = (lab.host(1)?, lab.host(2)?);
-        one.launch(&[])?;
-        two.launch(&[&one.address().to_string()])?;
-        let (_, used) = two.attached("a")?;
-        let (_b, kept) = one.attached("b")?;
+        let (first, second) = (lab.host(1)?, lab.host(2)?);
+        first.launch(&[])?;
+        second.launch(&[&first.address().to_string()])?;
+        let (_, used) = second.attached("a")?;
+        let (_b, kept) = first.attached("b")?;
         wait_for(
             "the file that records membership in an address ring",
             LIMIT,
-            || Ok(one.data_dir().join("weave.member").exists().then_some(())),
+            || Ok(first.data_dir().join("weave.member").exists().then_some(())),
         )?;
 
         // The host loses its database and starts while it is cut off from its peer. It must report the loss.
-        one.weave(&["stop"])?.ok()?;
-        fs::write(one.data_dir().join("weave.redb"), "")?;
-        lab.link(one, false)?;
-        one.launch(&[])?;
+        first.weave(&["stop"])?.ok()?;
+        fs::write(first.data_dir().join("weave.redb"), "")?;
+        lab.link(first, false)?;
+        first.launch(&[])?;
         for command in ["status", "doctor"] {
-            let printed = one.weave(&[command])?.stdout;
+            let printed = first.weave(&[command])?.stdout;
             ensure!(printed.contains("host's data is lost"), "{printed}");
         }
 
         // Once reconnected, it rejoins the existing address ring and allocates no address that is in use.
-        lab.link(one, true)?;
-        let (_c, new) = one.attached("c")?;
+        lab.link(first, true)?;
+        let (_c, new) = first.attached("c")?;
         ensure!(new != used && new != kept, "{new} is in use");
-        let printed = one.weave(&["status"])?.ok()?;
+        let printed = first.weave(&["status"])?.ok()?;
         ensure!(!printed.contains("data is lost"), "{printed}");
         Ok(())
     });
@@ -153,26 +155,28 @@ fn a_host_that_lost_its_data_creates_no_second_address_ring() {
 #[ignore = "needs root"]
 fn hosts_that_all_lost_their_data_create_a_ring_once_all_are_connected() {
     Plan::mesh(3).trusted().test("all-lost", |lab: &Lab| {
-        let (one, two, three) = (lab.host(1)?, lab.host(2)?, lab.host(3)?);
-        let first = one.address().to_string();
-        one.launch(&[])?;
-        two.launch(&[&first])?;
-        three.launch(&[&first])?;
-        one.wait_connections(2, "established")?;
+        let (first, second, third) = (lab.host(1)?, lab.host(2)?, lab.host(3)?);
+        let peer = first.address().to_string();
+        first.launch(&[])?;
+        second.launch(&[&peer])?;
+        third.launch(&[&peer])?;
+        first.wait_connections(2, "established")?;
+
         // The address that the first host would give out first is in use on the second.
-        let old = two.container("old")?;
-        let kept = two.attach(&old, &["10.32.0.1/12"])?;
+        let old = second.container("old")?;
+        let kept = second.attach(&old, &["10.32.0.1/12"])?;
         for host in lab.hosts() {
             host.weave(&["stop"])?.ok()?;
             fs::remove_dir_all(host.data_dir())?;
         }
 
         // The third host is on nobody's command line, and the first has no container. Both are known nevertheless.
-        one.launch(&[])?;
-        two.launch(&[&first])?;
-        one.wait_connection_to(two, &["established"])?;
-        let new = one.container("new")?;
-        let refused = one
+        first.launch(&[])?;
+        second.launch(&[&peer])?;
+        first.wait_connection_to(second, &["established"])?;
+
+        let new = first.container("new")?;
+        let refused = first
             .weave(&["attach", "--timeout", "4s", &new.id()])?
             .fails_with(1)?;
         ensure!(
@@ -180,14 +184,14 @@ fn hosts_that_all_lost_their_data_create_a_ring_once_all_are_connected() {
             "{refused}"
         );
 
-        three.launch(&[&first])?;
-        let given = one.attach(&new, &[])?;
+        third.launch(&[&peer])?;
+        let given = first.attach(&new, &[])?;
         ensure!(
-            given != kept && two.attach(&old, &[])? == kept,
+            given != kept && second.attach(&old, &[])? == kept,
             "{given:?} and {kept:?}"
         );
         new.wait_ping(Ipv4Addr::new(10, 32, 0, 1))?;
-        ensure!(!one.weave(&["status"])?.ok()?.contains("data is lost"));
+        ensure!(!first.weave(&["status"])?.ok()?.contains("data is lost"));
         Ok(())
     });
 }
@@ -201,6 +205,7 @@ fn a_single_host_that_lost_its_data_names_the_way_out() {
         let (old, kept) = host.attached("old")?;
         host.weave(&["stop"])?.ok()?;
         fs::remove_dir_all(host.data_dir())?;
+
         let refused = host.weave(&["stop", "--for-weave-net"])?.fails_with(1)?;
         ensure!(
             refused.contains("data is lost") && !refused.contains("Ready"),
@@ -213,6 +218,7 @@ fn a_single_host_that_lost_its_data_names_the_way_out() {
             .weave(&["attach", "--timeout", "2s", &new.id()])?
             .fails_with(1)?;
         ensure!(refused.contains("--ipalloc-init seed=NAME"), "{refused}");
+
         host.weave(&["stop"])?.ok()?;
         host.launch(&["--ipalloc-init", &format!("seed={}", host.peer_name())])?;
         ensure!(host.attach(&new, &[])? != [kept] && host.attach(&old, &[])? == [kept]);

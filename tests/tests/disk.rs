@@ -97,51 +97,53 @@ fn wait_allocated(host: &Host, id: &str) -> Result<()> {
 #[ignore = "needs root"]
 fn a_full_disk_refuses_only_requests_that_must_be_saved() {
     Plan::mesh(2).test("full", |lab: &Lab| {
-        let (one, two) = (lab.host(1)?, lab.host(2)?);
-        let disk = Disk::mount(one.data_dir())?;
-        let log = Disk::mount(one.run_dir())?;
-        one.launch(&[])?;
-        two.launch(&[&one.address().to_string()])?;
-        let (a, _) = one.attached("a")?;
-        let (_, there) = two.attached("b")?;
+        let (first, second) = (lab.host(1)?, lab.host(2)?);
+        let disk = Disk::mount(first.data_dir())?;
+        let log = Disk::mount(first.run_dir())?;
+        first.launch(&[])?;
+        second.launch(&[&first.address().to_string()])?;
+        let (a, _) = first.attached("a")?;
+        let (_, there) = second.attached("b")?;
 
         // The disks for data and for the log fill up. Some allocations may still fit into the existing database file.
         disk.fill()?;
         log.fill()?;
-        let allocated = allocate_until_refused(one, "x")?;
+        let allocated = allocate_until_refused(first, "x")?;
 
         // Traffic and the other host are unaffected.
         a.wait_ping(there)?;
-        two.attached("c")?;
+        second.attached("c")?;
 
         // Requests that must be saved fail and have no effect.
-        let refused = one
+        let refused = first
             .weave(&["dns-add", &a.id(), "-h", "a.weave.local"])?
             .fails_with(1)?;
         ensure!(refused.contains("No space left"), "{refused}");
-        let refused = one.weave(&["connect", "192.0.2.1"])?.fails_with(1)?;
+        let refused = first.weave(&["connect", "192.0.2.1"])?.fails_with(1)?;
         ensure!(refused.contains("No space left"), "{refused}");
         ensure!(
-            !one.weave(&["status", "targets"])?
+            !first
+                .weave(&["status", "targets"])?
                 .ok()?
                 .contains("192.0.2.1")
         );
 
         // `status`, `doctor` and the metrics report the problem.
         ensure!(
-            one.weave(&["status"])?
+            first
+                .weave(&["status"])?
                 .ok()?
                 .contains("nothing can be saved")
         );
-        ensure!(one.weave(&["doctor"])?.to_string().contains("not-saved"));
-        ensure!(one.page("/metrics")?.contains("\nweave_disk_refuses 1\n"));
+        ensure!(first.weave(&["doctor"])?.to_string().contains("not-saved"));
+        ensure!(first.page("/metrics")?.contains("\nweave_disk_refuses 1\n"));
 
         // The daemon starts with a full disk. It knows all confirmed allocations, and not the refused one.
-        one.kill_daemon()?;
-        one.launch(&["--resume"])?;
-        one.wait_connections(1, "established")?;
+        first.kill_daemon()?;
+        first.launch(&["--resume"])?;
+        first.wait_connections(1, "established")?;
         a.wait_ping(there)?;
-        let owned = one.page("/ip")?;
+        let owned = first.page("/ip")?;
         let last = |number: usize| format!("\"x{number}\"");
         ensure!(
             allocated == 0 || owned.contains(&last(allocated - 1)),
@@ -152,11 +154,11 @@ fn a_full_disk_refuses_only_requests_that_must_be_saved() {
         // The daemon recovers without a restart once there is free space.
         disk.free_space()?;
         ensure!(
-            allocate(one, "again")?.status == 200,
+            allocate(first, "again")?.status == 200,
             "an allocation failed although there is free space"
         );
         wait_for("a status without errors", LIMIT, || {
-            let status = one.weave(&["status"])?.ok()?;
+            let status = first.weave(&["status"])?.ok()?;
             Ok((!status.contains("nothing can be saved")).then_some(()))
         })
     });

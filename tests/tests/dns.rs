@@ -170,6 +170,7 @@ fn all_hosts_answer_queries_alike() {
         let stale = ["192.0.2.77".to_owned()];
         wait_short(third, "stale.weave.local", &stale)?;
         wait_short(first, "stale.weave.local", &stale)?;
+
         let block = lab.partition(&[true, true, false])?;
         second.wait_connections(1, "established")?;
         weave_silently(second, "dns-remove 192.0.2.77 -h stale.weave.local")?;
@@ -189,6 +190,13 @@ fn all_hosts_answer_queries_alike() {
     });
 }
 
+/// Checks that a single query, which may take long, gets exactly the expected answer.
+fn check_answer(host: &Host, query: &str, expected: &str) -> Result<()> {
+    let found = short(host, &format!("+tries=1 +time=30 {query}"))?;
+    ensure!(found == [expected], "{query}: {found:?}");
+    Ok(())
+}
+
 #[test]
 #[ignore = "needs root"]
 fn a_restart_delays_answers_but_does_not_change_them() {
@@ -199,27 +207,26 @@ fn a_restart_delays_answers_but_does_not_change_them() {
         lab.grant(other, "192.0.2.2")?;
         weave_silently(other, "dns-add 192.0.2.2 -h far.weave.local")?;
         wait_short(host, "far", &["192.0.2.2".to_owned()])?;
+
         let queries = [
             ("far", "192.0.2.2"),
             ("+tcp far", "192.0.2.2"),
             ("-x 192.0.2.2", "far.weave.local."),
         ];
-        let check = |(query, expected): (&str, &str)| {
-            let found = short(host, &format!("+tries=1 +time=30 {query}"))?;
-            ensure!(found == [expected], "{query}: {found:?}");
-            Ok(())
-        };
 
         other.kill_daemon()?;
         wait_for("the other host to vanish", LIMIT, || {
             Ok((!weave(host, "status dns")?.contains("far")).then_some(()))
         })?;
-        queries.into_iter().try_for_each(check)?;
+        for (query, expected) in queries {
+            check_answer(host, query, expected)?;
+        }
 
         weave(host, "stop")?;
         host.launch(&["--resolv-conf=/dev/null", "--resume"])?;
         std::thread::scope(|scope| {
-            let clients = queries.map(|query| scope.spawn(move || check(query)));
+            let clients = queries
+                .map(|(query, expected)| scope.spawn(move || check_answer(host, query, expected)));
             other.launch(&["--resolv-conf=/dev/null", "--resume"])?;
             for client in clients {
                 client
@@ -385,6 +392,7 @@ mod upstream {
         let question = query.get(12..end + 4)?;
         let kind = u16::from_be_bytes([*query.get(end)?, *query.get(end + 1)?]);
         let missing = name.starts_with(b"\x04nope");
+
         // Record types: 1 is A, 12 is PTR, 15 is MX.
         let data: &[u8] = match kind {
             1 => &[192, 0, 2, 99],
@@ -393,6 +401,7 @@ mod upstream {
             _ => &[],
         };
         let has_answer = !missing && !data.is_empty();
+
         // Header: the query's ID; flags (response, recursion desired and available, code 3 for NXDOMAIN); the numbers
         // of questions, answers, authority records and additional records.
         let mut out = query.get(..2)?.to_vec();
@@ -409,6 +418,7 @@ mod upstream {
             0,
         ]);
         out.extend(question);
+
         if has_answer {
             // Record: a pointer to the name at offset 12, type, class IN, a TTL of 60 s, data length, data.
             out.extend([0xc0, 12]);
@@ -427,6 +437,7 @@ fn with_upstream<T>(host: &Host, body: impl FnOnce() -> Result<T>) -> Result<T> 
     let socket =
         weave_tests::lab::netns::inside(host.netns(), || Ok(std::net::UdpSocket::bind(address)?))?;
     let stop = AtomicBool::new(false);
+
     std::thread::scope(|scope| {
         let server = scope.spawn(|| upstream::serve(&socket, &stop));
         let result = body();
@@ -445,10 +456,12 @@ fn queries_for_other_domains_are_forwarded() {
         need("dig")?;
         let (host, world) = (lab.host(1)?, lab.host(2)?);
         world.open_port("udp", 53)?;
+
         let resolv = host.run_dir().join("resolv.conf");
         // The first name server does not respond, so WeaveDNS must fall back to the second.
         let text = format!("nameserver 172.30.0.77\nnameserver {}\n", world.address());
         std::fs::write(&resolv, text)?;
+
         with_upstream(world, || {
             host.launch(&[&format!("--resolv-conf={}", resolv.display())])?;
             ensure!(short(host, "www.example.com")? == ["192.0.2.99"]);

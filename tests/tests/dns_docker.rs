@@ -82,13 +82,17 @@ impl<'a> World<'a> {
     fn wait_resolved(&self, container: &str, name: &str, addresses: &[Ipv4Addr]) -> Result<()> {
         let mut expected: Vec<String> = addresses.iter().map(Ipv4Addr::to_string).collect();
         expected.sort_unstable();
+
         for resolver in RESOLVERS {
             let what = format!("{name} at {expected:?} by {resolver:?} in {container}");
             wait_for(&what, LIMIT, || {
                 let args = [&["exec", container][..], resolver, &[name]].concat();
                 let output = self.engine.docker(&args)?;
-                let first = |line: &str| line.split_whitespace().next().map(str::to_owned);
-                let mut found: Vec<String> = output.stdout.lines().filter_map(first).collect();
+                let mut found: Vec<&str> = output
+                    .stdout
+                    .lines()
+                    .filter_map(|line| line.split_whitespace().next())
+                    .collect();
                 found.sort_unstable();
                 // `getent` prints one line for each kind of socket.
                 found.dedup();
@@ -125,12 +129,8 @@ const PUBLISH_53: [&str; 3] = [
 fn wait_finding(engine: &Engine<'_>, text: &str) -> Result<()> {
     wait_for(text, LIMIT, || {
         let shown = engine.weave(&["doctor"])?.stdout;
-        ensure!(
-            Vec::from_iter(shown.split_whitespace())
-                .join(" ")
-                .contains(text),
-            "{shown}"
-        );
+        let words: Vec<_> = shown.split_whitespace().collect();
+        ensure!(words.join(" ").contains(text), "{shown}");
         Ok(Some(()))
     })
 }
@@ -143,6 +143,24 @@ fn wait_standby_answer(host: &Host) -> Result<()> {
                 "dig +tries=1 {transport} @{GATEWAY} db.weave.local"
             ))?;
             ensure!(answer.contains("status: SERVFAIL"), "{answer}");
+        }
+        Ok(Some(()))
+    })
+}
+
+/// Waits until `server` resolves `db.weave.local` to `db` for the network namespace `from`, over UDP and TCP.
+fn wait_answer(from: &str, server: &str, db: Ipv4Addr) -> Result<()> {
+    wait_for(&format!("an answer from {server}"), LIMIT, || {
+        for transport in ["+notcp", "+tcp"] {
+            let dig = [
+                "dig",
+                "+short",
+                "+tries=1",
+                transport,
+                &format!("@{server}"),
+                "db.weave.local",
+            ];
+            ensure!(netns::run_in(from, &dig)?.ok()?.trim() == db.to_string());
         }
         Ok(Some(()))
     })
@@ -166,35 +184,21 @@ fn port_53_stays_free_after_init_and_conflicts_are_named() {
         let exposed = weave(&["expose"])?;
         let bound = host.sh("ss -Hltun 'sport < 1024'")?;
         ensure!(bound.is_empty(), "{bound}");
+
         let (namespace, db) = host.attached("db")?;
         weave(&["dns-add", &db.to_string(), "-h", "db.weave.local"])?;
         world.run("plugin", &["--net=weave"])?;
         world.run(
             "args",
-            &Vec::from_iter(weave(&["dns-args"])?.split_whitespace()),
+            &weave(&["dns-args"])?.split_whitespace().collect::<Vec<_>>(),
         )?;
         world.run("attached", &[])?;
         world.attach("attached")?;
-        let wait_answer = |from: &str, server: &str| {
-            wait_for(&format!("an answer from {server}"), LIMIT, || {
-                for transport in ["+notcp", "+tcp"] {
-                    let dig = [
-                        "dig",
-                        "+short",
-                        "+tries=1",
-                        transport,
-                        &format!("@{server}"),
-                        "db.weave.local",
-                    ];
-                    ensure!(netns::run_in(from, &dig)?.ok()?.trim() == db.to_string());
-                }
-                Ok(Some(()))
-            })
-        };
+
         let wait_names = |containers: &[&str]| {
             ensure!(weave(&["dns-lookup", "db"])?.trim() == db.to_string());
-            // This is also the way of podman and CNI.
-            wait_answer(namespace.netns(), exposed.trim())?;
+            // Containers of podman and CNI also ask at the exposed address.
+            wait_answer(namespace.netns(), exposed.trim(), db)?;
             containers
                 .iter()
                 .try_for_each(|name| world.wait_resolved(name, "db", &[db]))
@@ -206,14 +210,14 @@ fn port_53_stays_free_after_init_and_conflicts_are_named() {
         host.sh(&format!("! dig +tries=1 +time=1 @{GATEWAY} db.weave.local"))?;
         world.run(
             "later",
-            &Vec::from_iter(weave(&["dns-args"])?.split_whitespace()),
+            &weave(&["dns-args"])?.split_whitespace().collect::<Vec<_>>(),
         )?;
         world.engine.attach("later")?;
         wait_names(&["plugin", "later"])?;
         wait_finding(&world.engine, "WeaveDNS does not answer args")?;
 
         host.sh("docker stop pihole; nft delete table ip weave-dns")?;
-        wait_answer(host.netns(), GATEWAY)?;
+        wait_answer(host.netns(), GATEWAY, db)?;
 
         // The standby process answers as long as containers depend on the port.
         weave(&["stop"])?;
@@ -228,8 +232,9 @@ fn port_53_stays_free_after_init_and_conflicts_are_named() {
         let refused = host.exec(&["dig", "+tries=1", &format!("@{GATEWAY}"), "db.weave.local"])?;
         ensure!(refused.stdout.contains("connection refused"), "{refused}");
         weave(&["launch", "--resume"])?;
-        wait_answer(host.netns(), GATEWAY)?;
+        wait_answer(host.netns(), GATEWAY, db)?;
         wait_finding(&world.engine, "6753")?;
+
         host.sh("docker start args")?;
         weave(&["reset"])?;
         let bound = host.sh("ss -Hltun 'sport = 53'")?;
@@ -564,6 +569,7 @@ fn a_docker_host_resolves_names_and_its_neighbours_do_not() {
             host.launch(&["--resolv-conf=/dev/null"])?;
             host.weave(&["dns-add", "192.0.2.1", "-h", "db.weave.local"])?
                 .ok()?;
+
             ensure!(lookup_addresses(host, "db")? == [Ipv4Addr::new(192, 0, 2, 1)]);
             let nslookup = ["busybox", "nslookup", "-type=a", "db.weave.local", GATEWAY];
             for network in ["host", "bridge"] {

@@ -13,6 +13,7 @@ fn attach_refuses_docker_containers_with_a_clear_error() {
     Plan::mesh(1).test("nodocker", |lab: &Lab| {
         let host = lab.host(1)?;
         host.launch(&[])?;
+
         // Docker does not run yet.
         let message = host.weave(&["attach", "web"])?.fails_with(1)?;
         ensure!(
@@ -34,6 +35,7 @@ fn attach_refuses_docker_containers_with_a_clear_error() {
                 "sh",
             ])?
             .ok()?;
+
         for (name, text) in [
             (
                 "nope",
@@ -53,6 +55,7 @@ fn attach_refuses_docker_containers_with_a_clear_error() {
                 "ps {name} printed something"
             );
         }
+
         let owned = engine.owned()?;
         ensure!(
             !owned.contains("\"10."),

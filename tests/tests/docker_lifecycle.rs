@@ -132,11 +132,18 @@ fn check_other_versions(engine: &Engine<'_>, host: &Host) -> Result<()> {
     let noop = WaitingContainers::new(engine, host, "w-noop");
     let unattached = &["--rm", "-e", "WEAVE_CIDR=none", "box", "sh", "-c", ":"];
     noop.docker("run", unattached)?.ok()?;
+
     let nomcast = WaitingContainers::new(engine, host, "w-nomcast");
     nomcast
         .docker("run", &["--rm", "box", "ip", "link", "show", "ethwe"])?
         .ok()
         .map(drop)
+}
+
+/// Returns the process ID that Docker reports for a container.
+fn pid_of(engine: &Engine<'_>, name: &str) -> Result<String> {
+    let inspect = ["inspect", "--format", "{{.State.Pid}}", name];
+    Ok(engine.docker(&inspect)?.ok()?.trim().to_owned())
 }
 
 /// Checks that a container has the same address after each kind of restart.
@@ -153,33 +160,43 @@ fn check_restarts(engine: &Engine<'_>, waiting: &WaitingContainers<'_>) -> Resul
     ];
     waiting.docker("run", keep)?.ok()?;
     let cidr = wait_address(engine, "keep")?;
+
     engine.docker(&["restart", "--time", "0", "keep"])?.ok()?;
     let again = wait_address(engine, "keep")?;
     ensure!(again == cidr, "{again} after docker restart, {cidr} before");
 
     // Docker's restart policy starts the container again after its process is killed from outside Docker.
-    let pid = || -> Result<String> {
-        let inspect = ["inspect", "--format", "{{.State.Pid}}", "keep"];
-        Ok(engine.docker(&inspect)?.ok()?.trim().to_owned())
-    };
-    let killed = pid()?;
+    let killed = pid_of(engine, "keep")?;
     let status = engine.command("kill")?.args(["-KILL", &killed]).status()?;
     ensure!(status.success(), "no process {killed}");
     wait_for(
         "the restart policy to restart the container",
         CONTAINER_LIMIT,
         || {
-            let now = pid()?;
+            let now = pid_of(engine, "keep")?;
             // Docker reports PID 0 while the container does not run.
             Ok((now != "0" && now != killed).then_some(()))
         },
     )?;
+
     let again = wait_address(engine, "keep")?;
     ensure!(
         again == cidr,
         "{again} after its process was killed, {cidr} before"
     );
     Ok(())
+}
+
+/// Returns the IPv4 addresses that `weave ps` prints for a container; `None` if there are none.
+fn listed_addresses(engine: &Engine<'_>, name: &str) -> Result<Option<Vec<String>>> {
+    let line = engine.weave(&["ps", name])?.ok()?;
+    let cidrs: Vec<String> = line
+        .split_whitespace()
+        .skip(2)
+        .filter(|cidr| !cidr.contains(':'))
+        .map(str::to_owned)
+        .collect();
+    Ok((!cidrs.is_empty()).then_some(cidrs))
 }
 
 /// Checks that a container attached by `weave attach` is attached again after a restart, except for addresses that were
@@ -189,25 +206,17 @@ fn check_reattach(engine: &Engine<'_>) -> Result<()> {
     let printed = engine
         .weave(&["attach", "net:default", "10.32.99.7/16", "plain"])?
         .ok()?;
-    let addresses = || -> Result<Option<Vec<String>>> {
-        let line = engine.weave(&["ps", "plain"])?.ok()?;
-        // `weave ps` also prints IPv6 addresses, which are skipped.
-        let cidrs = line
-            .split_whitespace()
-            .skip(2)
-            .filter(|cidr| !cidr.contains(':'));
-        let cidrs: Vec<String> = cidrs.map(str::to_owned).collect();
-        Ok((!cidrs.is_empty()).then_some(cidrs))
-    };
-    let before = addresses()?.context("the container plain is not attached")?;
+    let before =
+        listed_addresses(engine, "plain")?.context("the container plain is not attached")?;
     ensure!(
         before.len() == 2,
         "attach printed {printed:?}, ps {before:?}"
     );
+
     engine.docker(&["restart", "--time", "0", "plain"])?.ok()?;
     // The daemon adds the addresses one after the other.
     wait_for("plain to be attached again", CONTAINER_LIMIT, || {
-        let after = addresses()?.unwrap_or_default();
+        let after = listed_addresses(engine, "plain")?.unwrap_or_default();
         ensure!(
             after == before,
             "{after:?} after a restart, {before:?} before"
@@ -218,7 +227,9 @@ fn check_reattach(engine: &Engine<'_>) -> Result<()> {
     // A detached address does not return after a restart.
     engine.weave(&["detach", "10.32.99.7/16", "plain"])?.ok()?;
     engine.docker(&["restart", "--time", "0", "plain"])?.ok()?;
-    let after = wait_for("plain to be attached once more", CONTAINER_LIMIT, addresses)?;
+    let after = wait_for("plain to be attached once more", CONTAINER_LIMIT, || {
+        listed_addresses(engine, "plain")
+    })?;
     ensure!(
         after.len() == 1 && before.starts_with(&after),
         "{after:?} after one address was detached"
@@ -249,10 +260,12 @@ fn check_short_lived_containers(
             wait
             n=$((n + 5))
         done"#;
+
     let mut command = host.command("sh")?;
     command.args(["-c", script, "sh", &waiting.directory, SMALL_SUBNET]);
     let printed_text = process::run(&mut command, 2 * CONTAINER_LIMIT)?.ok()?;
     ensure!(printed_text.is_empty(), "{printed_text}");
+
     wait_for("the addresses to be released", CONTAINER_LIMIT, || {
         let owned = engine.owned()?;
         ensure!(!owned.contains("10.32.200."), "{owned}");
@@ -300,6 +313,7 @@ fn check_weave_run(engine: &Engine<'_>) -> Result<()> {
         let found = engine.docker(&inspect)?.ok()?;
         ensure!(found == domain, "{name} is in the domain {found:?}");
     }
+
     engine
         .docker(&["rm", "--force", "c1", "c2"])?
         .ok()
@@ -325,6 +339,7 @@ fn containers_are_attached_before_their_command_starts() {
                 check_weave_run(&engine)?;
                 check_short_lived_containers(&engine, &waiting, host)?;
             }
+
             // `check_restarts` has left the container `keep` running, with the restart policy `always`.
             let cidr = address(&engine, "keep")?.context("keep has no address")?;
 

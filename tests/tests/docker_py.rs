@@ -33,11 +33,13 @@ fn docker_py_works_through_the_proxy() {
         {
             anyhow::bail!("needs python3-docker");
         }
+
         let host = lab.host(1)?;
         let world = World::start(host)?;
         let direct = outcomes(host, &world.files()?.join("docker.sock"), &[])?;
         // Guards against comparing two nearly empty outputs.
         ensure!(direct.lines().count() > 25, "{direct}");
+
         world.launch(&[])?;
         // With `attached`, the script also expects each container to have a weave interface.
         let proxied = outcomes(host, &world.socket(), &["attached"])?;

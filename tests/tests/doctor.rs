@@ -49,8 +49,8 @@ fn wait_finding(host: &Host, id: &str) -> Result<(String, Vec<String>)> {
                 anyhow::bail!("{findings:?}");
             };
             ensure!(code == 1, "exit status {code} with {findings:?}");
-            let run = list(finding, "run");
-            let run = run
+
+            let run = list(finding, "run")
                 .iter()
                 .filter_map(Value::as_str)
                 .map(str::to_owned)
@@ -82,6 +82,7 @@ fn doctor_finds_an_unreachable_owner_of_addresses() {
         let [first, second, third] = lab.hosts() else {
             anyhow::bail!("the lab does not have three hosts")
         };
+
         let seed = format!(
             "seed={},{},{}",
             first.peer_name(),
@@ -92,6 +93,7 @@ fn doctor_finds_an_unreachable_owner_of_addresses() {
         for host in lab.hosts() {
             host.wait_connections(2, "established unencrypted fastdp")?;
         }
+
         lab.hosts().iter().try_for_each(wait_healthy)?;
         let (code, findings) = run_doctor(first)?;
         ensure!(code == 0 && findings.is_empty(), "{code}: {findings:?}");
@@ -103,6 +105,7 @@ fn doctor_finds_an_unreachable_owner_of_addresses() {
             what.contains("h3") && what.contains("% of the range"),
             "{what}"
         );
+
         let step = run.first().context("the finding suggests no command")?;
         // The command is the text before the first comma. It is run exactly as doctor prints it.
         let command = step.split(',').next().unwrap_or_default();
@@ -123,9 +126,10 @@ fn doctor_explains_why_the_fast_path_is_not_used() {
         };
         lab.launch_all(&[])?;
         first.wait_connections(1, "established unencrypted fastdp")?;
-        let one = first.endpoint("c")?;
-        let two = second.endpoint("c")?;
-        let _traffic = keep_busy(&one, &two)?;
+
+        let near = first.endpoint("c")?;
+        let far = second.endpoint("c")?;
+        let _traffic = keep_busy(&near, &far)?;
 
         // While VXLAN is blocked, doctor names the peer, the missing heartbeats and the ports to open.
         let block = lab.block_vxlan(first, second)?;
@@ -158,13 +162,15 @@ fn doctor_finds_a_daemon_without_free_descriptors() {
         let host = lab.host(1)?;
         host.launch(&[])?;
         wait_healthy(host)?;
+
         let pid = host.reported_pid()?;
         host.sh(&format!("prlimit --pid {pid} --nofile=3:"))?;
         let (_, findings) = run_doctor(host)?;
         let finding = findings
             .iter()
-            .find(|one| text(one, "id") == "out-of-files");
+            .find(|finding| text(finding, "id") == "out-of-files");
         let run = list(finding.with_context(|| format!("{findings:?}"))?, "run");
+
         host.sh(run.first().and_then(Value::as_str).context("no command")?)?;
         wait_healthy(host)
     });
@@ -237,9 +243,9 @@ fn fix_repairs_a_bridge_port_and_removes_a_useless_target() {
         let host = lab.host(1)?;
         // The useless target is the host's own address.
         host.launch(&[&host.address().to_string()])?;
-        let (one, _) = host.attached("c1")?;
+        let (container, _) = host.attached("c1")?;
         let (_, other) = host.attached("c2")?;
-        one.wait_ping(other)?;
+        container.wait_ping(other)?;
 
         // `--fix` puts a container's port back into the bridge. `ip -o link` prints "INDEX: NAME@PEER: …", and the
         // names of container ports start with `vethwepl`.
@@ -254,6 +260,7 @@ fn fix_repairs_a_bridge_port_and_removes_a_useless_target() {
             .find(|name| name.starts_with("vethwepl"));
         let port =
             port.with_context(|| format!("the container has no port on the bridge: {links}"))?;
+
         // A running daemon would repair this itself.
         host.kill_daemon()?;
         host.exec(&["ip", "link", "set", port, "nomaster"])?.ok()?;
@@ -262,7 +269,7 @@ fn fix_repairs_a_bridge_port_and_removes_a_useless_target() {
         let done = format!("done: put {port} into the bridge again\n");
         ensure!(output.stdout.contains(&done), "{output}");
         host.launch(&["--resume"])?;
-        one.wait_ping(other)?;
+        container.wait_ping(other)?;
 
         // Doctor reports the target that is this host, and `--fix` removes it.
         wait_for(
@@ -288,7 +295,8 @@ fn fix_repairs_a_bridge_port_and_removes_a_useless_target() {
             host.weave(&["status", "targets"])?.ok()?.trim().is_empty(),
             "the target was not removed"
         );
-        one.wait_ping(other)?;
+
+        container.wait_ping(other)?;
         let (code, findings) = run_doctor(host)?;
         // Doctor reports that the daemon was killed, but not as a problem.
         let left = findings
@@ -312,11 +320,12 @@ fn fix_merges_address_rings_with_different_seeds() {
             for host in lab.hosts() {
                 host.launch(&["--ipalloc-init", &format!("seed={}", host.peer_name())])?;
             }
-            let (one, _) = first.attached("c1")?;
+
+            let (near, _) = first.attached("c1")?;
             // The first host has already allocated the lowest address of the range, so another one is given.
-            let two = second.container("c2")?;
+            let far = second.container("c2")?;
             let address = *second
-                .attach(&two, &["10.40.0.1/12"])?
+                .attach(&far, &["10.40.0.1/12"])?
                 .first()
                 .context("attach printed no address")?;
 
@@ -333,6 +342,7 @@ fn fix_merges_address_rings_with_different_seeds() {
                 run.iter().any(|step| step.contains("doctor --fix, on h2")),
                 "{run:?}"
             );
+
             let (_, run) = wait_finding(second, "ring-conflict")?;
             ensure!(
                 run.iter().any(|step| step.contains("doctor --fix, here")),
@@ -350,12 +360,12 @@ fn fix_merges_address_rings_with_different_seeds() {
             ensure!(
                 output
                     .stdout
-                    .contains(&format!("kept {} {address}/12", two.id())),
+                    .contains(&format!("kept {} {address}/12", far.id())),
                 "{output}"
             );
             wait_healthy(first)?;
             wait_healthy(second)?;
-            one.wait_ping(second.attached("c3")?.1)
+            near.wait_ping(second.attached("c3")?.1)
         });
 }
 
@@ -375,7 +385,7 @@ fn status_and_doctor_show_the_same_faults() {
     Plan::mesh(1).test("doctor-status", |lab: &Lab| {
         let host = lab.host(1)?;
         host.launch(&["--ipalloc-default-subnet=10.32.0.0/13"])?;
-        let ((one, _), (_, other)) = (host.attached("c1")?, host.attached("c2")?);
+        let ((sender, _), (_, other)) = (host.attached("c1")?, host.attached("c2")?);
 
         // Only a subnet within the default subnet causes a warning.
         let shop = host.container("shop")?;
@@ -391,9 +401,10 @@ fn status_and_doctor_show_the_same_faults() {
         wait_healthy(host)?;
         ensure!(!host.weave(&["status"])?.ok()?.contains("Problem"));
 
-        one.exec(&["ip", "address", "add", "10.33.0.9/13", "dev", "ethwe"])?
+        sender
+            .exec(&["ip", "address", "add", "10.33.0.9/13", "dev", "ethwe"])?
             .ok()?;
-        let _forger = one.spawn(&["ping", "-q", "-I", "10.33.0.9", &other.to_string()])?;
+        let _forger = sender.spawn(&["ping", "-q", "-I", "10.33.0.9", &other.to_string()])?;
         host.weave(&["service", "import", "3322", "127.0.0.1:1"])?
             .ok()?;
         wait_in_both(host, "service-failing", "127.0.0.1:1 is down")?;
@@ -408,10 +419,12 @@ fn doctor_finds_containers_that_are_cut_off() {
         let host = lab.host(1)?;
         host.launch(&[])?;
         let (_, other) = host.attached("other")?;
+
         // New containers are no fault, although their programs are attached in another way for some seconds.
         for number in 0..8 {
             host.attached(&format!("new{number}"))?;
         }
+
         let mut containers = Vec::new();
         for fault in [
             "link set ethwe down",
@@ -424,15 +437,17 @@ fn doctor_finds_containers_that_are_cut_off() {
                 .ok()?;
             containers.push(container);
         }
+
         let (code, mut findings) = run_doctor(host)?;
-        findings.retain(|one| text(one, "severity") != "note");
+        findings.retain(|finding| text(finding, "severity") != "note");
         let are_cut_off = findings
             .iter()
-            .all(|one| text(one, "id") == "container-detached");
+            .all(|finding| text(finding, "id") == "container-detached");
         ensure!(
             code == 1 && are_cut_off && findings.len() == containers.len(),
             "{findings:?}"
         );
+
         for step in findings.iter().flat_map(|finding| list(finding, "run")) {
             host.sh(step
                 .as_str()
@@ -454,6 +469,7 @@ fn users_of_docker_learn_what_is_not_attached_or_not_isolated() {
         let world = World::start(host)?;
         world.engine.install_compose()?;
         world.launch(&[])?;
+
         let create = |driver: &str, subnet: &str| {
             let driver = format!("--driver={driver}");
             world
@@ -473,6 +489,7 @@ fn users_of_docker_learn_what_is_not_attached_or_not_isolated() {
         ] {
             ensure!(refused.stderr.contains("cannot be used: "), "{refused}");
         }
+
         create("weavemesh", "10.40.0.0/24")?.ok()?;
         wait_in_both(host, "subnet-not-isolated", "10.40.0.0/24")?;
         world.engine.docker(&["network", "rm", "own"])?.ok()?;
@@ -481,6 +498,7 @@ fn users_of_docker_learn_what_is_not_attached_or_not_isolated() {
         let project = directory(host)?.join("shop");
         std::fs::create_dir_all(&project)?;
         let services = "services: {web: {image: box, command: sleep 1000, stop_signal: SIGKILL}}\n";
+
         let up = |text: &str| {
             std::fs::write(project.join("docker-compose.yml"), text)?;
             let script = r#"cd "$0" && eval "$("$1" env)" && docker compose up -d"#;
@@ -490,9 +508,11 @@ fn users_of_docker_learn_what_is_not_attached_or_not_isolated() {
             ensure!(output.success(), "{output}");
             Ok(output.stderr)
         };
+
         let advice = "networks: {default: {external: true, name: weave}}";
         ensure!(up(services)?.contains(advice));
         ensure!(host.weave(&["doctor"])?.stdout.contains(advice));
+
         for (option, warns) in [
             ("--label=com.docker.compose.project=shop", true),
             ("--env=WEAVE_CIDR=", true),

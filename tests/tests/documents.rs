@@ -43,6 +43,7 @@ fn the_line_for_developers_launches_the_fast_path() {
         let script =
             scripts.find(|script| script.contains("cargo xtask build-ebpf && weave-ctl launch"));
         let script = script.context("README has no such line")?;
+
         let mut shell = host.command("sh")?;
         // Everything is built already, unless Cargo has to wait for another run.
         process::run(
@@ -50,6 +51,7 @@ fn the_line_for_developers_launches_the_fast_path() {
             8 * LIMIT,
         )?
         .ok()?;
+
         let status = host.weave(&["status"])?.ok()?;
         ensure!(status.contains("Program: loaded"), "{status}");
         Ok(())
@@ -65,6 +67,7 @@ mod tests {
         for source in files(&repository().join("tests/tests"), "rs")? {
             tests += &fs::read_to_string(source)?;
         }
+
         for file in files(&repository().join("docs"), "md")? {
             if !fs::read_to_string(&file)?.contains("```console") {
                 continue;

@@ -34,12 +34,14 @@ fn load_and_kill(host: &Host, round: usize) -> Result<Load> {
         .collect();
     let answered = AtomicUsize::new(0);
     let address = CONTROL.parse()?;
+
     std::thread::scope(|scope| {
         let client = scope.spawn(|| {
             netns::inside(host.netns(), || {
                 load::run(address, &scripts, LIMIT, &answered)
             })
         });
+
         let killed = process::wait_for_without_backoff("1000 answers", LIMIT, || {
             Ok((answered.load(Ordering::Relaxed) >= 1000).then_some(()))
         })
@@ -51,23 +53,27 @@ fn load_and_kill(host: &Host, round: usize) -> Result<Load> {
     })
 }
 
+/// Returns the ID and the addresses in an entry of `GET /ip`.
+fn parse_owner(owner: &Value) -> Option<(String, Vec<String>)> {
+    let addresses = owner["addrs"]
+        .as_array()?
+        .iter()
+        .map(|address| address.as_str().map(str::to_owned))
+        .collect::<Option<_>>()?;
+    Some((owner["containerid"].as_str()?.to_owned(), addresses))
+}
+
 /// Returns the allocated addresses of each owner, as the daemon reports them.
 fn owned(host: &Host) -> Result<BTreeMap<String, Vec<String>>> {
     let address = CONTROL.parse()?;
     let body = netns::inside(host.netns(), || load::get(address, "/ip", LIMIT))?;
     let body: Value = serde_json::from_str(&body)?;
     let owners = body["owned"].as_array().cloned().unwrap_or_default();
-    let owner = |owner: &Value| {
-        let addresses = owner["addrs"].as_array()?.iter();
-        let addresses = addresses.map(|a| a.as_str().map(str::to_owned));
-        Some((
-            owner["containerid"].as_str()?.to_owned(),
-            addresses.collect::<Option<_>>()?,
-        ))
-    };
     owners
         .iter()
-        .map(|o| owner(o).context("the daemon reported an owner in an unknown format"))
+        .map(|owner| {
+            parse_owner(owner).context("the daemon reported an owner in an unknown format")
+        })
         .collect()
 }
 
@@ -77,6 +83,7 @@ fn confirmed_allocations_survive_sigkill() {
     Plan::mesh(1).test("durable", |lab: &Lab| {
         let host = lab.host(1)?;
         host.launch(&[])?;
+
         // Address of each owner according to all confirmed requests.
         let mut expected: BTreeMap<String, String> = BTreeMap::new();
         for round in 0..3 {
@@ -123,6 +130,7 @@ fn confirmed_allocations_survive_sigkill() {
                     ensure!(seen.insert(address), "{address} has two owners");
                 }
             }
+
             println!(
                 "round {round}: {} owners kept, {} requests without a response",
                 owned.len(),

@@ -23,6 +23,11 @@ const LENGTH: usize = 777;
 const DATAGRAMS: &str = "meta length 800-1000";
 const MARK_CAPABLE: &str = "IP ecn != not-ect IP ecn set ce";
 
+/// Opens a UDP socket at a free port in a container.
+fn bind_in(end: &Endpoint, address: IpAddr) -> Result<UdpSocket> {
+    netns::inside(end.container.netns(), || Ok(UdpSocket::bind((address, 0))?))
+}
+
 /// Sockets in two containers.
 struct Flow {
     sender: UdpSocket,
@@ -36,16 +41,15 @@ impl Flow {
             IpAddr::V4(_) => IpAddr::from(Ipv4Addr::UNSPECIFIED),
             IpAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
         };
-        let open = |end: &Endpoint| {
-            netns::inside(end.container.netns(), || Ok(UdpSocket::bind((any, 0))?))
-        };
-        let (sender, receiver) = (open(from)?, open(to)?);
+        let (sender, receiver) = (bind_in(from, any)?, bind_in(to, any)?);
+
         sender.set_broadcast(true)?;
         receiver.set_read_timeout(Some(Duration::from_millis(500)))?;
         match address {
             IpAddr::V4(_) => SockRef::from(&receiver).set_recv_tos_v4(true)?,
             IpAddr::V6(_) => SockRef::from(&receiver).set_recv_tclass_v6(true)?,
         }
+
         let to = SocketAddr::new(address, receiver.local_addr()?.port());
         Ok(Self {
             sender,
@@ -72,6 +76,7 @@ impl Flow {
             iov_base: (&raw mut sent).cast(),
             iov_len: 1,
         };
+
         // SAFETY: zero is valid for all fields of the header, and its buffers outlive the call.
         let length = unsafe {
             let mut header: libc::msghdr = std::mem::zeroed();
@@ -104,12 +109,14 @@ impl Flow {
 fn launch(lab: &Lab, states: &[&str]) -> Result<Vec<Endpoint>> {
     lab.launch_all(&[])?;
     let ends = attach_all(lab)?;
+
     for (pair, state) in lab.hosts().windows(2).zip(states) {
         // The name of the peer follows the overlay that is in use.
         let parts = ["established", &format!("{state} 7a:")];
         pair[0].wait_connection_to(&pair[1], &parts)?;
         pair[1].wait_connection_to(&pair[0], &parts)?;
     }
+
     wait_all_pings(&ends)?;
     Ok(ends)
 }
@@ -174,6 +181,7 @@ fn check_pair(lab: &Lab, state: &str) -> Result<()> {
             1 << 20,
         )?;
     }
+
     let counted = first
         .container
         .exec(&["nstat", "-asz", "TcpExtTCPDeliveredCE"])?

@@ -1,4 +1,7 @@
 //! One table of cases, run against every method of attaching a container.
+//!
+//! Each `AttachMethod` starts one container with the same labels and bandwidth limit. Each of `CASES` then runs on all these
+//! containers before the next one begins.
 
 use std::net::Ipv4Addr;
 
@@ -112,12 +115,12 @@ impl<'a> Site<'a> {
 
     fn weave(&self, line: &str) -> Result<process::Output> {
         self.engine()
-            .weave(&Vec::from_iter(line.split_whitespace()))
+            .weave(&line.split_whitespace().collect::<Vec<_>>())
     }
 
     fn docker(&self, line: &str) -> Result<String> {
         self.engine()
-            .docker(&Vec::from_iter(line.split_whitespace()))?
+            .docker(&line.split_whitespace().collect::<Vec<_>>())?
             .ok()
     }
 
@@ -163,18 +166,14 @@ impl<'a> Site<'a> {
     }
 
     fn dns_names_at(&self, address: Ipv4Addr) -> Result<Vec<String>> {
-        let entries = self
-            .host()
-            .report()?
-            .dns
-            .context("no WeaveDNS")?
+        let dns = self.host().report()?.dns.context("no WeaveDNS")?;
+        let mut names: Vec<_> = dns
             .entries
-            .into_iter();
-        let live =
-            entries.filter(|entry| entry.tombstone == 0 && entry.address == address.to_string());
-        let live = live.filter(|entry| !entry.hostname.ends_with(".shop.weave.local."));
-        let mut names =
-            Vec::from_iter(live.map(|entry| entry.hostname.replace(".weave.local.", "")));
+            .into_iter()
+            .filter(|entry| entry.tombstone == 0 && entry.address == address.to_string())
+            .filter(|entry| !entry.hostname.ends_with(".shop.weave.local."))
+            .map(|entry| entry.hostname.replace(".weave.local.", ""))
+            .collect();
         names.sort();
         Ok(names)
     }
@@ -191,6 +190,7 @@ impl<'a> Site<'a> {
                 )?
                 .ok()?;
             ensure!(network["ipam_options"]["driver"] == "none", "{network}");
+
             let input = json!({
                 "container_id": "7".repeat(64), "container_name": "podman5", "port_mappings": null, "network": network,
                 "network_options": {"interface_name": "eth0", "aliases": ["7".repeat(12), "five", "full.weave.local"], "static_ips": ["10.32.0.50"]},
@@ -200,12 +200,14 @@ impl<'a> Site<'a> {
                 .netavark(&[if adds { "setup" } else { "teardown" }, netns], &input)?
                 .ok();
         }
+
         let mut config = runtime::config("1.0.0");
         let labels =
             json!([{"key": "app", "value": "web"}, {"key": "weave.namespace", "value": "shop"}]);
         config["args"] = json!({"cni": {"labels": labels}});
         config["runtimeConfig"] =
             json!({"bandwidth": {"ingressRate": 5_000_000, "egressRate": 5_000_000}});
+
         let variables = [
             ("CNI_COMMAND", if adds { "ADD" } else { "DEL" }),
             ("CNI_CONTAINERID", &"c".repeat(64)),
@@ -231,6 +233,7 @@ impl<'a> Site<'a> {
             ))
         };
         let by_hand = "attach --namespace=shop --label=app=web --rate=5mbit";
+
         let own = matches!(
             method,
             AttachMethod::Namespace | AttachMethod::Cni | AttachMethod::Netavark
@@ -242,9 +245,10 @@ impl<'a> Site<'a> {
             .map(|own| format!("/run/netns/{}", own.netns()))
             .collect::<String>();
         let mut names = vec![name.clone(), format!("{name}-service")];
+
         let dns_names = match method {
             AttachMethod::Namespace => {
-                names = Vec::from_iter(own.iter().map(Container::id));
+                names = own.iter().map(Container::id).collect();
                 self.weave(&format!("{by_hand} {}", names[0]))?.ok()?;
                 vec![]
             }
@@ -254,8 +258,8 @@ impl<'a> Site<'a> {
                 vec!["chosen"]
             }
             AttachMethod::Proxy => {
-                self.world
-                    .run_detached(&name, &Vec::from_iter(docker_options.split_whitespace()))?;
+                let options: Vec<_> = docker_options.split_whitespace().collect();
+                self.world.run_detached(&name, &options)?;
                 vec!["proxy"]
             }
             AttachMethod::Plugin => {
@@ -280,6 +284,7 @@ impl<'a> Site<'a> {
                             == status["interfaces"]["eth0"]["subnets"][0]["gateway"],
                     "{status}"
                 );
+
                 names = vec!["podman5".to_owned(), "five".to_owned()];
                 let limited = self.weave("attach --rate=5mbit podman5")?;
                 ensure!(
@@ -290,6 +295,7 @@ impl<'a> Site<'a> {
                 vec!["five", "full", "podman5"]
             }
         };
+
         if own.is_none() {
             netns = format!(
                 "/proc/{}/ns/net",
@@ -297,6 +303,7 @@ impl<'a> Site<'a> {
             );
             names.push(self.world.inspect(&name, "{{.Id}}")?);
         }
+
         let address = self.world.cidrs(&names[0])?.concat();
         let address = address.split('/').next().context("no address")?.parse()?;
         Ok(Subject {
@@ -321,6 +328,7 @@ fn has_dns_names(site: &Site<'_>, subject: &Subject) -> Result<()> {
         ensure!(names == subject.dns_names, "{names:?}");
         Ok(Some(()))
     })?;
+
     if subject.method == AttachMethod::Netavark {
         let answer = site.inside(
             subject,
@@ -341,12 +349,14 @@ fn commands_accept_its_names(site: &Site<'_>, subject: &Subject) -> Result<()> {
             ps.contains(&format!(" {}/", subject.address)),
             "ps {name}: {ps}"
         );
+
         // Values that no selector can name may be secret, and must not be shown.
         let shown = site.weave(&format!("policy show {name}"))?.ok()?;
         ensure!(
             shown.contains("app=web") && !shown.contains("secret"),
             "{shown}"
         );
+
         site.weave(&format!("dns-add {name} -h extra.weave.local"))?
             .ok()?;
         ensure!(
@@ -396,6 +406,7 @@ fn detached_address_is_useless(site: &Site<'_>, subject: &Subject) -> Result<()>
     wait_for("an answer to the further address", LIMIT, || {
         site.inside(subject, &ping)?.ok().map(Some)
     })?;
+
     ensure!(site.weave(&format!("detach 10.32.77.7/12 {name}"))?.ok()? == "10.32.77.7\n");
     let spoofed = site.inside(
         subject,
@@ -404,6 +415,7 @@ fn detached_address_is_useless(site: &Site<'_>, subject: &Subject) -> Result<()>
         ),
     )?;
     ensure!(spoofed.stdout.ends_with("dropped\n"), "{spoofed}");
+
     let after = site.state(subject)?;
     ensure!(after == before, "before: {before}\nafter: {after}");
     Ok(())
@@ -419,6 +431,7 @@ fn deleted_interface_is_restored(site: &Site<'_>, subject: &Subject) -> Result<(
         ),
     )?
     .ok()?;
+
     wait_for("the interface", LIMIT, || {
         let after = site.state(subject)?;
         ensure!(after == before, "before: {before}\nafter: {after}");
@@ -438,9 +451,11 @@ fn renamed_port_is_restored(site: &Site<'_>, subject: &Subject) -> Result<()> {
     );
     let port = site.host().sh(&find)?;
     let name = port.trim();
+
     site.host().sh(&format!(
         "ip -batch - <<EOF\nlink set {name} down\nlink set {name} name other\nEOF"
     ))?;
+
     // A command does not wait for the next periodic check.
     site.weave(&format!("attach --rate=9mbit {}", subject.names[0]))?
         .ok()?;
@@ -463,6 +478,7 @@ fn choices_outlast_restart(site: &Site<'_>, subject: &Subject) -> Result<()> {
     site.weave(&format!("dns-add {name} -h kept"))?.ok()?;
     site.weave(&format!("attach --allow-source=192.0.2.0/24 {name}"))?
         .ok()?;
+
     match subject.method {
         // A namespace does not restart, and a pod gets another address.
         AttachMethod::Namespace | AttachMethod::Cni => {}
@@ -472,6 +488,7 @@ fn choices_outlast_restart(site: &Site<'_>, subject: &Subject) -> Result<()> {
         })?,
         _ => drop(site.docker(&format!("restart --time=0 {name}"))?),
     }
+
     wait_for("the choices", LIMIT, || {
         let (names, links) = (
             site.dns_names_at(subject.address)?,
@@ -499,6 +516,7 @@ fn removal_leaves_nothing(site: &Site<'_>, subject: &Subject) -> Result<()> {
         let refused = site.weave(&format!("detach {name}"))?.fails_with(1)?;
         ensure!(refused.contains("belongs to its runtime"), "{refused}");
     }
+
     match subject.method {
         AttachMethod::Namespace | AttachMethod::Command => {
             drop(site.weave(&format!("detach {name}"))?.ok()?)
@@ -511,11 +529,13 @@ fn removal_leaves_nothing(site: &Site<'_>, subject: &Subject) -> Result<()> {
             drop(site.call_plugin(subject.method, &subject.netns, false)?)
         }
     }
+
     wait_for("the release", LIMIT, || {
         let all = site.engine().owned()? + &site.weave("ps")?.ok()?;
         ensure!(!all.contains(&format!("{}/", subject.address)), "{all}");
         Ok(site.dns_names_at(subject.address)?.is_empty().then_some(()))
     })?;
+
     if let Some(own) = &subject.own {
         ensure!(
             own.exec(&["ip", "-o", "link"])?
@@ -535,10 +555,12 @@ fn every_way_of_attaching_passes_the_same_cases() {
         let host = lab.host(1)?;
         let world = World::start(host)?;
         world.engine.launch(&["--resolv-conf=/dev/null"])?;
+
         let db = host
             .attach(&host.container("db")?, &["--label=app=db"])?
             .pop()
             .context("no address")?;
+
         let shop = json!({"matchLabels": {"kubernetes.io/metadata.name": "shop"}});
         let peer =
             json!({"podSelector": {"matchLabels": {"app": "web"}}, "namespaceSelector": shop});
@@ -550,6 +572,7 @@ fn every_way_of_attaching_passes_the_same_cases() {
                 json!({"ingress": [{"from": [peer]}]}),
             )],
         )?;
+
         host.attached("stranger")?.0.no_ping(db)?;
         let site = Site {
             world,
@@ -567,6 +590,7 @@ fn every_way_of_attaching_passes_the_same_cases() {
                 case(&site, subject).with_context(|| format!("{:?}: {what}", subject.method))?;
             }
         }
+
         let log = host.log();
         ensure!(
             !log.contains("refused a request from Docker") && !log.contains("cannot "),

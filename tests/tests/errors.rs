@@ -17,6 +17,7 @@ fn check_refused(host: &Host, output: Output, parts: &[&str]) -> Result<()> {
             "{part:?} is missing in the message: {output}"
         );
     }
+
     ensure!(host.daemon_pids().is_empty(), "a daemon still runs");
     ensure!(
         !host.exec(&["ip", "link", "show", "weave"])?.success(),
@@ -115,6 +116,7 @@ fn launch_refuses_invalid_options() {
             (&["--ipalloc-init", "guess"], "unknown mode: guess"),
             (&["--xdp=perhaps"], "perhaps"),
         ];
+
         for (args, message) in cases {
             let mut all = vec!["launch"];
             all.extend(args);
@@ -156,6 +158,7 @@ fn launch_refuses_a_default_range_that_overlaps_a_route() {
             "dev",
             "eth0",
         ])?;
+
         let output = host.weave(&["launch", "--name", "::1"])?;
         check_refused(
             host,
@@ -180,6 +183,7 @@ fn checks_for_newcomers_do_not_stop_a_member() {
         let host = lab.host(1)?;
         let clash = ["includes 10.40.0.9, the address of a host"];
         check_refused(host, host.weave(&["launch", "10.40.0.9"])?, &clash)?;
+
         host.sh("ip address add 10.40.0.9/32 dev lo")?;
         check_refused(
             host,
@@ -210,12 +214,14 @@ fn no_command_cuts_a_host_off_from_its_peers() {
         host.endpoint("a")?
             .container
             .wait_ping(other.endpoint("b")?.ip)?;
+
         host.weave(&["connect", "10.40.0.9"])?.ok()?;
         let status = host.weave(&["status"])?.ok()?;
         ensure!(
             status.contains("includes addresses of hosts: 10.40.0.9"),
             "{status}"
         );
+
         let length = if other.address().to_string().contains(':') {
             128
         } else {
@@ -230,6 +236,7 @@ fn no_command_cuts_a_host_off_from_its_peers() {
             let refusal = host.weave(command)?.fails_with(1)?;
             ensure!(refusal.contains("would cut this host off"), "{refusal}");
         }
+
         // A narrower route keeps the peer reachable.
         host.sh("ip route add 10.40.0.9/32 dev eth0 && weave-ctl expose")?;
 
@@ -249,10 +256,12 @@ fn too_few_open_files_are_refused_and_the_minimum_is_enough_for_a_policy() {
         let limited = |limit: u32, command: &str| {
             host.exec(&["sh", "-c", &format!("ulimit -n {limit}; weave-ctl {command}")])
         };
+
         for command in ["launch --name ::1", "launch --name ::1 --foreground", "init"] {
             check_refused(host, limited(1023, command)?, &["only 1023 files", "ulimit -n"])?;
         }
         limited(1024, "launch --name ::1")?.ok()?;
+
         let daemon = host.daemon_pids();
         for command in ["restart", "options set --conn-limit=77"] {
             let message = limited(1023, command)?.fails_with(1)?;
@@ -260,13 +269,14 @@ fn too_few_open_files_are_refused_and_the_minimum_is_enough_for_a_policy() {
             ensure!(is_clear && host.daemon_pids() == daemon, "{command}: {message}");
         }
         ensure!(!host.sh("weave-ctl options | grep conn-limit")?.contains("77"), "a refused option was saved");
-        let (one, two) = (host.endpoint("c1")?, host.endpoint("c2")?);
-        one.container.wait_ping(two.ip)?;
+
+        let (client, server) = (host.endpoint("c1")?, host.endpoint("c2")?);
+        client.container.wait_ping(server.ip)?;
         host.sh(
             "echo '{apiVersion: networking.k8s.io/v1, kind: NetworkPolicy, metadata: {name: none}, spec: {podSelector: {}}}' \
              | weave-ctl policy apply -f -",
         )?;
-        one.container.no_ping(two.ip)
+        client.container.no_ping(server.ip)
     });
 }
 
@@ -283,6 +293,7 @@ fn launch_requires_root() {
         for path in [&directory, &copy] {
             std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o755))?;
         }
+
         // 65534 is the ID of the user `nobody` and of its group.
         let mut command = host.command("setpriv")?;
         command
@@ -315,6 +326,7 @@ fn commands_fail_without_a_daemon() {
                 "the command printed something to standard output, which scripts read: {output}"
             );
         }
+
         // `stop` succeeds if no daemon runs.
         host.weave(&["stop"])?.ok()?;
         Ok(())
@@ -359,7 +371,7 @@ fn invalid_commands_point_to_the_help() {
 /// Checks that each command line fails, and gives the reason.
 fn check_unusable(host: &Host, lines: &[impl AsRef<str>]) -> Result<()> {
     for line in lines.iter().map(AsRef::as_ref) {
-        let output = host.weave(&Vec::from_iter(line.split(' ')))?;
+        let output = host.weave(&line.split(' ').collect::<Vec<_>>())?;
         ensure!(
             !output.success() && output.stderr.contains("cannot be used: "),
             "{line}: {output}"
@@ -374,6 +386,7 @@ fn values_without_a_meaning_are_refused_with_the_reason() {
     Plan::mesh(1).test("values", |lab: &Lab| {
         weave_tests::engine::need("curl")?;
         let host = lab.host(1)?;
+
         let options = [
             "--ipalloc-default-subnet=0.0.0.0/0",
             "--ipalloc-range6=ff00::/64",
@@ -392,6 +405,7 @@ fn values_without_a_meaning_are_refused_with_the_reason() {
                 "launch --name=::1 224.0.0.1",
             ],
         )?;
+
         host.launch(&[])?;
         check_unusable(host, &options.map(|option| format!("options set {option}")))?;
 
@@ -412,6 +426,7 @@ fn values_without_a_meaning_are_refused_with_the_reason() {
                 &["expose", "hide"].map(|verb| format!("{verb} {address}")),
             )?;
         }
+
         check_unusable(
             host,
             &[
@@ -423,6 +438,7 @@ fn values_without_a_meaning_are_refused_with_the_reason() {
                 "service import 80 255.255.255.255:80",
             ],
         )?;
+
         for request in [
             "PUT ip/x/127.0.0.1/8",
             "POST ip/x/0.0.0.0/0",

@@ -1,5 +1,8 @@
 //! The encrypted fast path (docs/reference/encryption.md), watched by an eavesdropper on the underlay. Where the kernel has no
 //! ESP, these tests run in a virtual machine: `cargo xtask test --kernel 6.1 esp`.
+//!
+//! Most tests start a `Wiretap`, keep pings with a known text running while they disturb the hosts, and finally check that
+//! the capture contains nothing in clear.
 
 use std::fs;
 use std::net::UdpSocket;
@@ -43,12 +46,13 @@ fn wait_both(first: &Host, second: &Host, state: &str) -> Result<()> {
 fn launch(lab: &Lab) -> Result<(Endpoint, Endpoint, Background)> {
     lab.launch_all(&[])?;
     let (ends, count) = (attach_all(lab)?, lab.hosts().len());
-    let (one, two) = first_and_last(&ends)?;
-    one.container.wait_ping(two.ip)?;
+    let (near, far) = first_and_last(&ends)?;
+    near.container.wait_ping(far.ip)?;
     wait_both(lab.host(count - 1)?, lab.host(count)?, ESP)?;
-    let pings = secret_pings(&one.container, two.ip)?;
+
+    let pings = secret_pings(&near.container, far.ip)?;
     wait_answers(&pings, 5)?;
-    Ok((one.clone(), two.clone(), pings))
+    Ok((near.clone(), far.clone(), pings))
 }
 
 fn wait_until(what: &str, mut holds: impl FnMut() -> Result<bool>) -> Result<()> {
@@ -92,9 +96,17 @@ fn send_flows(from: &Endpoint, to: &Endpoint) -> Result<()> {
     })
 }
 
+/// Returns the number of packets that the hosts' underlay interfaces have dropped on sending.
+fn dropped_on_sending(lab: &Lab) -> Result<u64> {
+    lab.hosts()
+        .iter()
+        .map(|host| netns::counter(host.netns(), "eth0", netns::Counter::DroppedOnSending))
+        .sum()
+}
+
 /// Checks that the kernel has loaded the offloads of ESP, if it has any, and drops no GSO packet. TCP alone would not show
 /// that, as it sends the segments again one by one.
-fn check_offloads(lab: &Lab, one: &Endpoint, two: &Endpoint) -> Result<()> {
+fn check_offloads(lab: &Lab, near: &Endpoint, far: &Endpoint) -> Result<()> {
     let first = lab.host(1)?;
     let module = format!(
         "esp{}_offload",
@@ -103,11 +115,13 @@ fn check_offloads(lab: &Lab, one: &Endpoint, two: &Endpoint) -> Result<()> {
     first.sh(&format!(
         "test -d /sys/module/{module} || {{ command -v modprobe && ! modprobe -nb {module}; }}"
     ))?;
-    let of = |host: &Host| netns::counter(host.netns(), "eth0", netns::Counter::DroppedOnSending);
-    let dropped = || lab.hosts().iter().map(of).sum::<Result<u64>>();
-    let before = dropped()?;
-    bulk_tcp_both_ways(one, two, 300_000)?;
-    ensure!(dropped()? == before, "an interface has dropped packets");
+
+    let before = dropped_on_sending(lab)?;
+    bulk_tcp_both_ways(near, far, 300_000)?;
+    ensure!(
+        dropped_on_sending(lab)? == before,
+        "an interface has dropped packets"
+    );
     Ok(())
 }
 
@@ -115,35 +129,37 @@ fn check_offloads(lab: &Lab, one: &Endpoint, two: &Endpoint) -> Result<()> {
 /// used.
 fn check_traffic(lab: &Lab) -> Result<()> {
     let tap = start_wiretap(lab)?;
-    let (one, two, pings) = launch(lab)?;
+    let (near, far, pings) = launch(lab)?;
     let (first, second) = (lab.host(1)?, lab.host(2)?);
 
     // Sleeve is blocked, so only ESP can carry the following traffic.
     let _block = lab.block_sleeve(first, second)?;
-    bulk_tcp_both_ways(&one, &two, 300_000)?;
-    wait_large_ping(&one.container, two.ip)?;
-    wait_broadcast_answers(&[one.clone(), two.clone()], 0)?;
+    bulk_tcp_both_ways(&near, &far, 300_000)?;
+    wait_large_ping(&near.container, far.ip)?;
+    wait_broadcast_answers(&[near.clone(), far.clone()], 0)?;
     bulk_tcp(
-        one.container.netns(),
-        two.container.netns(),
-        implied_ipv6(two.ip),
+        near.container.netns(),
+        far.container.netns(),
+        implied_ipv6(far.ip),
         100_000,
     )?;
-    send_flows(&one, &two)?;
-    send_flows(&two, &one)?;
+
+    send_flows(&near, &far)?;
+    send_flows(&far, &near)?;
     wait_until("packets in all lanes", || {
         Ok(tap.summary()?.spis.len() >= STATES)
     })?;
     check_no_loss(pings)?;
 
-    check_offloads(lab, &one, &two)?;
+    check_offloads(lab, &near, &far)?;
+
     // With GRO, the kernel decrypts packets before the BPF programs see them.
     lab.segment_on_the_link()?;
-    bulk_tcp_both_ways(&one, &two, 300_000)?;
+    bulk_tcp_both_ways(&near, &far, 300_000)?;
 
     // The outer packet keeps the user ID of a local sender, and must pass although that user is not root.
     first.weave(&["expose"])?.ok()?;
-    first.ping_as_nobody(two.ip)?;
+    first.ping_as_nobody(far.ip)?;
     tap.check_encrypted()
 }
 
@@ -169,11 +185,13 @@ fn check_low_short_id(lab: &Lab) -> Result<()> {
     let (first, second) = (lab.host(1)?, lab.host(2)?);
     first.preset_short_id(0x500)?;
     second.preset_short_id(0x4ff)?;
-    let (one, two, _pings) = launch(lab)?;
+
+    let (near, far, _pings) = launch(lab)?;
     wait_until("segments towards the low ID", || first.refuses_gso())?;
-    check_offloads(lab, &one, &two)?;
+    check_offloads(lab, &near, &far)?;
     ensure!(!second.refuses_gso()?, "host 2 does without GSO");
     tap.check_encrypted()?;
+
     second.weave(&["stop"])?.ok()?;
     // The next hop of a vanished peer is retained for a minute.
     wait_for("GSO without that host", 2 * LIMIT, || {
@@ -202,6 +220,7 @@ fn keys_and_the_password_change_without_a_lost_packet() {
         let tap = start_wiretap(lab)?;
         let (_, _, pings) = launch(lab)?;
         let (first, second) = (lab.host(1)?, lab.host(2)?);
+
         let earlier = spis(first)?;
         let file = first.run_dir().with_file_name("password");
         fs::write(&file, "Jx0bVb0fRGDhT7q1y9Z5nG0c8mWkqvuE")?;
@@ -214,6 +233,7 @@ fn keys_and_the_password_change_without_a_lost_packet() {
             ])?
             .ok()?;
         }
+
         for host in lab.hosts() {
             wait_until("the end of the change", || {
                 Ok(host
@@ -232,6 +252,7 @@ fn keys_and_the_password_change_without_a_lost_packet() {
                 Ok(spis(host)?.iter().all(|spi| !earlier.contains(spi)))
             })?;
         }
+
         wait_both(first, second, ESP)?;
         check_no_loss(pings)?;
         tap.check_encrypted()
@@ -283,13 +304,14 @@ fn nothing_is_in_clear_from_launch_to_reset() {
     plan.test("esp-life", |lab: &Lab| {
         let tap = start_wiretap(lab)?;
         let (first, second) = (lab.host(1)?, lab.host(2)?);
+
         // Another program's IPsec policy must survive, although it has the mark that weave uses (`DECRYPTED_MARK`).
         let foreign =
             "ip xfrm policy add dst 192.0.2.1 dir out mark 0x20000 tmpl proto esp reqid 7";
         let list = "ip xfrm state; ip xfrm policy; ip -o link | grep weave-esp || true";
         let before = first.sh(&format!("{foreign}; {list}"))?;
-        let (one, two, pings) = launch(lab)?;
-        let _back = secret_pings(&two.container, one.ip)?;
+        let (near, far, pings) = launch(lab)?;
+        let _back = secret_pings(&far.container, near.ip)?;
 
         // Keys change without a lost packet. This is checked here, too, because this is the only ESP test that `cargo
         // xtask test --kernel smoke` runs.
@@ -302,9 +324,10 @@ fn nothing_is_in_clear_from_launch_to_reset() {
                 .iter()
                 .any(|spi| !installed.contains(&format!("{spi:#010x}"))))
         })?;
-        bulk_tcp_both_ways(&one, &two, 100_000)?;
+
+        bulk_tcp_both_ways(&near, &far, 100_000)?;
         check_no_loss(pings)?;
-        let pings = secret_pings(&one.container, two.ip)?;
+        let pings = secret_pings(&near.container, far.ip)?;
 
         // While native ESP is blocked, NAT-T takes over.
         let block = lab.block_esp()?;
@@ -315,10 +338,10 @@ fn nothing_is_in_clear_from_launch_to_reset() {
 
         // Nothing is sent in clear after a crash or a stop. `reset` and `stop` leave only the other program's policy.
         first.kill_daemon()?;
-        send_flows(&one, &two)?;
+        send_flows(&near, &far)?;
         first.weave(&["reset", "--force"])?.ok()?;
         second.weave(&["stop"])?.ok()?;
-        send_flows(&two, &one)?;
+        send_flows(&far, &near)?;
         let left = first.sh(list)? + &second.sh(list)?;
         ensure!(left == before, "left in the kernel: {left}");
         tap.check_encrypted()
@@ -336,7 +359,7 @@ fn other_programs_cannot_turn_the_encryption_off() {
         .test("esp-flush", |lab: &Lab| {
             let tap = start_wiretap(lab)?;
             let (first, second) = (lab.host(1)?, lab.host(2)?);
-            let (one, two, pings) = launch(lab)?;
+            let (near, far, pings) = launch(lab)?;
 
             // After each kind of damage, nothing is sent in clear and the daemon restores the encryption.
             for (host, damage) in [
@@ -349,8 +372,8 @@ fn other_programs_cannot_turn_the_encryption_off() {
                 (first, "nft flush ruleset; ip xfrm policy flush"),
             ] {
                 host.sh(damage)?;
-                send_flows(&one, &two)?;
-                send_flows(&two, &one)?;
+                send_flows(&near, &far)?;
+                send_flows(&far, &near)?;
                 wait_until(&format!("the repair after {damage}"), || {
                     // The command fails until the nftables table is restored. Each outgoing lane has a policy with an
                     // SPI.
@@ -368,8 +391,8 @@ fn other_programs_cannot_turn_the_encryption_off() {
             // restore them.
             second.kill_daemon()?;
             second.sh("ip link delete vxlan-6784; ip link delete weave-esp")?;
-            send_flows(&one, &two)?;
-            one.container.no_ping(two.ip)?;
+            send_flows(&near, &far)?;
+            near.container.no_ping(far.ip)?;
             tap.check_encrypted()
         });
 }
@@ -384,12 +407,12 @@ fn deleted_states_are_replaced_while_an_ike_daemon_listens() {
         // each missing state. The long expiry time makes the placeholders outlast the test.
         let _listener = first.spawn(&["ip", "xfrm", "monitor", "acquire"])?;
         first.sh("echo 3600 > /proc/sys/net/core/xfrm_acq_expires")?;
-        let (one, two, pings) = launch(lab)?;
+        let (near, far, pings) = launch(lab)?;
         let _block = lab.block_sleeve(first, second)?;
 
         // The outgoing states are deleted. Sleeve is blocked, so pings resume only if the daemon replaces them.
         first.sh(&format!("ip xfrm state deleteall dst {}", second.address()))?;
-        send_flows(&one, &two)?;
+        send_flows(&near, &far)?;
         wait_answers(&pings, 10)?;
         wait_both(first, second, ESP)?;
         wait_until("a warning", || {
@@ -421,16 +444,16 @@ fn unencrypted_packets_from_the_address_of_a_neighbour_are_refused() {
         let tap = start_wiretap(lab)?;
         let (first, second) = (lab.host(1)?, lab.host(2)?);
         // Dropping the third value stops the background pings, whose answers would distort the packet counts below.
-        let (one, two, _) = launch(lab)?;
+        let (near, far, _) = launch(lab)?;
         let maps = Maps::open(second.bpf_dir())?;
 
         // The attacker forges a VXLAN packet in clear from host 1 to host 2.
-        let vxlan = vxlan((first, &one), (second, &two), "forged")?;
+        let vxlan = vxlan((first, &near), (second, &far), "forged")?;
         let forged = packets::udp(first.ipv4()?, second.ipv4()?, VXLAN_PORT, vxlan);
         // `s0` is the bridge of the underlay segment.
         let (attacker, to) = (Sender::open(&lab.underlay(), "s0")?, packets::mac(second.netns(), "eth0")?);
         let attack = || attacker.send(to, &packets::tagged(&[], 0x0800, &forged));
-        let socket = netns::inside(two.container.netns(), || Ok(UdpSocket::bind("0.0.0.0:9000")?))?;
+        let socket = netns::inside(far.container.netns(), || Ok(UdpSocket::bind("0.0.0.0:9000")?))?;
         socket.set_nonblocking(true)?;
 
         // The daemon is killed so that it cannot restore the filters that are removed below.
@@ -465,31 +488,34 @@ fn admit_only(host: &Host, open: &str) -> Result<()> {
         .map(drop)
 }
 
-/// Checks that two hosts without TCP between them get the kernel's path, and keep it while their supervised daemons restart.
-fn check_punched_pair([first, second]: [&Host; 2], [one, two]: [&Endpoint; 2]) -> Result<()> {
-    let wait_for_kernel = || -> Result<()> {
-        for (from, to) in [(first, second), (second, first)] {
-            from.wait_connection_to(to, &[ESP])?;
-            wait_until("NAT-T", || sends_nat_t(from, to))?;
-        }
-        Ok(())
-    };
-    one.container.wait_ping(two.ip)?;
-    // Traffic starts the hole punching.
-    let traffic = secret_pings(&one.container, two.ip)?;
-    wait_for_kernel()?;
-    drop(traffic);
-    bulk_tcp_both_ways(one, two, 100_000)?;
-    wait_large_ping(&one.container, two.ip)?;
+/// Waits until two hosts use ESP with NAT-T in both directions.
+fn wait_for_nat_t(first: &Host, second: &Host) -> Result<()> {
+    for (from, to) in [(first, second), (second, first)] {
+        from.wait_connection_to(to, &[ESP])?;
+        wait_until("NAT-T", || sends_nat_t(from, to))?;
+    }
+    Ok(())
+}
 
-    let pings = secret_pings(&one.container, two.ip)?;
+/// Checks that two hosts without TCP between them get the kernel's path, and keep it while their supervised daemons restart.
+fn check_punched_pair([first, second]: [&Host; 2], [near, far]: [&Endpoint; 2]) -> Result<()> {
+    near.container.wait_ping(far.ip)?;
+    // Traffic starts the hole punching.
+    let traffic = secret_pings(&near.container, far.ip)?;
+    wait_for_nat_t(first, second)?;
+    drop(traffic);
+    bulk_tcp_both_ways(near, far, 100_000)?;
+    wait_large_ping(&near.container, far.ip)?;
+
+    let pings = secret_pings(&near.container, far.ip)?;
     wait_answers(&pings, 5)?;
     first.weave(&["restart"])?.ok()?;
-    wait_for_kernel()?;
+    wait_for_nat_t(first, second)?;
+
     let killed = second.reported_pid()?;
     second.sh(&format!("kill -KILL {killed}"))?;
     wait_until("the next daemon", || Ok(second.reported_pid()? != killed))?;
-    wait_for_kernel()?;
+    wait_for_nat_t(first, second)?;
     wait_answers(&pings, 10)?;
     check_no_loss(pings)
 }
@@ -503,6 +529,7 @@ fn esp_passes_nat_for_hosts_behind_one_address_and_for_a_punched_pair() {
         let [public, left, right, far] = lab.hosts() else {
             unreachable!()
         };
+
         let internet = lab.internet(&[
             Place::Public,
             Place::Filtering,
@@ -510,6 +537,7 @@ fn esp_passes_nat_for_hosts_behind_one_address_and_for_a_punched_pair() {
             Place::Filtering,
         ])?;
         let address = internet.address(public);
+
         admit_only(
             public,
             "meta l4proto 50 accept; meta l4proto { tcp, udp } th dport 6783",
@@ -517,6 +545,7 @@ fn esp_passes_nat_for_hosts_behind_one_address_and_for_a_punched_pair() {
         admit_only(left, "meta l4proto 50 accept; udp dport 6783")?;
         admit_only(right, "udp dport 6783")?;
         admit_only(far, "udp dport 6783")?;
+
         public.launch(&[])?;
         left.launch(&[&address])?;
         let mut ends = vec![public.endpoint("c1")?, left.endpoint("c2")?];
@@ -542,6 +571,7 @@ fn esp_passes_nat_for_hosts_behind_one_address_and_for_a_punched_pair() {
             Ok(sends_nat_t(public, left)? && sends_nat_t(left, public)?)
         })?;
         drop(traffic);
+
         let captured =
             || anyhow::Ok(public.report()?.sleeve.context("no sleeve")?.counters["captured"]);
         let before = captured()?;
@@ -563,11 +593,13 @@ fn esp_passes_stateful_firewalls_over_ipv6() {
         let [public, left, right] = lab.hosts() else {
             unreachable!()
         };
+
         public.launch(&[])?;
         for host in [left, right] {
             admit_only(host, "udp dport 6783 ct state established")?;
             host.launch(&["--no-restart=false", &public.address().to_string()])?;
         }
+
         check_punched_pair(
             [left, right],
             [&left.endpoint("c2")?, &right.endpoint("c3")?],
@@ -591,14 +623,20 @@ fn relayed_packets_are_encrypted() {
             .options(trusting.clone());
         plan.host_options(1, first).test("esp-relay", |lab: &Lab| {
             let tap = start_wiretap(lab)?;
-            let (one, two, pings) = launch(lab)?;
+            let (near, far, pings) = launch(lab)?;
             wait_both(lab.host(1)?, lab.host(2)?, state)?;
             wait_answers(&pings, 10)?;
-            bulk_tcp_both_ways(&one, &two, 100_000)?;
-            wait_large_ping(&one.container, two.ip)?;
+            bulk_tcp_both_ways(&near, &far, 100_000)?;
+            wait_large_ping(&near.container, far.ip)?;
             tap.check_encrypted()
         });
     }
+}
+
+/// Restarts a host's daemon with these options and with `other` as its peer, while traffic continues.
+fn relaunch(host: &Host, other: &Host, options: &[&str]) -> Result<()> {
+    host.weave(&["stop", "--keep-traffic"])?.ok()?;
+    host.launch(&[options, &[&other.address().to_string()]].concat())
 }
 
 #[test]
@@ -609,20 +647,17 @@ fn a_launch_with_a_password_ends_unencrypted_traffic() {
         .dual_stack()
         .test("esp-new-password", |lab: &Lab| {
             let (first, second) = (lab.host(1)?, lab.host(2)?);
-            let relaunch = |host: &Host, other: &Host, options: &[&str]| {
-                host.weave(&["stop", "--keep-traffic"])?.ok()?;
-                host.launch(&[options, &[&other.address().to_string()]].concat())
-            };
+
             lab.launch_all(&[])?;
             let ends = attach_all(lab)?;
-            let (one, two) = first_and_last(&ends)?;
-            one.container.wait_ping(two.ip)?;
+            let (near, far) = first_and_last(&ends)?;
+            near.container.wait_ping(far.ip)?;
             wait_both(first, second, "established fastdp")?;
 
             // Once one host has a password, the unencrypted path that its previous daemon left must stop working.
             relaunch(first, second, &["--password", PASSWORD])?;
-            one.container
-                .no_ping(two.ip)
+            near.container
+                .no_ping(far.ip)
                 .context("the next hop of the earlier daemon is still in use")?;
 
             // With the password on both hosts, traffic resumes over ESP, or over sleeve if the kernel lacks ESP.
@@ -638,12 +673,12 @@ fn a_launch_with_a_password_ends_unencrypted_traffic() {
                     fallback_reason
                 },
             )?;
-            one.container.wait_ping(two.ip)?;
+            near.container.wait_ping(far.ip)?;
 
             // Without a password, both hosts return to the unencrypted fast path.
             relaunch(first, second, &["--no-password"])?;
             relaunch(second, first, &["--no-password"])?;
             wait_both(first, second, "established fastdp")?;
-            one.container.wait_ping(two.ip)
+            near.container.wait_ping(far.ip)
         });
 }

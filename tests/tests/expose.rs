@@ -39,12 +39,18 @@ fn connect_through(
     container: &Container,
     address: Ipv4Addr,
 ) -> Result<Vec<IpAddr>> {
-    let connect = |outside: IpAddr| {
+    let mut seen = Vec::new();
+    for outside in host.both_families()? {
         let target = (outside, 2211).into();
         forward_port(host, target, (in_family_of(outside, address), 4422).into())?;
-        client_address(client.netns(), target, container.netns(), 4422)
-    };
-    host.both_families()?.into_iter().map(connect).collect()
+        seen.push(client_address(
+            client.netns(),
+            target,
+            container.netns(),
+            4422,
+        )?);
+    }
+    Ok(seen)
 }
 
 fn expose(host: &Host, args: &[&str]) -> Result<Vec<Ipv4Addr>> {
@@ -64,16 +70,18 @@ fn run_command(host: &Host, command: &str, args: &[&str]) -> Result<Vec<Ipv4Addr
         line.ends_with('\n') && line.lines().count() == 1,
         "the command printed {line:?}"
     );
-    let parse = |word: &str| {
-        word.parse()
-            .with_context(|| format!("the command printed {line:?}"))
-    };
-    line.split_whitespace().map(parse).collect()
+
+    line.split_whitespace()
+        .map(|word| {
+            word.parse()
+                .with_context(|| format!("the command printed {line:?}"))
+        })
+        .collect()
 }
 
 fn single_address(addresses: &[Ipv4Addr]) -> Result<Ipv4Addr> {
     match addresses {
-        [one] => Ok(*one),
+        [address] => Ok(*address),
         other => anyhow::bail!("expected one address, got {other:?}"),
     }
 }
@@ -120,6 +128,7 @@ fn load(host: &Host, rules: &str) -> Result<()> {
 fn client_address(client: &str, target: SocketAddr, service: &str, port: u16) -> Result<IpAddr> {
     let listener = netns::inside(service, || Ok(TcpListener::bind(("::", port))?))?;
     listener.set_nonblocking(true)?;
+
     let mut stream = netns::inside(client, || {
         TcpStream::connect_timeout(&target, LIMIT)
             .with_context(|| format!("cannot connect to {target}"))
@@ -129,6 +138,7 @@ fn client_address(client: &str, target: SocketAddr, service: &str, port: u16) ->
         accepted => Ok(Some(accepted?)),
     })?;
     drop(served);
+
     // A normal end of the stream shows that packets from the service reach the client, too.
     stream.set_read_timeout(Some(LIMIT))?;
     ensure!(stream.read(&mut [0])? == 0);
@@ -158,6 +168,7 @@ fn expose_connects_hosts_to_subnets_and_keeps_subnets_separate() {
         }
         red1.wait_ping(exposed)?;
         no_ping(first, blue1_at)?;
+
         let ps = first.weave(&["ps", "weave:expose"])?.ok()?;
         // `fd77:` starts the IPv6 address that the exposed address implies.
         ensure!(ps.contains(&format!(" {exposed}/24 fd77:")), "{ps}");
@@ -201,6 +212,7 @@ fn expose_connects_hosts_to_subnets_and_keeps_subnets_separate() {
         );
         no_ping(first, red1_at)?;
         wait_ping(first, blue1_at)?;
+
         let after = ruleset(first)?;
         ensure!(
             before.contains("10.32.1.0/24") && !after.contains("10.32.1.0/24"),
@@ -214,32 +226,36 @@ fn expose_connects_hosts_to_subnets_and_keeps_subnets_separate() {
     });
 }
 
+/// Runs `ip` in a network namespace. The arguments are separated by spaces.
+fn ip_in(namespace: &str, args: &str) -> Result<()> {
+    let mut all = vec!["-n", namespace];
+    all.extend(args.split(' '));
+    netns::ip(&all).map(drop)
+}
+
 /// Checks that a container on Docker's bridge, whose default gateway is the host, cannot reach a container attached to
 /// weave.
 fn docker_bridge_cannot_reach(host: &Host, target: Ipv4Addr) -> Result<()> {
     let docker = host.container("docker")?;
     let name = docker.netns();
-    let on_host = |args: &str| -> Result<()> {
-        let mut all = vec!["-n", host.netns()];
-        all.extend(args.split(' '));
-        netns::ip(&all).map(drop)
-    };
-    on_host("link add docker0 type bridge")?;
-    on_host("address add 172.17.0.1/16 dev docker0")?;
-    on_host("link set docker0 up")?;
-    on_host(&format!(
-        "link add vethd master docker0 type veth peer name eth0 netns {name}"
-    ))?;
-    on_host("link set vethd up")?;
+
+    ip_in(host.netns(), "link add docker0 type bridge")?;
+    ip_in(host.netns(), "address add 172.17.0.1/16 dev docker0")?;
+    ip_in(host.netns(), "link set docker0 up")?;
+    ip_in(
+        host.netns(),
+        &format!("link add vethd master docker0 type veth peer name eth0 netns {name}"),
+    )?;
+    ip_in(host.netns(), "link set vethd up")?;
+
     for args in [
         "address add 172.17.0.2/16 dev eth0",
         "link set eth0 up",
         "route add default via 172.17.0.1",
     ] {
-        let mut all = vec!["-n", name];
-        all.extend(args.split(' '));
-        netns::ip(&all)?;
+        ip_in(name, args)?;
     }
+
     host.enable_forwarding()?;
     docker.wait_ping(Ipv4Addr::new(172, 17, 0, 1))?;
     docker.no_ping(target)
@@ -265,6 +281,7 @@ fn exposed_addresses_survive_restarts_but_not_a_reset() {
                 && !rules.contains("!= 10.32.0.0/12 masquerade"),
             "{rules}"
         );
+
         let (container, address) = host.attached("c")?;
         wait_ping(host, address)?;
 
@@ -288,6 +305,7 @@ fn exposed_addresses_survive_restarts_but_not_a_reset() {
             ps.contains(&format!(" {first}/12")) && ps.contains(given),
             "{ps}"
         );
+
         let (_, next) = host.attached("d")?;
         ensure!(next != first && next != address, "{next} has two owners");
         wait_ping(host, next)?;
@@ -348,6 +366,7 @@ fn expose_works_with_a_firewall_that_drops_forwarded_packets() {
         host.exec(&["iptables", "-P", "FORWARD", "DROP"])?.ok()?;
         host.enable_forwarding()?;
         host.launch(&[])?;
+
         let (container, address) = host.attached("c")?;
         let exposed = single_address(&expose(host, &[])?)?;
         wait_ping(host, address)?;
@@ -376,6 +395,7 @@ fn expose_names_a_missing_program() {
             .env("PATH", "/nowhere")
             .args(["launch", "--name", &host.peer_name()]);
         weave_tests::process::run(&mut command, Duration::from_secs(120))?.ok()?;
+
         let message = host
             .weave(&[
                 "expose",
@@ -390,6 +410,7 @@ fn expose_names_a_missing_program() {
                 && message.contains("nftables"),
             "{message}"
         );
+
         let ps = host.weave(&["ps", "weave:expose"])?.ok()?;
         ensure!(
             !ps.contains('/'),
@@ -410,12 +431,14 @@ fn containers_see_client_addresses_with_no_masq_local() {
         host.launch(&["--no-masq-local"])?;
         let (container, address) = host.attached("c")?;
         let exposed = single_address(&expose(host, &[])?)?;
+
         // Without masquerading, the container needs a default route to answer clients outside the overlay.
         for gateway in both_families(exposed) {
             container
                 .exec(&["ip", "route", "add", "default", "via", &gateway.to_string()])?
                 .ok()?;
         }
+
         wait_for("the service to see the client's address", LIMIT, || {
             let seen = connect_through(host, client, &container, address)?;
             ensure!(seen == client.both_families()?, "the service sees {seen:?}");

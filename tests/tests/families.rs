@@ -166,6 +166,15 @@ fn check_name(host: &Host, name: &str, address: Ipv4Addr) -> Result<()> {
     })
 }
 
+/// Opens a UDP socket in a container, with a short timeout for receiving.
+fn open_socket(container: &Container, address: &str, port: u16) -> Result<UdpSocket> {
+    netns::inside(container.netns(), || {
+        let socket = UdpSocket::bind((address, port))?;
+        socket.set_read_timeout(Some(Duration::from_millis(100)))?;
+        Ok(socket)
+    })
+}
+
 /// Checks that multicast of `sender` reaches `member`, which is in the same subnet, and that neither multicast nor
 /// unicast reaches `outsider`, which is on the host of `member` in another subnet.
 fn check_isolation(sender: &Container, member: &Container, outsider: &Endpoint) -> Result<()> {
@@ -174,26 +183,25 @@ fn check_isolation(sender: &Container, member: &Container, outsider: &Endpoint) 
         ip: address,
     } = outsider;
     const PORT: u16 = 5997;
+
     for address in both_families(*address) {
         // Every interface is a member of these groups.
         let (any, all_nodes) = match address {
             IpAddr::V4(_) => ("0.0.0.0", "224.0.0.1"),
             IpAddr::V6(_) => ("::", "ff02::1"),
         };
-        let open = |container: &Container| {
-            netns::inside(container.netns(), || {
-                // Each family has its own port, because a socket on `::` also occupies the IPv4 port.
-                let socket = UdpSocket::bind((any, PORT + u16::from(address.is_ipv6())))?;
-                socket.set_read_timeout(Some(Duration::from_millis(100)))?;
-                Ok(socket)
-            })
-        };
-        let (sender, member, outsider) = (open(sender)?, open(member)?, open(outsider)?);
-        let port = sender.local_addr()?.port();
+
+        // Each family has its own port, because a socket on `::` also occupies the IPv4 port.
+        let port = PORT + u16::from(address.is_ipv6());
+        let sender = open_socket(sender, any, port)?;
+        let member = open_socket(member, any, port)?;
+        let outsider = open_socket(outsider, any, port)?;
+
         ensure!(
             sender.send_to(b"unicast", (address, port)).is_err(),
             "there is a route to {address}"
         );
+
         wait_for(&format!("multicast to {all_nodes}"), LIMIT, || {
             sender.send_to(b"multicast", (all_nodes, port))?;
             Ok(member.recv(&mut [0; 16]).ok())

@@ -40,6 +40,7 @@ impl Receiver {
             socket.set_read_timeout(Some(Duration::from_millis(200)))?;
             Ok(socket)
         })?;
+
         Ok(Self {
             container,
             address,
@@ -64,6 +65,7 @@ impl Receiver {
                 },
             )?;
         }
+
         Ok(())
     }
 }
@@ -82,6 +84,7 @@ impl Containers {
         need("dig")?;
         let (host, other) = (lab.host(1)?, lab.host(2)?);
         Engine::make_bridge(host)?;
+
         let docker = host.container("d")?;
         let (here, there) = (host.netns(), docker.netns());
         for (netns, words) in [
@@ -96,6 +99,7 @@ impl Containers {
             let words = words.split(' ');
             netns::ip(&["-n", netns].into_iter().chain(words).collect::<Vec<_>>())?;
         }
+
         host.launch(&[])?;
         other.launch(&[&host.address().to_string()])?;
         let receivers = [
@@ -103,9 +107,11 @@ impl Containers {
             Receiver::new(host, "b")?,
             Receiver::new(other, "c")?,
         ];
+
         host.weave(&["dns-add", &receivers[0].container.id(), "-h", NAME])?
             .ok()?;
         let exposed = host.weave(&["expose"])?.ok()?.trim().to_owned();
+
         Ok(Self {
             receivers,
             exposed,
@@ -115,43 +121,55 @@ impl Containers {
 
     /// Checks that containers reach each other by unicast, multicast and broadcast, and can resolve names.
     fn check(&self, when: &str) -> Result<()> {
-        let [one, near, far] = &self.receivers;
-        let checked = || -> Result<()> {
-            for receiver in [near, far] {
-                // Without a neighbour entry, the first packet passes the bridge instead of the fast path.
-                netns::ip(&[
-                    "-n",
-                    one.container.netns(),
-                    "neighbour",
-                    "flush",
-                    "dev",
-                    "ethwe",
-                ])?;
-                one.container.wait_ping(receiver.address)?;
-                one.container.wait_ping(implied_ipv6(receiver.address))?;
-                one.wait_received(receiver.address, &[receiver], when)?;
+        self.check_delivery(when)
+            .and_then(|()| self.check_dns())
+            .with_context(|| when.to_owned())
+    }
+
+    fn check_delivery(&self, text: &str) -> Result<()> {
+        let [sender, near, far] = &self.receivers;
+        for receiver in [near, far] {
+            // Without a neighbour entry, the first packet passes the bridge instead of the fast path.
+            netns::ip(&[
+                "-n",
+                sender.container.netns(),
+                "neighbour",
+                "flush",
+                "dev",
+                "ethwe",
+            ])?;
+            sender.container.wait_ping(receiver.address)?;
+            sender.container.wait_ping(implied_ipv6(receiver.address))?;
+            sender.wait_received(receiver.address, &[receiver], text)?;
+        }
+
+        sender.wait_received(GROUP, &[near, far], text)?;
+        sender.wait_received(BROADCAST, &[near, far], text)
+    }
+
+    fn check_dns(&self) -> Result<()> {
+        let [named, near, _] = &self.receivers;
+        for (client, server) in [
+            (&near.container, self.exposed.as_str()),
+            (&self.docker, GATEWAY),
+        ] {
+            for protocol in ["+notcp", "+tcp"] {
+                wait_for(&format!("names at {server} with {protocol}"), LIMIT, || {
+                    let server = format!("@{server}");
+                    let dig = [
+                        "dig", &server, protocol, "+tries=1", "+time=1", "+short", NAME,
+                    ];
+                    let answer = client.exec(&dig)?;
+                    ensure!(
+                        answer.stdout.trim() == named.address.to_string(),
+                        "{answer}"
+                    );
+                    Ok(Some(()))
+                })?;
             }
-            one.wait_received(GROUP, &[near, far], when)?;
-            one.wait_received(BROADCAST, &[near, far], when)?;
-            for (client, server) in [
-                (&near.container, self.exposed.as_str()),
-                (&self.docker, GATEWAY),
-            ] {
-                for protocol in ["+notcp", "+tcp"] {
-                    wait_for(&format!("names at {server} with {protocol}"), LIMIT, || {
-                        let server = format!("@{server}");
-                        let dig = [
-                            "dig", &server, protocol, "+tries=1", "+time=1", "+short", NAME,
-                        ];
-                        let answer = client.exec(&dig)?;
-                        ensure!(answer.stdout.trim() == one.address.to_string(), "{answer}");
-                        Ok(Some(()))
-                    })?;
-                }
-            }
-            Ok(())
-        };
-        checked().with_context(|| when.to_owned())
+        }
+
+        Ok(())
     }
 
     /// Makes the host the router between the containers and a machine without weave.
@@ -160,18 +178,21 @@ impl Containers {
         for address in machine.both_families()? {
             lab.grant(host, &address.to_string())?;
         }
+
         for (subnet, router) in ["10.32.0.0/12", "fd77:6561:7665::/64"]
             .iter()
             .zip(host.both_families()?)
         {
             machine.sh(&format!("ip route add {subnet} via {router}"))?;
         }
+
         for receiver in &self.receivers {
             for gateway in both_families(self.exposed.parse()?) {
                 let route = ["ip", "route", "add", "default", "via", &gateway.to_string()];
                 receiver.container.exec(&route)?.ok()?;
             }
         }
+
         Ok(())
     }
 
@@ -189,6 +210,7 @@ impl Containers {
                 })?;
             }
         }
+
         Ok(())
     }
 }
@@ -307,6 +329,7 @@ fn doctor_suggests_rules_for_nftables_tables_of_the_administrator() {
         let remedies: Vec<String> = drops
             .filter_map(|finding| Some(finding["run"][0].as_str()?.to_owned()))
             .collect();
+
         // One finding each: between containers, to WeaveDNS, and both directions between containers and other machines
         // in both families.
         ensure!(remedies.len() == 6, "{output}");
@@ -372,6 +395,7 @@ fn firewall_with_firewalld() {
         // These settings are not permanent. A reload of firewalld would discard them, so `launch` must not cause one.
         open(&second, &[])?;
         let before = rules(host)?;
+
         let site = Containers::launch(lab)?;
         let ports = second.run(&["--list-ports"])?.ok()?;
         ensure!(ports.contains("6784/udp"), "launch closed ports: {ports}");

@@ -1,4 +1,4 @@
-//! Commands of the first minutes with weave: their output at a terminal, their reasons for waiting, and the options of a
+//! The commands that a new user runs first: what they print at a terminal, how they explain a wait, and how they change the options of a
 //! host.
 
 use std::net::TcpListener;
@@ -8,7 +8,7 @@ use weave_tests::engine::Engine;
 use weave_tests::lab::{Block, Host, Lab, Plan, netns};
 use weave_tests::process::{Background, LIMIT, wait_for};
 
-/// Address on the hosts' network that nobody has.
+/// An unused address on the hosts' network.
 const NOBODY: &str = "172.30.0.99";
 
 fn plan(hosts: u8) -> Plan {
@@ -36,6 +36,15 @@ fn launch_shows(host: &Host, args: &str, parts: &[&str]) -> Result<()> {
     host.weave(&["reset"])?.ok().map(drop)
 }
 
+fn connection_limit(host: &Host) -> Result<u64> {
+    Ok(host.report()?.process.unwrap_or_default().connection_limit)
+}
+
+/// Returns the output of `weave options`, with single spaces between its columns.
+fn option_values(host: &Host) -> Result<String> {
+    host.sh("weave-ctl options | tr -s ' '")
+}
+
 #[test]
 #[ignore = "needs root"]
 fn launch_says_what_came_of_it() {
@@ -51,6 +60,7 @@ fn launch_says_what_came_of_it() {
                 "To do: start weave on that host",
             ],
         )?;
+
         first.launch(&[])?;
         second.launch(&[&peer])?;
         first.wait_connection_to(second, &["established fastdp"])?;
@@ -63,6 +73,7 @@ fn launch_says_what_came_of_it() {
                 "Encryption: none",
             ],
         )?;
+
         let with_password = format!("--password=kT3vX9qLm2ZpW7rB4yNc {peer}");
         launch_shows(new, &with_password, &["has not joined", "password"])?;
         launch_shows(
@@ -70,6 +81,7 @@ fn launch_says_what_came_of_it() {
             &format!("{peer}:6790"),
             &["does not answer", "allow TCP 6790"],
         )?;
+
         let _streams = lab.block_streams()?;
         let inbound = [
             lab.block_one_way(first, new, 6783)?,
@@ -77,6 +89,7 @@ fn launch_says_what_came_of_it() {
         ];
         launch_shows(new, &peer, &["does not get through"])?;
         inbound.into_iter().try_for_each(Block::unblock)?;
+
         let _blocks = (lab.block_vxlan(new, first)?, lab.block_sleeve(new, first)?);
         launch_shows(
             new,
@@ -99,6 +112,7 @@ fn attach_and_docker_run_end_with_the_reason_for_their_wait() {
         );
         let mut proxied =
             Background::start(host.command("docker")?.args([&proxy, "run", "box", "true"]))?;
+
         let reason = "the address range is not divided yet";
         let container = host.container("c")?.id();
         let shown = host.at_terminal(&format!("weave-ctl attach --timeout 5s {container}"))?;
@@ -114,6 +128,7 @@ fn attach_and_docker_run_end_with_the_reason_for_their_wait() {
                 .ok()
                 .map(Some)
         })?;
+
         let refused = engine
             .docker(&["run", "--net=weave", "box", "true"])?
             .fails_with(125)?;
@@ -154,6 +169,7 @@ fn a_terminal_gets_names_and_a_script_gets_the_output_of_weave_net() {
                 .map(Some)
         })?;
         engine.run_with("box", &["--net=weave", "--name=web"])?;
+
         wait_for("the names of container and host", LIMIT, || {
             let shown = other.at_terminal("weave-ctl status dns")?.ok()?;
             contains_all(&shown, &["NAME ADDRESS CONTAINER HOST", " web h1"]).map(Some)
@@ -162,6 +178,7 @@ fn a_terminal_gets_names_and_a_script_gets_the_output_of_weave_net() {
             &other.weave(&["status", "dns"])?.ok()?,
             &[&host.peer_name()],
         )?;
+
         contains_all(
             &host.at_terminal("weave-ctl ps")?.ok()?,
             &["CONTAINER ADDRESSES MAC LIMIT web 10."],
@@ -189,17 +206,20 @@ fn options_are_changed_and_a_change_that_fails_is_undone() {
             "--conn-limit=7",
         ])?;
         other.wait_connections(1, "established encrypted sleeve")?;
-        let limit =
-            || Ok::<_, anyhow::Error>(host.report()?.process.unwrap_or_default().connection_limit);
 
         // The password and the peers outlast a change. Sleeve does not, and the command says so.
         let changed = host.weave(&["options", "set", "--conn-limit", "9"])?;
-        ensure!(changed.success() && limit()? == 9, "{changed}");
+        ensure!(
+            changed.success() && connection_limit(host)? == 9,
+            "{changed}"
+        );
         contains_all(&changed.stderr, &["needs the daemon", "h2"])?;
         other.wait_connections(1, "established encrypted sleeve")?;
         let saved = host.weave(&["options"])?.ok()?;
-        let values = || host.sh("weave-ctl options | tr -s ' '");
-        contains_all(&values()?, &["conn-limit 9 command line", "no-fastdp true"])?;
+        contains_all(
+            &option_values(host)?,
+            &["conn-limit 9 command line", "no-fastdp true"],
+        )?;
 
         // Wrong changes are refused before the daemon is touched.
         let daemon = host.daemon_pids();
@@ -222,16 +242,16 @@ fn options_are_changed_and_a_change_that_fails_is_undone() {
             .weave(&["options", "set", "--status-addr=127.0.0.1:7782"])?
             .fails_with(1)?;
         contains_all(&failed, &["runs with its previous options"])?;
-        ensure!(host.weave(&["options"])?.ok()? == saved && limit()? == 9);
+        ensure!(host.weave(&["options"])?.ok()? == saved && connection_limit(host)? == 9);
 
         // Two changes at the same time both apply.
         host.sh(
             "weave-ctl options set --no-discovery & weave-ctl options set --dns-ttl=7; wait $!",
         )?;
-        contains_all(&values()?, &["no-discovery true", "dns-ttl 7"])?;
+        contains_all(&option_values(host)?, &["no-discovery true", "dns-ttl 7"])?;
 
         host.weave(&["options", "unset", "--conn-limit"])?.ok()?;
-        ensure!(limit()? == 200);
+        ensure!(connection_limit(host)? == 200);
         contains_all(&host.weave(&["logs"])?.ok()?, &["INFO: ", "is encrypted"])?;
         ensure!(host.weave(&["logs", "-n", "1"])?.ok()?.lines().count() == 1);
         Ok(())
@@ -269,8 +289,8 @@ fn a_restart_that_is_interrupted_or_fails_leaves_a_daemon() {
         ))?;
         wait_for_other_than(old)?;
 
-        // The rest of an interrupted restart keeps other changes waiting, as it would save the old options over them.
-        // The suspended daemon holds the restart up.
+        // An interrupted restart holds the lock until it is complete, because it would overwrite other changes with the old options.
+        // The test suspends the daemon to delay the restart.
         let (old, lock) = (daemon()?, "$WEAVE_RUN_DIR/weave-restart.lock");
         host.sh(&format!(
             "flock {lock} true; kill -STOP {old}; setsid weave-ctl restart &
@@ -312,6 +332,7 @@ fn a_daemon_in_another_pid_namespace_is_not_signalled() {
             "weave-ctl",
             "stop",
         ])?;
+
         contains_all(&refused.fails_with(1)?, &["another PID namespace"])?;
         host.report().map(drop)
     });
@@ -327,6 +348,7 @@ fn only_an_explicit_launch_opens_a_cluster() {
             contains_all(&shown, &["weave init", "weave join"])?;
             ensure!(!shown.contains("launch"), "{shown}");
         }
+
         let starts = [&["launch", "--resume"][..], &["launch", "--foreground", "--service", "--log-level=debug"]];
         for start in starts {
             contains_all(&host.weave(start)?.fails_with(78)?, &["weave init"])?;

@@ -1,5 +1,7 @@
-//! An address of the bridge admits only what it was taken for (control.md 7.4). In most tests the last host is a machine on
-//! the LAN that runs no weave, and has a route to the containers through the first.
+//! An address of the bridge admits only the traffic that it was assigned for (control.md 7.4).
+//!
+//! In most tests the last host is a machine on the LAN that does not run weave, and has a route to the containers through
+//! the first host.
 
 use std::io::ErrorKind;
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
@@ -28,6 +30,7 @@ fn set_up(lab: &Lab) -> Result<(&Host, &Host, [Server; 2])> {
     host.enable_forwarding()?;
     host.launch(&[])?;
     route_to_containers(lan, host)?;
+
     let servers = [
         Server::start(host.netns(), PORT, "host")?,
         Server::start(lan.netns(), PORT, "lan")?,
@@ -68,7 +71,8 @@ fn a_host_without_an_address_is_closed_also_without_its_daemon() {
         host.launch(&[])?;
         let _server = Server::start(host.netns(), PORT, "host")?;
         let (guest, _) = host.attached("guest")?;
-        // With these, only the firewall stands between the container and the host's address on the LAN.
+
+        // With this route and neighbour entry, only the firewall stands between the container and the host's address on the LAN.
         let (own, mac) = (host.ipv4()?, host.reported_name()?);
         let inside = format!("ip -n {}", guest.netns());
         let routes = format!(
@@ -83,10 +87,12 @@ fn a_host_without_an_address_is_closed_also_without_its_daemon() {
             host.sh("nft list table ip weave; tc filter show dev weave ingress | grep bpf")
                 .map(Some)
         })?;
+
         host.kill_daemon()?;
         check_closed(&[(guest.netns(), &target)])?;
         host.sh("nft flush ruleset")?;
         check_closed(&[(guest.netns(), &target)])?;
+
         host.sh("tc qdisc delete dev weave clsact")?;
         reach(guest.netns(), &target, "host").map(drop)
     });
@@ -99,12 +105,14 @@ fn a_flush_of_the_firewall_leaves_open_only_what_is_exposed() {
         let host = lab.host(1)?;
         host.launch(&["--ipalloc-default-subnet=10.32.0.0/24"])?;
         let _server = Server::start(host.netns(), PORT, "host")?;
+
         let (web, web_ip, _web) = serve(host, "web", &[])?;
         host.sh(&format!("weave-ctl service export eth0:8080 {web_ip}:{PORT}"))?;
         let for_service = port_at(bridge_address(host)?, PORT);
         let (guest, _, _guest) = serve(host, "guest", &["net:10.33.0.0/24"])?;
         let exposed = host.sh("weave-ctl expose net:10.33.0.0/24")?.trim().parse()?;
         reach(host.netns(), &on_lan(host, 8080)?, "web")?;
+
         // The firewall's own mark neither breaks the service nor counts as weave's.
         let firewall = "add table bridge own; add chain bridge own c { type filter hook prerouting priority 0; }; add rule bridge own c meta mark set 1";
         host.sh(&format!("nft '{firewall}'"))?;
@@ -118,7 +126,7 @@ fn a_flush_of_the_firewall_leaves_open_only_what_is_exposed() {
             check_closed(&[(web.netns(), &for_service)])?;
         }
 
-        // Only the rules that vouch for frames are left.
+        // Only the rules of the bridge family are left.
         for command in ["nft 'flush ruleset ip6; flush ruleset inet'", &format!("nft '{firewall}'")] {
             host.sh(command)?;
             reach(guest.netns(), &port_at(exposed, PORT), "host")?;
@@ -142,11 +150,13 @@ fn an_exported_port_opens_nothing_else() {
         let ((web, web_ip, _web), (_db, db_ip, _db_server)) =
             (serve(host, "web", &[])?, serve(other, "db", &[])?);
         reach(web.netns(), &port_at(db_ip, PORT), "db")?;
+
         let export = format!("weave-ctl service export eth0:8080 {web_ip}:{PORT}");
         host.sh(&export)?;
         let bridge = bridge_address(host)?;
         set_gateway(&web, bridge)?;
         let containers = [port_at(web_ip, PORT), port_at(db_ip, PORT)].concat();
+
         let check_only_the_port = || {
             for client in [lan.netns(), host.netns(), web.netns()] {
                 reach(client, &on_lan(host, 8080)?, "web")?;
@@ -176,7 +186,7 @@ fn an_exported_port_opens_nothing_else() {
         );
         check_only_the_port()?;
 
-        // The address goes with the last service.
+        // Removing the last service also removes the address.
         host.sh(&format!(
             "weave-ctl service import 3322 127.0.0.1:{PORT} && weave-ctl service remove 8080"
         ))?;
@@ -208,6 +218,7 @@ fn a_gateway_admits_outgoing_traffic_the_host_and_published_ports() {
         .test("gw-cni", |lab| {
             let (host, lan, _servers) = set_up(lab)?;
             lan.open_port("udp", PORT)?;
+
             let pod = host.container("pod")?;
             let ip = address(
                 &Runtime::new(host)?
@@ -215,6 +226,7 @@ fn a_gateway_admits_outgoing_traffic_the_host_and_published_ports() {
                     .ok()?,
             )?;
             let _server = Server::start(pod.netns(), PORT, "pod")?;
+
             host.sh(&format!(
                 "iptables -t nat -A PREROUTING -p tcp --dport 8080 -j DNAT --to {ip}:{PORT}"
             ))?;
@@ -222,6 +234,7 @@ fn a_gateway_admits_outgoing_traffic_the_host_and_published_ports() {
                 "iptables -t nat -A PREROUTING -p udp --dport 8080 -j DNAT --to {ip}:{PORT}"
             ))?;
             check_status(host, "(gateway)")?;
+
             // Each of weave's two rule sets keeps the machine out by itself.
             for change in [
                 "true",
@@ -233,10 +246,11 @@ fn a_gateway_admits_outgoing_traffic_the_host_and_published_ports() {
                 reach(lan.netns(), &on_lan(host, 8080)?[..1], "pod")?;
                 check_closed(&[(lan.netns(), &port_at(ip, PORT))])?;
             }
+
             let accepted = host.sh("iptables -S WEAVE-EXPOSE")?;
             ensure!(accepted.contains("--ctstate DNAT -j ACCEPT"), "{accepted}");
 
-            // The pod goes on sending to a hidden gateway, so nobody else may get that address.
+            // The pod keeps sending to its gateway after `hide`, so no other container may get that address.
             let (gateway, other) = (host.weave(&["hide"])?.ok()?, host.container("other")?);
             host.weave(&["attach", &format!("{}/12", gateway.trim()), &other.id()])?
                 .fails_with(1)?;
@@ -249,6 +263,7 @@ fn a_gateway_admits_outgoing_traffic_the_host_and_published_ports() {
 fn no_host_routes_between_subnets() {
     dual_stack(2).test("gw-subnets", |lab| {
         let (host, lan, _servers) = set_up(lab)?;
+
         let mut members = Vec::new();
         for (name, subnet) in [("shop", "net:10.32.1.0/24"), ("wiki", "net:10.32.2.0/24")] {
             let (container, ip, server) = serve(host, name, &[subnet])?;
@@ -260,7 +275,8 @@ fn no_host_routes_between_subnets() {
             reach(lan.netns(), &port_at(ip, PORT), name)?;
             members.push((container, port_at(ip, PORT), server));
         }
-        // A redirect would let the second round pass the host by.
+
+        // Check twice, because an ICMP redirect would let the second round bypass the host.
         for _ in 0..2 {
             check_closed(&[
                 (members[0].0.netns(), &members[1].1),
@@ -278,6 +294,7 @@ fn bridged(host: &Host, bridge: &str, number: u8) -> Result<(Container, [SocketA
     let netns = container.netns();
     let ipv4 = format!("172.{number}.0.");
     let ipv6 = format!("fd00:{number}::");
+
     host.sh(&format!(
         "ip link add {bridge} up type bridge
          ip address add {ipv4}1/24 dev {bridge}
@@ -289,6 +306,7 @@ fn bridged(host: &Host, bridge: &str, number: u8) -> Result<(Container, [SocketA
          ip -n {netns} route add default via {ipv4}1
          ip -n {netns} route add default via {ipv6}1"
     ))?;
+
     let addresses = [
         format!("{ipv4}2:{PORT}").parse()?,
         format!("[{ipv6}2]:{PORT}").parse()?,
@@ -304,6 +322,7 @@ fn no_other_interface_of_a_container_leads_into_another_network() {
         host.enable_forwarding()?;
         host.launch(&["--ipalloc-default-subnet=10.32.0.0/13"])?;
         host.sh("weave-ctl network create shop")?;
+
         let (db, db_ip, _db) = serve(host, "db", &[])?;
         let at_db = port_at(db_ip, PORT);
         set_gateway(&db, host.sh("weave-ctl expose")?.trim().parse()?)?;
@@ -350,9 +369,11 @@ fn an_export_serves_only_its_interface_and_only_through_root() {
             };
             host.sh("sysctl -qw net.ipv4.ip_forward=0")?;
             host.weave(&["init", "--no-restart"])?.ok()?;
+
             let (_web, ip, _server) = serve(host, "web", &[])?;
             host.sh(&format!("weave-ctl service export eth0:443 {ip}:{PORT}"))?;
             let exported = [SocketAddr::new(host.ipv4()?.into(), 443)];
+
             let towards_far =
                 host.sh("ip -4 -o address show eth1 | awk '{ sub(\"/.*\", \"\", $4); print $4 }'")?;
             far.sh(&format!("ip route add {} via {towards_far}", host.ipv4()?))?;
@@ -363,6 +384,7 @@ fn an_export_serves_only_its_interface_and_only_through_root() {
                 (host.ipv4()?, PORT).into(),
                 "host",
             )?;
+
             reach(near.netns(), &exported, "web")?;
             check_closed(&[(far.netns(), &exported)])?;
 
@@ -384,6 +406,7 @@ fn a_local_user_cannot_send_from_the_address_of_a_container() {
         host.launch(&[])?;
         let (_web, ip, _server) = serve(host, "web", &[])?;
         host.weave(&["expose"])?.ok()?;
+
         let send = |from: SocketAddr| {
             as_nobody(host, || {
                 let socket = Socket::new(Domain::IPV6, Type::DGRAM, None)?;
@@ -394,6 +417,7 @@ fn a_local_user_cannot_send_from_the_address_of_a_container() {
                     .map_err(|error| error.kind()))
             })
         };
+
         ensure!(send(port_at(bridge_address(host)?, 0)[1])? == Ok(1));
         ensure!(
             send(port_at(Ipv4Addr::new(10, 32, 9, 9), 0)[1])? == Err(ErrorKind::PermissionDenied)
@@ -419,10 +443,12 @@ fn a_services_address_does_not_open_the_host_after_data_and_rules_are_lost() {
         host.sh("weave-ctl init --no-restart")?;
         let (_web, address) = host.attached("web")?;
         host.sh(&format!("weave-ctl service export 8080 {address}:80"))?;
+
         let addresses = || host.sh("ip -4 -o address show dev weave");
         wait_for("the service's address", LIMIT, || {
             Ok((!addresses()?.is_empty()).then_some(()))
         })?;
+
         host.sh(
             "weave-ctl stop; nft flush ruleset; rm $WEAVE_DATA_DIR/weave.redb; weave-ctl launch --resume",
         )?;

@@ -36,6 +36,7 @@ fn the_watchdog_spares_a_start_that_waits_for_a_hanging_program() -> Result<()> 
     with_wrappers("slow-start", |lab, dir| {
         let host = lab.host(1)?;
         host.launch(&["--no-restart=false"])?;
+
         fs::write(dir.join("hang"), "")?;
         host.sh("kill -KILL $(cat $WEAVE_RUN_DIR/weave.lock)")?;
         wait_for("the new daemon to give up on the program", LIMIT, || {
@@ -44,6 +45,7 @@ fn the_watchdog_spares_a_start_that_waits_for_a_hanging_program() -> Result<()> 
                 .contains("has not answered within 30 s")
                 .then_some(()))
         })?;
+
         fs::remove_file(dir.join("hang"))?;
         wait_for("the new daemon to answer", LIMIT, || {
             host.report().map(Some)
@@ -63,11 +65,13 @@ fn a_failed_installation_of_firewall_rules_is_retried() -> Result<()> {
     with_wrappers("retry", |lab, dir| {
         let host = lab.host(1)?;
         host.launch(&[])?;
+
         fs::write(dir.join("refuse"), "")?;
         host.sh("nft delete table ip weave-dns")?;
         wait_for("the repair to fail", LIMIT, || {
             Ok(fs::exists(dir.join("refused"))?.then_some(()))
         })?;
+
         fs::remove_file(dir.join("refuse"))?;
         wait_for("the rules", LIMIT, || {
             host.sh("nft list table ip weave-dns").map(Some)
@@ -83,6 +87,7 @@ fn the_daemon_works_while_the_kernel_is_slow() {
     Plan::mesh(1).test("slow-kernel", |lab| {
         let host = lab.host(1)?;
         host.launch(&[])?;
+
         let script =
             "exec strace -f -p $(cat $WEAVE_RUN_DIR/weave.lock) -e trace=/unlink -e inject=/unlink:delay_enter=600s";
         // Whether a blocked task stops the others depends on the thread that runs it.
@@ -106,15 +111,18 @@ fn an_attachment_that_a_crash_interrupts_is_not_left_half_done() -> Result<()> {
         let host = lab.host(1)?;
         host.launch(&[])?;
         let ((near, _), late) = (host.attached("near")?, host.container("late")?);
+
         fs::write(dir.join("hang"), "")?;
         let _attaching = host.spawn(&["weave-ctl", "attach", "10.32.0.77/12", &late.id()])?;
         wait_for("the port", LIMIT, || {
             host.sh("ip link | grep 10.32.0.77").map(Some)
         })?;
+
         // Requests are saved in order, so the record is on the disk after this one.
         host.weave(&["connect", "127.0.0.9"])?.ok()?;
         host.kill_daemon()?;
         fs::remove_file(dir.join("hang"))?;
+
         host.launch(&[])?;
         near.wait_ping(Ipv4Addr::new(10, 32, 0, 77))
     })
@@ -127,6 +135,7 @@ fn the_status_names_a_docker_that_hangs() {
         let host = lab.host(1)?;
         let engine = Engine::start(host)?;
         engine.launch(&[])?;
+
         let signal = |name| {
             let pid = fs::read_to_string(engine::directory(host)?.join("pid"))?;
             run(engine.command("kill")?.args([name, pid.trim()]), LIMIT)?.ok()
@@ -139,12 +148,14 @@ fn the_status_names_a_docker_that_hangs() {
                 )
             })
         };
+
         wait_for("the daemon follows Docker", LIMIT, || {
             Ok(host
                 .log()
                 .contains("running containers of Docker count=0")
                 .then_some(()))
         })?;
+
         signal("-STOP")?;
         let named = wait_status(true);
         signal("-CONT")?;
@@ -166,6 +177,7 @@ fn with_wrappers(name: &str, test: fn(&Lab, &Path) -> Result<()>) -> Result<()> 
         fs::write(dir.path().join(program), WRAPPER)?;
         fs::set_permissions(dir.path().join(program), fs::Permissions::from_mode(0o755))?;
     }
+
     let path = format!("{}:/usr/sbin:/sbin:/usr/bin:/bin", dir.path().display());
     Plan::mesh(2)
         .host_options(1, Options::new().env("PATH", &path))
@@ -183,6 +195,7 @@ fn hang(lab: &Lab, dir: &Path) -> Result<()> {
         let ids = fs::read_to_string(dir.join("hanging")).unwrap_or_default();
         Ok(ids.lines().next().and_then(|id| id.parse().ok()))
     })?;
+
     // The programs hang all the time, so each of these steps would wait for ever if it needed one.
     other.launch(&[&host.address().to_string()])?;
     let ((_near, address), (far, _)) = (host.attached("near")?, other.attached("far")?);
@@ -195,12 +208,12 @@ fn hang(lab: &Lab, dir: &Path) -> Result<()> {
 
     wait_for("the status names the program", LIMIT, || {
         let status = host.weave(&["status"])?.stdout;
-        let is_named = |line: &str| {
-            line.contains("Problem: ") && line.ends_with("has not answered within 30 s")
-        };
-        ensure!(status.lines().any(is_named), "{status}");
+        let mut problems = status.lines().filter(|line| line.contains("Problem: "));
+        let is_named = problems.any(|line| line.ends_with("has not answered within 30 s"));
+        ensure!(is_named, "{status}");
         Ok(Some(()))
     })?;
+
     let findings = host.sh(&format!("! PATH={}:$PATH weave-ctl doctor", dir.display()))?;
     ensure!(
         findings.contains("the firewall was not checked"),
@@ -208,6 +221,7 @@ fn hang(lab: &Lab, dir: &Path) -> Result<()> {
     );
     let json = host.page("/status")?;
     ensure!(json.contains("has not answered within 30 s"), "{json}");
+
     wait_for("further programs get less time", LIMIT, || {
         let refused = host.weave(&["expose"])?.fails_with(1)?;
         Ok(refused.contains("nft does not answer").then_some(()))
@@ -215,5 +229,6 @@ fn hang(lab: &Lab, dir: &Path) -> Result<()> {
     wait_for("the program is killed", LIMIT, || {
         Ok((!fs::exists(format!("/proc/{first}"))?).then_some(()))
     })?;
+
     Ok(fs::remove_file(dir.join("hang"))?)
 }

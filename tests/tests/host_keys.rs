@@ -11,7 +11,7 @@ use std::net::{TcpStream, UdpSocket};
 use anyhow::{Context as _, Result, ensure};
 use weave_membership::roster::setting::Setting;
 use weave_membership::roster::token::Token;
-use weave_membership::roster::{Credentials, Hex, Roster};
+use weave_membership::roster::{Applicant, Credentials, Hex, Purpose, Roster, Statement};
 use weave_tests::endpoints::{answered, longest_ping_gap};
 use weave_tests::lab::{Host, Lab, Options, Plan, netns};
 use weave_tests::process::{Background, LIMIT, Output, wait_for};
@@ -51,7 +51,7 @@ fn join(host: &Host, admin: &Host, options: &[&str]) -> Result<()> {
     join_with(
         host,
         admin,
-        &Vec::from_iter(line.split_whitespace().skip(2)),
+        &line.split_whitespace().skip(2).collect::<Vec<_>>(),
     )
 }
 
@@ -66,13 +66,16 @@ fn revoke_host(admin: &Host, name: &str) -> Result<()> {
     admin.weave(&["revoke", name])?.ok().map(drop)
 }
 
-/// Returns the nicknames of the hosts that, by the output of `revoke`, joined with the same token.
+/// Returns the nicknames of the hosts that the output of `revoke` lists as having joined with the same token.
 fn joined_with_same_token(printed: &str) -> Vec<&str> {
     let heading =
         "These hosts joined with the same token, and stay members. Revoke any that you don't know:";
-    let rest = printed.lines().skip_while(|line| *line != heading).skip(1);
-    let rows = rest.take_while(|line| line.starts_with("  "));
-    rows.filter_map(|row| row.split_whitespace().nth(1))
+    printed
+        .lines()
+        .skip_while(|line| *line != heading)
+        .skip(1)
+        .take_while(|line| line.starts_with("  "))
+        .filter_map(|row| row.split_whitespace().nth(1))
         .collect()
 }
 
@@ -83,13 +86,12 @@ fn wait_output(host: &Host, command: &str, texts: &[&str]) -> Result<()> {
         LIMIT,
         || {
             let output = host.exec(&["sh", "-c", command])?;
-            let all = Vec::from_iter(
-                output
-                    .stdout
-                    .split_whitespace()
-                    .chain(output.stderr.split_whitespace()),
-            )
-            .join(" ");
+            let words: Vec<_> = output
+                .stdout
+                .split_whitespace()
+                .chain(output.stderr.split_whitespace())
+                .collect();
+            let all = words.join(" ");
             ensure!(texts.iter().all(|text| all.contains(text)), "{output}");
             Ok(Some(()))
         },
@@ -100,11 +102,10 @@ fn wait_output(host: &Host, command: &str, texts: &[&str]) -> Result<()> {
 fn wait_roles(host: &Host, expected: &str) -> Result<()> {
     wait_for(&format!("{expected} on {}", host.name()), LIMIT, || {
         let hosts = host.report()?.cluster.context("no host keys")?.hosts;
-        let mut roles = Vec::from_iter(
-            hosts
-                .iter()
-                .map(|one| format!("{}:{}", one.nick_name, one.role)),
-        );
+        let mut roles: Vec<_> = hosts
+            .iter()
+            .map(|member| format!("{}:{}", member.nick_name, member.role))
+            .collect();
         roles.sort();
         ensure!(roles.join(" ") == expected, "{roles:?}");
         Ok(Some(()))
@@ -124,6 +125,7 @@ fn check_no_loss(pings: Background) -> Result<()> {
     wait_for("further ping responses", LIMIT, || {
         Ok((answered(&pings.printed()?).len() > before + 20).then_some(()))
     })?;
+
     let lost = longest_ping_gap(&pings.interrupt(LIMIT)?.stdout);
     ensure!(lost == 0, "{lost} consecutive pings were lost");
     Ok(())
@@ -155,22 +157,26 @@ fn a_token_admits_one_host_and_a_bad_one_changes_nothing() {
         };
         init(admin, &["--ipalloc-range", "10.40.0.0/16"])?;
         init(other, &[])?;
+
         let (used, expiring, withdrawn) = (
             invite(admin, &[])?,
             invite(admin, &["--expires", "1s"])?,
             invite(admin, &[])?,
         );
+
         let file = member.run_dir().with_extension("token");
         fs::write(&file, &used)?;
         enter(member, "join", &["--token-file", &file.to_string_lossy()])?.ok()?;
         member.wait_connection_to(admin, &[ENCRYPTED])?;
         wait_output(member, "weave-ctl status", &["Range: 10.40.0.0/16"])?;
+
         admin.weave(&["invite", "--withdraw", &withdrawn])?.ok()?;
         wait_output(
             admin,
             "echo $(weave-ctl invite --list | wc -l) lines",
             &["1 lines"],
         )?;
+
         let valid = invite(admin, &["--uses", "2"])?;
         let token: Token = valid.parse()?;
         let wrong = Token {
@@ -191,6 +197,7 @@ fn a_token_admits_one_host_and_a_bad_one_changes_nothing() {
             addresses: vec![other.address().to_string()],
             ..token
         };
+
         for (token, text) in [
             (used.clone(), "has been used"),
             (expiring, "has expired"),
@@ -204,6 +211,7 @@ fn a_token_admits_one_host_and_a_bad_one_changes_nothing() {
             refused(enter(guest, "join", &[&token])?, text)?;
             ensure!(!guest.data_dir().join(FILE).exists() && guest.daemon_pids().is_empty());
         }
+
         refused(
             member.weave(&["invite"])?,
             "only an admin can do this: run it on h1",
@@ -227,17 +235,20 @@ fn a_token_admits_one_host_and_a_bad_one_changes_nothing() {
                 &other.address().to_string(),
             ])?
             .ok()?;
+
         wait_roles(member, "h1:admin h2:member h3:member")?;
         wait_output(
             member,
             "weave-ctl status connections",
             &["is not a member of this cluster"],
         )?;
+
         let here = member.endpoint("here")?;
         here.container.wait_ping(there.ip)?;
         let wiretap = Wiretap::start(lab, member)?;
         check_no_loss(secret_pings(&here.container, there.ip)?)?;
         ensure!(wiretap.summary()?.clear == 0, "packets are not encrypted");
+
         for host in [admin, member] {
             ensure!(
                 !host.log().contains(&used[20..])
@@ -257,23 +268,24 @@ fn a_member_that_takes_itself_for_an_admin_or_for_another_host_convinces_nobody(
         let (admin, member) = (lab.host(1)?, lab.host(2)?);
         init(admin, &[])?;
         join(member, admin, &[])?;
+
         // The member replaces the roster by one of its own, in which it has another name.
         tamper(member, |ours| {
             // Its saved addresses would keep it from changing its name.
             fs::remove_file(member.data_dir().join("weave.redb"))?;
-            let host = |name, nickname: &str| weave_membership::roster::Applicant {
+            let host = |name, nickname: &str| Applicant {
                 name,
                 nickname: nickname.to_owned(),
             };
-            let (root, (key, real)) = (
-                Hex([1; 32]).into(),
-                ours.roster
-                    .hosts()
-                    .iter()
-                    .find(|(key, _)| **key != ours.key.public())
-                    .context("no admin")?,
-            );
-            let admission = weave_membership::roster::Statement::Admit {
+            let root = Hex([1; 32]).into();
+            let (key, real) = ours
+                .roster
+                .hosts()
+                .iter()
+                .find(|(key, _)| **key != ours.key.public())
+                .context("no admin")?;
+
+            let admission = Statement::Admit {
                 ephemeral: None,
                 grants: Default::default(),
                 key: *key,
@@ -281,9 +293,8 @@ fn a_member_that_takes_itself_for_an_admin_or_for_another_host_convinces_nobody(
                 admin: false,
                 token: None,
             };
-            let admission = ours
-                .key
-                .sign(weave_membership::roster::Purpose::Roster, &admission);
+            let admission = ours.key.sign(Purpose::Roster, &admission);
+
             let forged = Roster::create(
                 &root,
                 (ours.key.public(), host("02:00:00:00:00:99".parse()?, "h2")),
@@ -293,6 +304,7 @@ fn a_member_that_takes_itself_for_an_admin_or_for_another_host_convinces_nobody(
                 .context("no roster")?;
             Ok(())
         })?;
+
         wait_for("the refusal", LIMIT, || {
             Ok(admin
                 .log()
@@ -317,14 +329,17 @@ fn a_cluster_moves_from_its_password_to_keys_without_a_lost_packet() {
             lab.hosts()
                 .iter()
                 .try_for_each(|host| host.wait_connections(3, ENCRYPTED))?;
+
             let ends = [
                 second.endpoint("a")?,
                 third.endpoint("b")?,
                 left.endpoint("c")?,
             ];
+
             third.sh(&apply("earlier"))?;
             left.weave(&["stop"])?.ok()?;
             left.launch(&["--host-key=false", &first.address().to_string()])?;
+
             ends[1..]
                 .iter()
                 .try_for_each(|end| ends[0].container.wait_ping(end.ip))?;
@@ -338,11 +353,13 @@ fn a_cluster_moves_from_its_password_to_keys_without_a_lost_packet() {
             refused(first.weave(&["revoke", "h2"])?, "run 'weave lock' first")?;
             refused(first.weave(&["lock"])?, "would be locked out: h4")?;
             first.weave(&["lock", "--force"])?.ok()?;
+
             wait_output(
                 left,
                 "weave-ctl status connections",
                 &["that cluster uses host keys"],
             )?;
+
             for host in [first, second, third] {
                 wait_output(
                     host,
@@ -362,6 +379,7 @@ fn a_cluster_moves_from_its_password_to_keys_without_a_lost_packet() {
                 &["Protocol: weave 3 ", "earlier"],
             )?;
             second.wait_connection_to(first, &[ENCRYPTED])?;
+
             third.weave(&["stop"])?.ok()?;
             [third.run_dir(), third.data_dir()]
                 .iter()
@@ -388,6 +406,7 @@ fn a_clone_is_told_to_join_anew_and_the_original_stays() {
         init(admin, &[])?;
         join(original, admin, &[])?;
         let ends = [admin.endpoint("a")?, original.endpoint("b")?];
+
         clone.sh(&format!(
             "mkdir -p $WEAVE_DATA_DIR; cp -a {}/weave* $WEAVE_DATA_DIR",
             original.data_dir().display()
@@ -399,6 +418,7 @@ fn a_clone_is_told_to_join_anew_and_the_original_stays() {
             &["this host is a clone", "weave join"],
         )?;
         admin.wait_connection_to(original, &[ENCRYPTED])?;
+
         clone.weave(&["reset"])?.ok()?;
         join(clone, admin, &[])?;
         wait_roles(admin, "h1:admin h2:member h3:member")?;
@@ -413,6 +433,7 @@ fn a_stranger_learns_only_that_it_is_weave_and_a_public_key() {
     Plan::mesh(2).test("stranger", |lab: &Lab| {
         let (host, stranger) = (lab.host(1)?, lab.host(2)?);
         init(host, &[])?;
+
         for hello in [
             b"weave\x01\x02\x00".as_slice(),
             b"weave\x03\x03GET / HTTP/1.0\r\n\r\n",
@@ -443,6 +464,7 @@ fn strangers_cannot_fill_the_log() {
         let (host, stranger) = (lab.host(1)?, lab.host(2)?);
         init(host, &[])?;
         let before = host.log().lines().count();
+
         netns::inside(stranger.netns(), || {
             let mut handshakes = 0;
             wait_for("100 failed handshakes", LIMIT, || {
@@ -462,6 +484,7 @@ fn strangers_cannot_fill_the_log() {
                 Ok((handshakes >= 100).then_some(()))
             })
         })?;
+
         host.sh("curl -s '127.0.0.1:6784/report?format=%7B%7Bjunk[1-100]%7D%7D'")?;
         let log = host.log();
         ensure!(log.lines().count() < before + 60, "{log}");
@@ -480,6 +503,7 @@ fn losses_are_named_before_a_reset_and_after_damage() {
         let (admin, member) = (lab.host(1)?, lab.host(2)?);
         init(admin, &[])?;
         join(member, admin, &[])?;
+
         let ends = [admin.endpoint("web")?, member.endpoint("client")?];
         let set_up =
             "weave-ctl dns-add 192.0.2.7 -h db && weave-ctl service import 5432 192.0.2.7:5432";
@@ -488,6 +512,7 @@ fn losses_are_named_before_a_reset_and_after_damage() {
             "the service 'import 5432 192.0.2.7:5432'",
         ];
         admin.sh(set_up)?;
+
         let reset = |answer: &str| {
             format!("echo {answer} | script -qec 'weave-ctl reset --force' /dev/null")
         };
@@ -525,6 +550,7 @@ fn an_ephemeral_host_is_cut_off_without_its_daemon_and_joins_again() {
         let (admin, guest) = (lab.host(1)?, lab.host(2)?);
         init(admin, &[])?;
         join(guest, admin, &["--ephemeral", "--absence", "30s"])?;
+
         let (_server, remote) = admin.attached("server")?;
         let (client, _) = guest.attached("client")?;
         let (neighbour, local) = guest.attached("neighbour")?;
@@ -534,6 +560,7 @@ fn an_ephemeral_host_is_cut_off_without_its_daemon_and_joins_again() {
         guest
             .weave(&["dns-add", &client.id(), "-h", "client.weave.local"])?
             .ok()?;
+
         let exposed = guest.weave(&["expose"])?.ok()?.trim().to_owned();
         client.wait_ping(remote)?;
         client.wait_ping(local)?;
@@ -547,22 +574,25 @@ fn an_ephemeral_host_is_cut_off_without_its_daemon_and_joins_again() {
         })?;
         client.no_ping(local)?;
 
-        // Two of its addresses go to containers of the admin.
+        // Containers on the admin take over two of the guest's addresses.
         let strangers = [admin.container("first")?, admin.container("second")?];
         admin.attach(&strangers[0], &[&format!("{local}/13")])?;
         admin.attach(&strangers[1], &[&format!("{exposed}/13")])?;
+
         guest.weave(&["launch", "--resume", "--no-restart"])?.ok()?;
         wait_roles(admin, &both)?;
         client.wait_ping(remote)?;
         let names =
             "echo names: $(weave-ctl status dns | cut -d' ' -f1 | grep -x -e client -e next).";
         wait_output(admin, names, &["names: client."])?;
+
         wait_output(
             guest,
             "weave-ctl doctor",
             &[&format!("is disconnected: its address {local}")],
         )?;
         wait_output(admin, "weave-ctl ls", &["disconnected"])?;
+
         let has_exposed =
             format!("echo $(ip -o address show dev weave | grep -c ' {exposed}/') addresses");
         wait_output(guest, &has_exposed, &["0 addresses"])?;

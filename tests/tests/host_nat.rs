@@ -11,7 +11,7 @@ use weave_tests::process::{LIMIT, wait_for};
 
 const SERVICE: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(10, 96, 0, 9));
 
-/// Returns a socket that is connected from this port, whoever else uses it.
+/// Returns a socket that is connected from the port `from`, even if other sockets use that port.
 fn connect(client: &App, kind: Type, from: u16, to: SocketAddr) -> Result<Socket> {
     client.inside(|| {
         let socket = Socket::new(Domain::IPV4, kind, None)?;
@@ -46,12 +46,14 @@ fn direct_and_translated_connections_may_have_one_source_port() {
         .test("collision", |lab: &Lab| {
             lab.launch_all(&[])?;
             lab.hosts().iter().try_for_each(|host| host.prepare_node())?;
+
             let first = lab.host(1)?;
             let client = App::attach(first, "client")?;
             weave_tests::endpoints::set_gateway(
                 &client.container,
                 weave_tests::endpoints::bridge_address(first)?,
             )?;
+
             for (port, host) in (80..).zip(lab.hosts()) {
                 let server = App::attach(host, "server")?;
                 client.container.wait_ping(server.ip)?;
@@ -60,6 +62,7 @@ fn direct_and_translated_connections_may_have_one_source_port() {
                      ip daddr {SERVICE} meta l4proto {{ tcp, udp }} th dport {port} dnat to {}:8080; }}; }}'",
                     server.ip
                 ))?;
+
                 let (listener, udp) = (server.listen(8080)?, server.udp(8080)?);
                 let (direct, service) = (SocketAddr::new(server.ip, 8080), SocketAddr::new(SERVICE, port));
                 for (from, targets) in [
@@ -89,6 +92,7 @@ fn direct_and_translated_connections_may_have_one_source_port() {
                         }
                     }
                 }
+
                 let (stream, before) = (client.connect(&listener)?, direct_frames(lab)?);
                 wait_for("a direct connection to skip the bridge", LIMIT, || {
                     (0..50).try_for_each(|_| exchange(&stream))?;
@@ -111,12 +115,14 @@ fn the_bridge_floods_no_unicast_to_containers_with_known_addresses() {
         let host = lab.host(1)?;
         host.launch(&[])?;
         host.weave(&["expose"])?.ok()?;
+
         let (server, sniffer, router) = (
             App::attach(host, "server")?,
             App::attach(host, "sniffer")?,
             host.container("router")?,
         );
         host.attach(&router, &["--allow-source", "any"])?;
+
         let socket = server.udp(53)?;
         let send = |to: &str| {
             let sender =
@@ -127,10 +133,12 @@ fn the_bridge_floods_no_unicast_to_containers_with_known_addresses() {
                     .map(drop)
             })?)
         };
+
         // The bridge forgets at once what it has learnt.
         host.sh("ip link set weave type bridge ageing_time 0
                  ip neighbour add 10.47.0.1 lladdr 02:00:00:00:00:99 dev weave")?;
         host.sh(&format!("ping -c1 -w60 {}", server.ip))?;
+
         let (sniffed, routed) = (
             received_bytes(&sniffer.container)?,
             received_bytes(&router)?,
@@ -141,6 +149,7 @@ fn the_bridge_floods_no_unicast_to_containers_with_known_addresses() {
             received_bytes(&router)? < routed + SENT / 2,
             "frames for a known container were flooded"
         );
+
         send("10.47.0.1")?;
         wait_for(
             "the flood at a container that may have any address",
@@ -160,20 +169,23 @@ fn the_bridge_floods_no_unicast_to_containers_with_known_addresses() {
 fn no_translation_leads_to_the_ports_of_weave_or_away_from_them() {
     Plan::mesh(2).dual_stack().without_keys().underlay(weave_tests::lab::Underlay::Ipv4).options(Options::new().kubernetes()).test("own-ports", |lab: &Lab| {
         let (first, second) = (lab.host(1)?, lab.host(2)?);
-        // What a tenant's `externalIPs` and NodePorts make of kube-proxy's rules.
-        let (one, two) = (first.address(), second.address());
-        let away = format!("ip daddr {{ {one}, {two} }} meta l4proto {{ tcp, udp }} th dport 6783-6784 dnat to 192.0.2.1");
+
+        // These are the rules that kube-proxy would create for a tenant's `externalIPs` and NodePorts.
+        let (first_ip, second_ip) = (first.address(), second.address());
+        let away = format!("ip daddr {{ {first_ip}, {second_ip} }} meta l4proto {{ tcp, udp }} th dport 6783-6784 dnat to 192.0.2.1");
         for host in [first, second] {
             host.open_port("tcp", 30000)?;
             host.sh(&format!(
                 "nft 'table ip tenant {{ chain out {{ type nat hook output priority -110; {away}; }};
-                     chain in {{ type nat hook prerouting priority -110; {away}; tcp dport 30000 dnat to {two}:6783; }}; }}'"
+                     chain in {{ type nat hook prerouting priority -110; {away}; tcp dport 30000 dnat to {second_ip}:6783; }}; }}'"
             ))?;
         }
+
         let [client, _, server] = App::launch_trio(lab)?;
         first.wait_connection_to(second, &["established fastdp"])?;
+
         let dropped = || second.sh("nft list chain inet weave to_host | grep 'status dnat'");
-        let attempt = netns::inside(first.netns(), || weave_tests::policy::begin_connection(one, (two, 30000).into()))?;
+        let attempt = netns::inside(first.netns(), || weave_tests::policy::begin_connection(first_ip, (second_ip, 30000).into()))?;
         wait_for("the translated attempt to be dropped", LIMIT, || Ok((!dropped()?.contains("packets 0")).then_some(())))?;
         ensure!(attempt.peer_addr().is_err(), "a NodePort leads to the mesh");
         client.container.wait_ping(server.ip)

@@ -32,12 +32,13 @@ fn cluster_recovers_from_an_attack() {
 #[ignore = "needs root"]
 fn forged_policy_records_do_not_last() {
     Plan::mesh(3).without_keys().test("forged-policy", |lab| {
-        let (one, two, stranger) = (lab.host(1)?, lab.host(2)?, lab.host(3)?);
-        one.launch(&[])?;
-        two.launch(&[&one.address().to_string()])?;
-        let (server, client, evil) = (App::attach(one, "server")?, App::attach(two, "client")?, App::attach(two, "evil")?);
+        let (first, second, stranger) = (lab.host(1)?, lab.host(2)?, lab.host(3)?);
+        first.launch(&[])?;
+        second.launch(&[&first.address().to_string()])?;
+
+        let (server, client, evil) = (App::attach(first, "server")?, App::attach(second, "client")?, App::attach(second, "evil")?);
         client.container.wait_ping(server.ip)?;
-        apply(one, &only_between("client", "server", 80))?;
+        apply(first, &only_between("client", "server", 80))?;
         let listener = server.listen(80)?;
 
         let now = UNIX_EPOCH.elapsed()?.as_millis() as u64;
@@ -48,29 +49,31 @@ fn forged_policy_records_do_not_last() {
             let id = json!({"kind": "NetworkPolicy", "namespace": "default", "name": name});
             json!({"document": {"id": id, "file": "f.yaml", "source": network_policy(name, "nobody", json!({}))}})
         };
-        let (real, unreal) = (two.peer_name(), "fe:00:00:00:00:01");
+
+        let (real, unreal) = (second.peer_name(), "fe:00:00:00:00:01");
         let records = [record(unreal, swap.clone()), record(&real, swap), record(unreal, filed("forged"))];
+
         wait_for("the forged records to arrive", LIMIT, || {
-            send_policy_records(stranger, one, &records)?;
-            Ok(one.weave(&["policy", "list"])?.ok()?.contains("forged").then_some(()))
+            send_policy_records(stranger, first, &records)?;
+            Ok(first.weave(&["policy", "list"])?.ok()?.contains("forged").then_some(()))
         })?;
-        one.weave(&["policy", "delete", "forged"])?.ok()?;
+        first.weave(&["policy", "delete", "forged"])?.ok()?;
 
         let check_recovery = || {
             wait_for("the real labels", LIMIT, || {
-                let check = |from: &App| one.weave(&["policy", "check", &from.ip.to_string(), &format!("{}:80", server.ip)]);
+                let check = |from: &App| first.weave(&["policy", "check", &from.ip.to_string(), &format!("{}:80", server.ip)]);
                 Ok((check(&client)?.code == 0 && check(&evil)?.code == 2).then_some(()))
             })?;
-            ensure!(policy::report(one)?.documents == 2);
+            ensure!(policy::report(first)?.documents == 2);
             evil.cannot_connect(&listener)
         };
         check_recovery()?;
         client.connect(&listener)?;
 
         // The real host's labels also count while it is away, and after a restart.
-        two.kill_daemon()?;
-        one.weave(&["stop", "--keep-traffic"])?.ok()?;
-        one.launch(&[])?;
+        second.kill_daemon()?;
+        first.weave(&["stop", "--keep-traffic"])?.ok()?;
+        first.launch(&[])?;
         check_recovery()
     });
 }

@@ -39,7 +39,7 @@ fn the_cloned_host_without_containers_is_renamed() {
         let (first, second) = (lab.host(1)?, lab.host(2)?);
         launch_with_default_name(first, &[])?;
         let shared = first.reported_name()?;
-        let (one, address) = first.attached("c1")?;
+        let (first_container, address) = first.attached("c1")?;
 
         // The second host starts with the same peer name. It has no containers, so it takes a new name.
         let target = first.address().to_string();
@@ -47,8 +47,9 @@ fn the_cloned_host_without_containers_is_renamed() {
         let other = wait_renamed(second, &shared)?;
         first.wait_connections(1, "established fastdp")?;
         second.wait_connections(1, "established fastdp")?;
-        let (two, _) = second.attached("c2")?;
-        two.wait_ping(address)?;
+
+        let (second_container, _) = second.attached("c2")?;
+        second_container.wait_ping(address)?;
         let log = second.log();
         ensure!(log.contains(&format!("renamed from {shared}")), "{log}");
 
@@ -59,14 +60,16 @@ fn the_cloned_host_without_containers_is_renamed() {
         launch_with_default_name(first, &[])?;
         launch_with_default_name(second, &[&target])?;
         first.wait_connections(1, "established fastdp")?;
+
         ensure!(
             (first.reported_name()?, second.reported_name()?) == (shared, other),
             "peer names have changed"
         );
-        two.wait_ping(address)?;
+
+        second_container.wait_ping(address)?;
         let (_, fresh) = first.attached("c3")?;
         ensure!(fresh != address, "{address} was allocated twice");
-        one.wait_ping(fresh)
+        first_container.wait_ping(fresh)
     });
 }
 
@@ -79,6 +82,7 @@ fn a_third_peer_detects_a_copied_data_directory() {
         let target = third.address().to_string();
         let options = ["--no-discovery", &target];
         third.launch(&[])?;
+
         launch_with_default_name(first, &options)?;
         let shared = first.reported_name()?;
         let (_, address) = first.attached("c1")?;
@@ -96,10 +100,11 @@ fn a_third_peer_detects_a_copied_data_directory() {
             first.reported_name()? == shared,
             "the host with the container was renamed"
         );
+
         third.wait_connections(2, "established fastdp")?;
-        let (two, fresh) = second.attached("c2")?;
+        let (second_container, fresh) = second.attached("c2")?;
         ensure!(fresh != address, "{address} was allocated twice");
-        two.wait_ping(address)
+        second_container.wait_ping(address)
     });
 }
 
@@ -113,6 +118,7 @@ fn copy(from: &Path, to: &Path) -> Result<()> {
         let name = path.file_name().context("a path without a file name")?;
         fs::copy(&path, to.join(name))?;
     }
+
     Ok(())
 }
 
@@ -126,6 +132,7 @@ fn tcp_keepalives_detect_a_disconnected_host() {
         lab.launch_all(&[])?;
         first.wait_connections(1, "established unencrypted fastdp")?;
         second.wait_connections(1, "established unencrypted fastdp")?;
+
         let _cut = lab.block_all(first, second)?;
         for host in [first, second] {
             let line = wait_for("the connection to be removed", LIMIT, || {
@@ -137,6 +144,7 @@ fn tcp_keepalives_detect_a_disconnected_host() {
             let by_tcp = ["connection timed out", "no route to host"];
             ensure!(by_tcp.iter().any(|text| line.contains(text)), "{line}");
         }
+
         Ok(())
     });
 }
@@ -148,6 +156,7 @@ fn a_peer_given_by_name_is_found_at_its_new_address() {
     Plan::mesh(2).trusted().test("moved", |lab: &Lab| {
         let (first, second) = (lab.host(1)?, lab.host(2)?);
         second.launch(&[])?;
+
         let [a, b, c, _] = second.ipv4()?.octets();
         let nobody = Ipv4Addr::from([a, b, c, 99]);
         let hosts = first.data_dir().join("hosts");
@@ -159,8 +168,10 @@ fn a_peer_given_by_name_is_found_at_its_new_address() {
         let target = format!("-> {nobody}:6783");
         wait_for("a failed attempt", LIMIT, || {
             let page = first.weave(&["status", "connections"])?.ok()?;
-            let failed = |line: &str| line.starts_with(&target) && line.contains("retry");
-            Ok(page.lines().any(failed).then_some(()))
+            let has_failed = page
+                .lines()
+                .any(|line| line.starts_with(&target) && line.contains("retry"));
+            Ok(has_failed.then_some(()))
         })?;
 
         // A retry resolves the name again, and the old address is forgotten.
@@ -171,6 +182,7 @@ fn a_peer_given_by_name_is_found_at_its_new_address() {
             !page.contains(&target),
             "the old address is still tried\n{page}"
         );
+
         let targets = first.weave(&["status", "targets"])?.ok()?;
         ensure!(targets.trim() == "second.weave.test", "{targets}");
         Ok(())

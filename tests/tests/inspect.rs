@@ -23,7 +23,7 @@ fn closed() -> Options {
 
 /// Waits until the JSON of a command passes `check`.
 fn wait_json(host: &Host, line: &str, check: impl Fn(&Value) -> bool) -> Result<Value> {
-    let args = Vec::from_iter(line.split(' ').chain(["--json"]));
+    let args: Vec<_> = line.split(' ').chain(["--json"]).collect();
     wait_for(line, 2 * LIMIT, || {
         let output = host.weave(&args)?;
         let value = serde_json::from_str(&output.stdout).with_context(|| output.to_string())?;
@@ -32,7 +32,7 @@ fn wait_json(host: &Host, line: &str, check: impl Fn(&Value) -> bool) -> Result<
     })
 }
 
-/// Waits until `weave ping` names a cause, and checks its text for people.
+/// Waits until `weave ping` names a cause, and checks that its explanation contains `words`.
 fn wait_cause(host: &Host, ends: &str, cause: &str, words: &str) -> Result<()> {
     wait_json(host, &format!("ping {ends}"), |found| {
         found["fault"]["cause"] == cause && found["fault"].to_string().contains(words)
@@ -42,8 +42,12 @@ fn wait_cause(host: &Host, ends: &str, cause: &str, words: &str) -> Result<()> {
 
 fn wait_text(host: &Host, line: &str, parts: &[&str]) -> Result<()> {
     wait_for(line, 2 * LIMIT, || {
-        let output = host.weave(&Vec::from_iter(line.split(' ')))?;
-        let text = Vec::from_iter(output.stdout.split_whitespace()).join(" ");
+        let output = host.weave(&line.split(' ').collect::<Vec<_>>())?;
+        let text = output
+            .stdout
+            .split_whitespace()
+            .collect::<Vec<_>>()
+            .join(" ");
         ensure!(parts.iter().all(|part| text.contains(part)), "{output}");
         ensure!(
             output.stdout.lines().all(|line| line.chars().count() <= 80),
@@ -64,6 +68,22 @@ fn aggregates<'a>(flows: &'a Value, from: &str, to: &str, denied: bool) -> Vec<&
     .collect()
 }
 
+/// Returns the number of allowed connections from `client` to a port of `server`.
+fn counted_connections(flows: &Value, port: u16) -> Option<u64> {
+    aggregates(flows, "client", "server", false)
+        .iter()
+        .find(|aggregate| aggregate["port"]["number"] == port)
+        .and_then(|aggregate| aggregate["connections"].as_u64())
+}
+
+/// Returns the number of bytes in allowed connections from `client` to `server`.
+fn counted_bytes(flows: &Value) -> u64 {
+    aggregates(flows, "client", "server", false)
+        .iter()
+        .filter_map(|aggregate| aggregate["bytes"].as_u64())
+        .sum()
+}
+
 #[test]
 #[ignore = "needs root"]
 fn ping_names_faults_of_containers() {
@@ -71,6 +91,7 @@ fn ping_names_faults_of_containers() {
         let ([client, stranger, server], host) = (App::launch_trio(lab)?, lab.host(2)?);
         let (_listener, _socket) = (server.listen(80)?, server.udp(53)?);
         let _local = server.inside(|| Ok(TcpListener::bind("127.0.0.1:81")?))?;
+
         let hops = [
             "hop h1 -> h2: fast path, not encrypted, MTU",
             "hop h2 -> h3",
@@ -83,6 +104,7 @@ fn ping_names_faults_of_containers() {
             "ping client server:53/udp",
             &["OK", "listens on 53/udp"],
         )?;
+
         wait_text(
             host,
             "ls",
@@ -91,6 +113,7 @@ fn ping_names_faults_of_containers() {
                 &format!("default h3 running {}", server.ip),
             ],
         )?;
+
         wait_text(lab.host(1)?, "hosts", &["this host", "fastdp", "via h2"])?;
         wait_text(
             lab.host(1)?,
@@ -101,8 +124,10 @@ fn ping_names_faults_of_containers() {
             found["hosts"][2]["version"] == weave_types::VERSION
                 && found["hosts"][2]["round_trip_micros"].is_u64()
         })?;
+
         wait_text(host, "ping h3", &["OK h2 reaches h3 in"])?;
         wait_text(host, "ping h1 h3", &["hop h1 -> h2", "hop h3 -> h2", "OK"])?;
+
         host.weave(&["policy", "check", "default/client", "server.default:80"])?
             .ok()?;
         let unknown = host.weave(&["policy", "check", "nobody", "server:80", "--json"])?;
@@ -111,6 +136,7 @@ fn ping_names_faults_of_containers() {
             unknown.code == 1 && printed["error"].is_string(),
             "{unknown}"
         );
+
         wait_cause(host, "client nobody:80", "unknown-name", "nobody")?;
         wait_cause(host, "client server:82", "nothing-listens", "listens: 80")?;
         wait_cause(
@@ -143,6 +169,7 @@ fn ping_names_faults_of_containers() {
             "ingress-denied",
             "if the port were 8080",
         )?;
+
         apply(lab.admin()?, &[deny_egress("client", "server")])?;
         wait_cause(
             host,
@@ -176,9 +203,11 @@ fn ping_and_doctor_name_faults_of_hosts() {
                 "doctor --all",
                 &["1 h1 · B 2 h2 B ·", "nothing to repair; 2 of 2"],
             )?;
-            let one = first.endpoint("busy")?;
-            let two = second.endpoint("busy")?;
-            let _traffic = keep_busy(&one, &two)?;
+
+            let near = first.endpoint("busy")?;
+            let far = second.endpoint("busy")?;
+            let _traffic = keep_busy(&near, &far)?;
+
             let (_streams, blocked) = (
                 lab.block_streams()?,
                 second.drop_incoming("udp dport 6783-6784")?,
@@ -208,6 +237,7 @@ fn ping_and_doctor_name_faults_of_hosts() {
                 listed.stdout.contains("h2") && listed.stderr.contains("h2: it is not reachable"),
                 "{listed}"
             );
+
             lab.link(second, true)?;
             second.launch(&[
                 "--password=the password of another cluster",
@@ -226,9 +256,11 @@ fn check_counts(lab: &Lab, overlay: &str) -> Result<()> {
     let _block = (overlay == "sleeve")
         .then(|| lab.block_vxlan(first, last))
         .transpose()?;
+
     let [client, stranger, server] = App::launch_trio(lab)?;
     first.wait_connection_to(last, &["established", overlay])?;
     last.wait_connection_to(first, &["established", overlay])?;
+
     let (listener, sink) = (server.listen(80)?, server.udp(53)?);
     let (to, lasting) = (listener.local_addr()?, client.connect(&listener)?);
     // Otherwise closed connections use up the client's ports.
@@ -243,6 +275,7 @@ fn check_counts(lab: &Lab, overlay: &str) -> Result<()> {
             Ok(far.read_to_end(&mut Vec::new()).map(drop)?)
         })
     })?;
+
     let statistics = client
         .container
         .exec(&["nstat", "-azs", "TcpExtTCPSynRetrans"])?
@@ -252,12 +285,13 @@ fn check_counts(lab: &Lab, overlay: &str) -> Result<()> {
         .nth(2)
         .context("no statistics")?
         .parse()?;
+
     let socket = client.udp(40000)?;
     (0..20).try_for_each(|_| socket.send_to(b"?", (server.ip, 53)).map(drop))?;
     sink.recv(&mut [0])?;
     sink.send_to(b"!", (client.ip, 40000))?;
 
-    // A scan of all ports, of which most are denied, pushes nothing out.
+    // A scan of all ports, of which most are denied, evicts no other flow.
     apply(
         first,
         &[network_policy(
@@ -271,21 +305,17 @@ fn check_counts(lab: &Lab, overlay: &str) -> Result<()> {
             .try_for_each(|port| begin_connection(stranger.ip, (server.ip, port).into()).map(drop))
     })?;
     wait_json(last, "flows", |flows| {
-        let counted = |port: u16| {
-            let all = aggregates(flows, "client", "server", false);
-            all.iter()
-                .find(|aggregate| aggregate["port"]["number"] == port)
-                .and_then(|aggregate| aggregate["connections"].as_u64())
-        };
         let denied = aggregates(flows, "stranger", "server", true);
-        counted(80).is_some_and(|found| (count..=count + repeated).contains(&found))
-            && counted(53) == Some(1)
+        counted_connections(flows, 80)
+            .is_some_and(|found| (count..=count + repeated).contains(&found))
+            && counted_connections(flows, 53) == Some(1)
             && aggregates(flows, "server", "client", false).is_empty()
             && denied
                 .first()
                 .is_some_and(|aggregate| aggregate["rule"].to_string().contains("default/only"))
             && flows["gaps"].to_string().contains("left out")
     })?;
+
     wait_text(
         first,
         "flows --denied --since 10m server",
@@ -293,13 +323,8 @@ fn check_counts(lab: &Lab, overlay: &str) -> Result<()> {
     )?;
 
     // Bytes are counted only while somebody watches.
-    let bytes = |flows: &Value| {
-        aggregates(flows, "client", "server", false)
-            .iter()
-            .filter_map(|aggregate| aggregate["bytes"].as_u64())
-            .sum::<u64>()
-    };
-    wait_json(first, "flows", |flows| bytes(flows) == 0)?;
+    wait_json(first, "flows", |flows| counted_bytes(flows) == 0)?;
+
     let follower = first.spawn(&[&first.binary().to_string_lossy(), "flows", "-f", "client"])?;
     wait_for("a line about the old connection", 2 * LIMIT, || {
         exchange(&lasting)?;
@@ -332,6 +357,7 @@ fn flows_and_probes_need_a_password_or_consent_and_root() {
     Plan::mesh(2).without_keys().test("consent", |lab: &Lab| {
         let ([_client, _, _server], first, second) =
             (App::launch_trio(lab)?, lab.host(1)?, lab.host(2)?);
+
         wait_json(second, "flows", |flows| {
             flows["gaps"]
                 .to_string()
@@ -341,10 +367,12 @@ fn flows_and_probes_need_a_password_or_consent_and_root() {
                     .is_some_and(|all| all.iter().all(|aggregate| aggregate["at_client"] == false))
         })?;
         wait_cause(second, "client server", "not-tried", "--allow-inspection")?;
+
         first
             .weave(&["options", "set", "--allow-inspection"])?
             .ok()?;
         wait_text(second, "ping client server", &["OK"])?;
+
         let user = first.exec(&[
             "setpriv",
             "--reuid=65534",
@@ -366,12 +394,14 @@ fn a_suggested_policy_allows_what_was_seen_and_nothing_else() {
         let ([client, stranger, server], host) = (App::launch_trio(lab)?, lab.host(1)?);
         let (used, unused) = (server.listen(5432)?, server.listen(22)?);
         let lasting = client.connect(&used)?;
+
         // A refused connection is no reason for a rule.
         ensure!(
             stranger
                 .inside(|| Ok(TcpStream::connect((server.ip, 23))?))
                 .is_err()
         );
+
         // Nor is a datagram without an answer.
         let (asking, answering) = (client.udp(40000)?, server.udp(5300)?);
         asking.send_to(b"?", (server.ip, 5301))?;
@@ -379,6 +409,7 @@ fn a_suggested_policy_allows_what_was_seen_and_nothing_else() {
         answering.recv(&mut [0])?;
         answering.send_to(b"!", (client.ip, 40000))?;
         asking.recv(&mut [0])?;
+
         // Nor is a test, although the server's host can't tell it from other connections.
         host.weave(&["expose"])?.ok()?;
         host.weave(&["ping", &format!("{}:22", server.ip)])?.ok()?;
@@ -392,6 +423,7 @@ fn a_suggested_policy_allows_what_was_seen_and_nothing_else() {
                 "22/tcp allowed",
             ],
         )?;
+
         let text = wait_for(
             "a suggestion for which all hosts have answered",
             LIMIT,
@@ -409,15 +441,18 @@ fn a_suggested_policy_allows_what_was_seen_and_nothing_else() {
                 && !text.contains("ipBlock"),
             "{text}"
         );
+
         run_with_file(host, &["apply", "--audit"], &text)?.ok()?;
         stranger.connect(&used)?;
         wait_text(host, "flows stranger", &["5432/tcp audit", "seen-"])?;
+
         let map =
             host.sh("weave-ctl map --output $WEAVE_RUN_DIR/map.html; cat $WEAVE_RUN_DIR/map.html")?;
         ensure!(
             map.contains("stranger") && map.contains("5432"),
             "the map lacks a flow"
         );
+
         run_with_file(host, &["apply"], &text)?.ok()?;
         exchange(&lasting)?;
         // A new replica is allowed by its labels.
@@ -454,6 +489,7 @@ fn a_browser_shows_the_map_and_takes_names_for_text() {
                 (App::launch_trio(lab)?, lab.host(1)?, tempfile::tempdir()?);
             apply(host, &[deny_egress("client", "server")])?;
             client.cannot_connect(&server.listen(80)?)?;
+
             let map = host.spawn(&[&host.binary().to_string_lossy(), "map"])?;
             let address = wait_for("the address", LIMIT, || {
                 Ok(map
@@ -466,11 +502,13 @@ fn a_browser_shows_the_map_and_takes_names_for_text() {
                 .trim_end_matches('/')
                 .rsplit_once('/')
                 .context("no token")?;
+
             ensure!(
                 !host
                     .exec(&["curl", "-sf", &format!("{root}/data")])?
                     .success()
             );
+
             let file = directory.path().join("map.html").display().to_string();
             let shows = |page: &str, parts: &[&str]| {
                 wait_for(page, 4 * LIMIT, || {
@@ -485,6 +523,7 @@ fn a_browser_shows_the_map_and_takes_names_for_text() {
                     Ok(Some(()))
                 })
             };
+
             shows(
                 &address,
                 &[
@@ -514,10 +553,12 @@ fn a_browser_draws_four_projects_without_overlaps_and_marks_ended_containers() {
     Plan::mesh(1).test("map-layout", |lab: &Lab| {
         need("chromium")?;
         lab.launch_all(&[])?;
+
         let host = lab.host(1)?;
         let directory = tempfile::tempdir()?;
         let file = directory.path().join("map.html").display().to_string();
         host.weave(&["map", "--output", &file])?.ok()?;
+
         // The page's Content Security Policy allows no second script.
         let page = std::fs::read_to_string(&file)?;
         let (head, tail) = page.rsplit_once("</script>").context("no script")?;
@@ -525,6 +566,7 @@ fn a_browser_draws_four_projects_without_overlaps_and_marks_ended_containers() {
             &file,
             format!("{head}{CHECK}check({PROJECTS});</script>{tail}"),
         )?;
+
         let document = render(host, &format!("file://{file}"))?;
         let (_style, body) = document.split_once("</head>").context("no page")?;
         ensure!(body.contains("Found 0 faults"), "{body}");

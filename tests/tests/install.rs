@@ -39,6 +39,7 @@ fn init_and_invite(admin: &Host) -> Result<String> {
             &trusted,
         ])?
         .ok()?;
+
     Ok(admin
         .weave(&["invite", "--token-only"])?
         .ok()?
@@ -73,6 +74,7 @@ fn the_package_is_installed_upgraded_without_loss_downgraded_and_purged() {
             "weave join --nickname=packaged {token}; weave cni install; weave expose"
         ))?;
         host.sh("ip netns add near; weave attach netns:near")?;
+
         let (_far, far_address) = other.attached("far")?;
         other.wait_connections(1, "established unencrypted fastdp")?;
         let ping = |options: &str| format!("nsenter --net=/run/netns/near ping -n {options} {far_address}");
@@ -98,13 +100,14 @@ fn the_package_is_installed_upgraded_without_loss_downgraded_and_purged() {
                 host.sh(&format!("test /proc/{pid}/exe -ef /usr/bin/weave-ctl"))
                     .map(Some)
             })?;
-            // A restart that follows at once must not meet the peer on sleeve.
+            // After an immediate second restart, the connection must return to the fast path.
             host.sh("weave restart")?;
             other.wait_connections(1, "established unencrypted fastdp")?;
             wait_for("further answers", LIMIT, || {
                 Ok((answers()?.lines().count() > count + 100).then_some(()))
             })?;
         }
+
         let log = answers()?;
         let mut numbers: Vec<usize> = log
             .lines()
@@ -115,6 +118,7 @@ fn the_package_is_installed_upgraded_without_loss_downgraded_and_purged() {
             numbers.len() > 200 && numbers.iter().copied().eq(1..=numbers.len()),
             "pings were lost:\n{log}"
         );
+
         host.sh("weave options | grep '^nickname  *packaged'; weave options check; getent group weave")?;
         ensure!(host.property("weave", "UnitFileState")? == "disabled");
         host.sh("systemctl stop ping")?;
@@ -146,6 +150,7 @@ fn the_script_installs_a_download_and_refuses_a_changed_one() {
             release.directory().display().to_string(),
             elsewhere.path().join("prefix"),
         );
+
         host.sh(&format!(
             "cd {directory}; sha256sum --check --strict SHA256SUMS"
         ))?;
@@ -161,6 +166,7 @@ fn the_script_installs_a_download_and_refuses_a_changed_one() {
         wait_for("the server", LIMIT, || {
             Ok(netns::listens(server.pid(), 8080).then_some(()))
         })?;
+
         let line = format!(
             "sh -s -- --prefix {} --from http://127.0.0.1:8080 < {directory}/install.sh",
             prefix.display()
@@ -179,6 +185,7 @@ fn the_script_installs_a_download_and_refuses_a_changed_one() {
 
         fs::write(&archive, right)?;
         install()?.ok()?;
+
         let version = host.sh(&format!("{}/bin/weave version --verbose", prefix.display()))?;
         ensure!(version.contains("BPF compiler: rustc 1."), "{version}");
         let unit = fs::read_to_string(prefix.join("lib/systemd/system/weave.service"))?;
@@ -220,10 +227,12 @@ fn a_signed_release_is_installed_only_with_its_signature() {
         let host = lab.host(1)?;
         let directory = tempfile::tempdir()?;
         let work = directory.path().display();
+
         host.sh(&format!("for name in publisher stranger; do ssh-keygen -t ed25519 -N '' -C \"it's me\" -f {work}/$name; done"))?;
         let release = Release::make_with(host, "archive", 1, &[&format!("--public-key={work}/publisher.pub")])?;
         let checksums = release.file("SHA256SUMS")?;
         host.sh(&format!("ssh-keygen -Y sign -n weave-release -f {work}/publisher {}", checksums.display()))?;
+
         let install_after = |change: &str| {
             let script = format!(
                 "sign() {{ ssh-keygen -Y sign -f ../$1 -n $2 < SHA256SUMS > SHA256SUMS.sig; }}
@@ -234,10 +243,12 @@ fn a_signed_release_is_installed_only_with_its_signature() {
             host.exec(&["sh", "-ec", &script])
         };
         let is_installed = || directory.path().join("bin/weave-ctl").exists();
+
         for (change, reason) in FORGERIES {
             let refusal = install_after(change)?.fails_with(1)?;
             ensure!(refusal.contains(reason) && !is_installed(), "{change}: {refusal}");
         }
+
         install_after("true")?.ok()?;
         install_after("set -- --key ../publisher.pub")?.ok()?;
         check_sbom(&release, &directory.path().join("bin/weave-ctl"))
@@ -251,6 +262,7 @@ fn check_sbom(release: &Release, program: &std::path::Path) -> Result<()> {
         sbom.contains(&weave_image::sha256(program)?),
         "the SBOM has another checksum"
     );
+
     let lists = |name: &str| sbom.contains(&format!("/{name}@"));
     for name in ["tokio", "ring", "aya-ebpf", "glibc"] {
         ensure!(lists(name), "the SBOM lacks {name}");
@@ -273,6 +285,14 @@ fn copy_program(host: &Host) -> Result<String> {
     Ok(path)
 }
 
+/// Checks that the daemon runs the file that is now at the path `program`.
+fn check_runs(host: &Host, program: &str) -> Result<()> {
+    let pid = host.reported_pid()?;
+    let running = fs::read_link(format!("/proc/{pid}/exe"))?;
+    ensure!(running.as_os_str() == program, "{}", running.display());
+    Ok(())
+}
+
 #[test]
 #[ignore = "needs root"]
 fn a_replaced_program_is_used_after_a_restart_and_after_a_crash() {
@@ -280,26 +300,17 @@ fn a_replaced_program_is_used_after_a_restart_and_after_a_crash() {
         let (host, other) = (lab.host(1)?, lab.host(2)?);
         let program = copy_program(host)?;
         let replace = format!("cp {program} {program}.new; mv {program}.new {program}");
+
         host.sh(&format!("{program} join {}", init_and_invite(other)?))?;
         let ((near, _), (far, address)) = (host.attached("near")?, other.attached("far")?);
         other.wait_connections(1, "established unencrypted fastdp")?;
         near.wait_ping(address)?;
-        let is_current = || {
-            let pid = host.reported_pid()?;
-            let running = fs::read_link(format!("/proc/{pid}/exe"))?;
-            ensure!(
-                running.as_os_str() == program.as_str(),
-                "{}",
-                running.display()
-            );
-            Ok(Some(()))
-        };
 
         let stream = Stream::start(near.netns(), far.netns(), address)?;
         stream.wait_more(50)?;
         let restarted = host.sh(&format!("{replace}; {program} restart"))?;
         ensure!(restarted.is_empty(), "{restarted}");
-        is_current()?;
+        check_runs(host, &program)?;
         stream.wait_more(50)?;
         stream.finish()?;
         other.wait_connections(1, "established unencrypted fastdp")?;
@@ -307,6 +318,8 @@ fn a_replaced_program_is_used_after_a_restart_and_after_a_crash() {
         host.sh(&format!(
             "{replace}; kill -KILL $(cat $WEAVE_RUN_DIR/weave.lock)"
         ))?;
-        wait_for("the supervisor to start the new program", LIMIT, is_current)
+        wait_for("the supervisor to start the new program", LIMIT, || {
+            check_runs(host, &program).map(Some)
+        })
     });
 }

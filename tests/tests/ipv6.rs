@@ -50,19 +50,20 @@ fn containers_have_both_families() {
     plan().test("six", |lab: &Lab| {
         need("dig")?;
         lab.launch_all(&["--resolv-conf=/dev/null"])?;
-        let (one, two) = (lab.host(1)?, lab.host(2)?);
-        let (a, a4) = one.attached("a")?;
-        let (b, b4) = two.attached("b")?;
+        let (first, second) = (lab.host(1)?, lab.host(2)?);
+        let (a, a4) = first.attached("a")?;
+        let (b, b4) = second.attached("b")?;
         let (a6, b6) = (implied_ipv6(a4), implied_ipv6(b4));
 
         // Each container has a derived IPv6 address, which carries pings, fragments and TCP.
         ensure!(
-            listed(one, &a)? == [format!("{a4}/12"), format!("{a6}/64")],
+            listed(first, &a)? == [format!("{a4}/12"), format!("{a6}/64")],
             "{:?}",
-            listed(one, &a)?
+            listed(first, &a)?
         );
         a.wait_ping(b6)?;
         b.wait_ping(a6)?;
+
         let large = [
             "ping",
             "-n",
@@ -82,30 +83,30 @@ fn containers_have_both_families() {
         bulk_tcp(a.netns(), b.netns(), b4, 20_000_000)?;
 
         // The name resolves to both addresses, and reverse lookups find the name.
-        weave(one, &format!("dns-add {} -h a.weave.local", a.id()))?;
+        weave(first, &format!("dns-add {} -h a.weave.local", a.id()))?;
         let (text4, text6) = (a4.to_string(), a6.to_string());
-        for host in [one, two] {
+        for host in [first, second] {
             wait_answer(host, "a.weave.local", &[&text4])?;
             wait_answer(host, "a.weave.local AAAA", &[&text6])?;
             wait_answer(host, &format!("-x {a6}"), &["a.weave.local."])?;
         }
-        ensure!(weave(two, "dns-lookup a")? == format!("{a4}\n"));
+        ensure!(weave(second, "dns-lookup a")? == format!("{a4}\n"));
 
         // Killing and restarting the daemon changes nothing.
         let stream = Stream::start(a.netns(), b.netns(), b6)?;
         stream.wait_more(50)?;
-        two.kill_daemon()?;
+        second.kill_daemon()?;
         stream.wait_more(50)?;
-        two.launch(&["--resume", "--resolv-conf=/dev/null"])?;
+        second.launch(&["--resume", "--resolv-conf=/dev/null"])?;
         stream.wait_more(50)?;
         stream.finish()?;
-        ensure!(listed(two, &b)? == [format!("{b4}/12"), format!("{b6}/64")]);
-        wait_answer(two, "a.weave.local AAAA", &[&text6])?;
+        ensure!(listed(second, &b)? == [format!("{b4}/12"), format!("{b6}/64")]);
+        wait_answer(second, "a.weave.local AAAA", &[&text6])?;
 
         // Detaching the IPv4 address also removes the IPv6 address derived from it.
-        one.detach(&a, &[])?;
+        first.detach(&a, &[])?;
         ensure!(!a.exec(&["ip", "link", "show", "ethwe"])?.success());
-        wait_answer(two, "a.weave.local AAAA", &[])?;
+        wait_answer(second, "a.weave.local AAAA", &[])?;
         Ok(())
     });
 }
@@ -121,6 +122,7 @@ fn ipv6_is_off_until_it_is_asked_for_and_then_stays() {
             let (a, a4) = host.attached("a")?;
             weave(host, &format!("dns-add {} -h a.weave.local", a.id()))?;
             let a6 = implied_ipv6(a4).to_string();
+
             let expect = |ipv6: &[&str]| {
                 wait_answer(host, "a.weave.local", &[&a4.to_string()])?;
                 wait_answer(host, "a.weave.local AAAA", ipv6)?;
@@ -129,6 +131,7 @@ fn ipv6_is_off_until_it_is_asked_for_and_then_stays() {
                 })
             };
             let relaunch = |args: &[&str]| weave(host, "stop").and_then(|_| host.launch(args));
+
             expect(&[])?;
             weave(host, "options set --ipv6")?;
             expect(&[&a6])?;
@@ -152,22 +155,25 @@ fn ipv6_is_off_until_it_is_asked_for_and_then_stays() {
 fn a_name_has_an_aaaa_record_only_while_its_container_has_the_address() {
     plan().test("sixtrue", |lab: &Lab| {
         lab.launch_all(&["--resolv-conf=/dev/null"])?;
-        let (one, two) = (lab.host(1)?, lab.host(2)?);
-        let (a, a4) = one.attached("a")?;
+        let (first, second) = (lab.host(1)?, lab.host(2)?);
+
+        let (a, a4) = first.attached("a")?;
         let a6 = implied_ipv6(a4).to_string();
-        weave(one, &format!("dns-add {} -h a.weave.local", a.id()))?;
-        weave(one, "dns-add 10.32.7.7 -h elsewhere.weave.local")?;
-        wait_answer(two, "elsewhere.weave.local", &["10.32.7.7"])?;
-        wait_answer(two, "elsewhere.weave.local AAAA", &[])?;
+        weave(first, &format!("dns-add {} -h a.weave.local", a.id()))?;
+        weave(first, "dns-add 10.32.7.7 -h elsewhere.weave.local")?;
+
+        wait_answer(second, "elsewhere.weave.local", &["10.32.7.7"])?;
+        wait_answer(second, "elsewhere.weave.local AAAA", &[])?;
         for (change, expected) in [("del", &[][..]), ("add", &[a6.as_str()])] {
             a.exec(&["ip", "address", change, &format!("{a6}/64"), "dev", "ethwe"])?
                 .ok()?;
-            for host in [one, two] {
+            for host in [first, second] {
                 wait_answer(host, "a.weave.local AAAA", expected)?;
                 wait_answer(host, &format!("-x {a4}"), &["a.weave.local."])?;
             }
         }
-        let page = weave(two, "status dns")?;
+
+        let page = weave(second, "status dns")?;
         ensure!(page.lines().count() == 2, "{page}");
         Ok(())
     });
@@ -180,6 +186,7 @@ fn a_prefix_that_overlaps_a_route_is_reported() {
         let host = lab.host(1)?;
         host.exec(&["ip", "route", "add", "fd77::/16", "dev", "eth0"])?
             .ok()?;
+
         let launched = host.weave(&["launch", "--no-restart", "--ipv6"])?;
         ensure!(launched.success(), "{launched}");
         for text in [launched.stderr, host.weave(&["doctor"])?.stdout] {
@@ -211,28 +218,33 @@ fn containers_get_ipv6_when_the_mtu_allows_it() {
 fn hosts_reach_containers_of_both_families() {
     plan().test("sixhost", |lab: &Lab| {
         lab.launch_all(&[])?;
-        let (one, two) = (lab.host(1)?, lab.host(2)?);
-        let (a, a4) = two.attached("a")?;
+        let (first, second) = (lab.host(1)?, lab.host(2)?);
+        let (a, a4) = second.attached("a")?;
 
         // `expose` also gives the host the derived IPv6 address, and adds a masquerading rule for the prefix.
-        let exposed: Ipv4Addr = weave(one, "expose")?.trim().parse()?;
+        let exposed: Ipv4Addr = weave(first, "expose")?.trim().parse()?;
         a.wait_ping(implied_ipv6(exposed))?;
-        one.exec(&[
-            "ping",
-            "-n",
-            "-c",
-            "1",
-            "-W",
-            "60",
-            &implied_ipv6(a4).to_string(),
-        ])?
-        .ok()?;
-        let rules = one.exec(&["nft", "list", "table", "ip6", "weave"])?.ok()?;
+        first
+            .exec(&[
+                "ping",
+                "-n",
+                "-c",
+                "1",
+                "-W",
+                "60",
+                &implied_ipv6(a4).to_string(),
+            ])?
+            .ok()?;
+
+        let rules = first
+            .exec(&["nft", "list", "table", "ip6", "weave"])?
+            .ok()?;
         ensure!(
             rules.contains("fd77:6561:7665::/64") && rules.contains("masquerade"),
             "{rules}"
         );
-        let listed = weave(one, "ps weave:expose")?;
+
+        let listed = weave(first, "ps weave:expose")?;
         ensure!(
             listed
                 .trim_end()
@@ -242,20 +254,22 @@ fn hosts_reach_containers_of_both_families() {
 
         // The daemon restores the address after its deletion.
         let cidr = format!("{}/64", implied_ipv6(exposed));
-        netns::ip(&["-n", one.netns(), "address", "del", &cidr, "dev", "weave"])?;
+        netns::ip(&["-n", first.netns(), "address", "del", &cidr, "dev", "weave"])?;
         wait_for("the address of the bridge", LIMIT, || {
-            Ok(weave(one, "ps weave:expose")?.contains(&cidr).then_some(()))
+            Ok(weave(first, "ps weave:expose")?
+                .contains(&cidr)
+                .then_some(()))
         })?;
         a.wait_ping(implied_ipv6(exposed))?;
 
         // An explicit IPv6 address can be exposed, too. `hide` removes the addresses and their rules.
-        weave(one, "expose fd00:9::1/64")?;
-        ensure!(weave(one, "ps weave:expose")?.contains("fd00:9::1/64"));
-        weave(one, "hide fd00:9::1/64")?;
-        weave(one, "hide")?;
-        let listed = weave(one, "ps weave:expose")?;
+        weave(first, "expose fd00:9::1/64")?;
+        ensure!(weave(first, "ps weave:expose")?.contains("fd00:9::1/64"));
+        weave(first, "hide fd00:9::1/64")?;
+        weave(first, "hide")?;
+        let listed = weave(first, "ps weave:expose")?;
         ensure!(!listed.contains("::"), "{listed}");
-        let rules = one.sh("nft list table ip6 weave")?;
+        let rules = first.sh("nft list table ip6 weave")?;
         ensure!(
             !rules.contains("fd77") && rules.contains("iifname \"weave\" drop"),
             "{rules}"
@@ -271,34 +285,38 @@ fn containers_can_have_explicit_ipv6_addresses() {
         need("dig")?;
         lab.launch_all(&["--resolv-conf=/dev/null"])?;
         lab.grant_all("fd00:1::/64")?;
-        let (one, two) = (lab.host(1)?, lab.host(2)?);
-        let (a, b) = (one.container("a")?, two.container("b")?);
+        let (first, second) = (lab.host(1)?, lab.host(2)?);
+        let (a, b) = (first.container("a")?, second.container("b")?);
 
         // Containers reach each other at explicit addresses, with or without an IPv4 address beside them.
-        let printed = weave(one, &format!("attach 10.2.1.1/24 fd00:1::5/64 {}", a.id()))?;
+        let printed = weave(
+            first,
+            &format!("attach 10.2.1.1/24 fd00:1::5/64 {}", a.id()),
+        )?;
         ensure!(printed == "10.2.1.1 fd00:1::5\n", "{printed}");
-        weave(two, &format!("attach ip:fd00:1::6/64 {}", b.id()))?;
-        ensure!(listed(one, &a)? == ["10.2.1.1/24", "fd00:1::5/64"]);
+        weave(second, &format!("attach ip:fd00:1::6/64 {}", b.id()))?;
+        ensure!(listed(first, &a)? == ["10.2.1.1/24", "fd00:1::5/64"]);
         let (a6, b6): (Ipv6Addr, Ipv6Addr) = ("fd00:1::5".parse()?, "fd00:1::6".parse()?);
         a.wait_ping(b6)?;
         b.wait_ping(a6)?;
 
         // Names with such addresses are known on all hosts.
         weave(
-            one,
+            first,
             &format!("dns-add fd00:1::5 {} -h a.weave.local", a.id()),
         )?;
-        for host in [one, two] {
+        for host in [first, second] {
             wait_answer(host, "a.weave.local AAAA", &["fd00:1::5"])?;
             wait_answer(host, "a.weave.local", &[])?;
             wait_answer(host, "-x fd00:1::5", &["a.weave.local."])?;
         }
-        ensure!(weave(two, "dns-lookup a")? == "fd00:1::5\n");
-        weave(one, &format!("dns-remove fd00:1::5 {}", a.id()))?;
-        wait_answer(two, "a.weave.local AAAA", &[])?;
+
+        ensure!(weave(second, "dns-lookup a")? == "fd00:1::5\n");
+        weave(first, &format!("dns-remove fd00:1::5 {}", a.id()))?;
+        wait_answer(second, "a.weave.local AAAA", &[])?;
 
         // An address derived from an IPv4 address is refused, because it may belong to another container.
-        let refused = one
+        let refused = first
             .weave(&["attach", "fd77:6561:7665::5/64", &a.id()])?
             .fails_with(1)?;
         ensure!(
@@ -307,9 +325,9 @@ fn containers_can_have_explicit_ipv6_addresses() {
         );
 
         // Addresses are detached one by one. The interface is deleted with the last.
-        let detached = weave(one, &format!("detach fd00:1::5/64 {}", a.id()))?;
-        ensure!(detached == "fd00:1::5\n" && listed(one, &a)? == ["10.2.1.1/24"]);
-        weave(one, &format!("detach 10.2.1.1/24 {}", a.id()))?;
+        let detached = weave(first, &format!("detach fd00:1::5/64 {}", a.id()))?;
+        ensure!(detached == "fd00:1::5\n" && listed(first, &a)? == ["10.2.1.1/24"]);
+        weave(first, &format!("detach 10.2.1.1/24 {}", a.id()))?;
         ensure!(!a.exec(&["ip", "link", "show", "ethwe"])?.success());
         Ok(())
     });
@@ -372,6 +390,7 @@ fn docker_containers_have_both_families() {
         );
         let output = world.inspect("c1", "{{.NetworkSettings.GlobalIPv6Address}}")?;
         ensure!(line.contains(&format!(" {output}/64")), "{output}: {line}");
+
         let hosts = world
             .docker(&["exec", "c1", "busybox", "cat", "/etc/hosts"])?
             .ok()?;
@@ -395,6 +414,7 @@ fn docker_containers_lose_their_aaaa_records_with_their_addresses() {
         world
             .engine
             .run_with("box", &["--net=weave", "--name=networked"])?;
+
         let names = || {
             let page = weave(host, "status dns")?;
             ensure!(
@@ -404,6 +424,7 @@ fn docker_containers_lose_their_aaaa_records_with_their_addresses() {
             Ok(Some(page))
         };
         wait_for("both names", LIMIT, names)?;
+
         world
             .engine
             .weave(&["options", "set", "--ipv6=false"])?
@@ -412,6 +433,7 @@ fn docker_containers_lose_their_aaaa_records_with_their_addresses() {
         world
             .engine
             .run_with("box", &["--net=weave", "--name=later"])?;
+
         let page = wait_for("all names", LIMIT, || {
             Ok(names()?.filter(|page| page.contains("later")))
         })?;
@@ -420,50 +442,56 @@ fn docker_containers_lose_their_aaaa_records_with_their_addresses() {
     });
 }
 
+/// Returns the IPv6 address that Docker reports for a container in a network.
+fn ipv6_address(engine: &Engine, name: &str, network: &str) -> Result<Ipv6Addr> {
+    let format =
+        format!("{{{{(index .NetworkSettings.Networks \"{network}\").GlobalIPv6Address}}}}");
+    let output = engine
+        .docker(&["inspect", "--format", &format, name])?
+        .ok()?;
+    output
+        .trim()
+        .parse()
+        .with_context(|| format!("inspect printed {output:?}"))
+}
+
 #[test]
 #[ignore = "needs root"]
 fn docker_networks_have_both_families() {
     plan().underlay(Underlay::Both).test("sixplugin", |lab: &Lab| {
-        let (one, two) = (Engine::start(lab.host(1)?)?, Engine::start(lab.host(2)?)?);
-        one.launch(&["--no-discovery"])?;
-        two.launch(&[&lab.host(1)?.address().to_string()])?;
-        let address = |engine: &Engine, name: &str, network: &str| -> Result<Ipv6Addr> {
-            let format = format!("{{{{(index .NetworkSettings.Networks \"{network}\").GlobalIPv6Address}}}}");
-            let output = engine.docker(&["inspect", "--format", &format, name])?.ok()?;
-            output
-                .trim()
-                .parse()
-                .with_context(|| format!("inspect printed {output:?}"))
-        };
+        let (engine1, engine2) = (Engine::start(lab.host(1)?)?, Engine::start(lab.host(2)?)?);
+        engine1.launch(&["--no-discovery"])?;
+        engine2.launch(&[&lab.host(1)?.address().to_string()])?;
 
         // Containers in the default network reach each other over IPv6.
-        one.run_with("box", &["--net=weave", "--name=first"])?;
-        two.run_with("box", &["--net=weave", "--name=second"])?;
-        one.wait_ping("first", address(&two, "second", "weave")?)?;
+        engine1.run_with("box", &["--net=weave", "--name=first"])?;
+        engine2.run_with("box", &["--net=weave", "--name=second"])?;
+        engine1.wait_ping("first", ipv6_address(&engine2, "second", "weave")?)?;
 
         // A network with IPv6 addresses of its own, on both hosts.
         lab.grant_all("fd00:2::/64")?;
-        for engine in [&one, &two] {
+        for engine in [&engine1, &engine2] {
             let create = "network create --driver weavemesh --ipam-driver weavemesh --subnet 10.32.0.0/12 \
                  --ipv6 --subnet fd00:2::/64 six";
             engine.docker(&create.split(' ').collect::<Vec<_>>())?.ok()?;
         }
-        one.run_with("box", &["--net=six", "--name=third"])?;
-        two.run_with("box", &["--net=six", "--name=fourth", "--ip6=fd00:2::77"])?;
-        let (c, d) = (address(&one, "third", "six")?, address(&two, "fourth", "six")?);
+
+        engine1.run_with("box", &["--net=six", "--name=third"])?;
+        engine2.run_with("box", &["--net=six", "--name=fourth", "--ip6=fd00:2::77"])?;
+        let (c, d) = (ipv6_address(&engine1, "third", "six")?, ipv6_address(&engine2, "fourth", "six")?);
         ensure!(d == "fd00:2::77".parse::<Ipv6Addr>()?, "{d}");
         ensure!(c.segments()[..2] == [0xfd00, 2], "{c}");
-        one.wait_ping("third", d)?;
-        two.wait_ping("fourth", c)?;
+        engine1.wait_ping("third", d)?;
+        engine2.wait_ping("fourth", c)?;
 
         // The same containers, with IPv6 between the hosts.
-        two.weave(&["stop"])?.ok()?;
-        two.launch(&["--no-discovery", &lab.host(1)?.ipv6()?.to_string()])?;
+        engine2.weave(&["stop"])?.ok()?;
+        engine2.launch(&["--no-discovery", &lab.host(1)?.ipv6()?.to_string()])?;
         lab.host(1)?
             .wait_connection_to(lab.host(2)?, &["[2001:db8::2]", "established"])?;
-        one.wait_ping("third", d)?;
+        engine1.wait_ping("third", d)?;
         let format = "{{.NetworkSettings.Networks.weave.IPAddress}}";
-        let ipv4 = two.docker(&["inspect", "--format", format, "second"])?.ok()?;
-        one.wait_ping("first", ipv4.trim().parse::<Ipv4Addr>()?)
+        let ipv4 = engine2.docker(&["inspect", "--format", format, "second"])?.ok()?;
+        engine1.wait_ping("first", ipv4.trim().parse::<Ipv4Addr>()?)
     });
 }

@@ -50,6 +50,7 @@ fn the_debug_log_contains_dropped_frames_with_a_reason() {
         run_ip(&forger, &["address", "flush", "dev", "ethwe"])?;
         run_ip(&forger, &["address", "add", "10.2.1.99/24", "dev", "ethwe"])?;
         forger.no_ping(target)?;
+
         let link = netns::ip(&["-n", forger.netns(), "link", "show", "dev", "ethwe"])?;
         let mac = link
             .split_whitespace()
@@ -59,33 +60,38 @@ fn the_debug_log_contains_dropped_frames_with_a_reason() {
             "Frame from {} to",
             mac.context("the interface has no MAC address")?
         );
+
         wait_for("the dropped frame in the log", LIMIT, || {
             let log = host.log();
-            let line =
-                |line: &&str| line.contains(&frame) && line.contains("source IP address is forged");
-            Ok(log.lines().find(line).map(drop))
+            let is_logged = log
+                .lines()
+                .any(|line| line.contains(&frame) && line.contains("source IP address is forged"));
+            Ok(is_logged.then_some(()))
         })
     });
+}
+
+/// Attaches a new container with an explicit address.
+fn attach_at(host: &Host, name: &str, address: &str) -> Result<(Container, Ipv4Addr)> {
+    let container = host.container(name)?;
+    let addrs = host.attach(&container, &[address])?;
+    Ok((container, addrs[0]))
 }
 
 #[test]
 #[ignore = "needs root"]
 fn frames_with_forged_addresses_are_dropped() {
     Plan::mesh(2).trusted().test("isolate", |lab: &Lab| {
-        let (one, two) = (lab.host(1)?, lab.host(2)?);
-        one.launch(&[])?;
-        two.launch(&[&one.address().to_string()])?;
+        let (first, second) = (lab.host(1)?, lab.host(2)?);
+        first.launch(&[])?;
+        second.launch(&[&first.address().to_string()])?;
         lab.grant_all("10.2.0.0/16")?;
-        one.wait_connection_to(two, &["fastdp", "established"])?;
-        let container = |host: &Host, name: &str, address: &str| -> Result<(Container, Ipv4Addr)> {
-            let container = host.container(name)?;
-            let addrs = host.attach(&container, &[address])?;
-            Ok((container, addrs[0]))
-        };
-        let (red, _) = container(one, "red1", "10.2.1.1/24")?;
-        let (_red2, red2) = container(two, "red2", "10.2.1.2/24")?;
-        let (blue, blue1) = container(one, "blue1", "10.2.2.1/24")?;
-        let (_blue2, blue2) = container(two, "blue2", "10.2.2.2/24")?;
+        first.wait_connection_to(second, &["fastdp", "established"])?;
+
+        let (red, _) = attach_at(first, "red1", "10.2.1.1/24")?;
+        let (_red2, red2) = attach_at(second, "red2", "10.2.1.2/24")?;
+        let (blue, blue1) = attach_at(first, "blue1", "10.2.2.1/24")?;
+        let (_blue2, blue2) = attach_at(second, "blue2", "10.2.2.2/24")?;
 
         // Containers reach only their own subnet.
         red.wait_ping(red2)?;
@@ -95,31 +101,31 @@ fn frames_with_forged_addresses_are_dropped() {
         }
 
         // Packets are dropped if the container gives itself an address of the other subnet.
-        let spoofed = dropped(one, "drop_spoofed_ip")?;
+        let spoofed = dropped(first, "drop_spoofed_ip")?;
         run_ip(&red, &["address", "add", "10.2.2.99/24", "dev", "ethwe"])?;
         for target in [blue1, blue2] {
             red.no_ping(target)?;
         }
         ensure!(
-            dropped(one, "drop_spoofed_ip")? > spoofed,
+            dropped(first, "drop_spoofed_ip")? > spoofed,
             "the frame was not dropped as forged"
         );
 
         // They are still dropped after a restart of the daemon.
-        one.kill_daemon()?;
-        one.launch(&["--resume"])?;
-        one.wait_connection_to(two, &["fastdp", "established"])?;
+        first.kill_daemon()?;
+        first.launch(&["--resume"])?;
+        first.wait_connection_to(second, &["fastdp", "established"])?;
         for target in [blue1, blue2] {
             red.no_ping(target)?;
         }
 
         // Once attached with this address, the container may use it; after detaching, it may not.
         run_ip(&red, &["address", "del", "10.2.2.99/24", "dev", "ethwe"])?;
-        one.attach(&red, &["10.2.2.99/24"])?;
+        first.attach(&red, &["10.2.2.99/24"])?;
         red.wait_ping(blue2)?;
-        one.detach(&red, &["10.2.2.99/24"])?;
+        first.detach(&red, &["10.2.2.99/24"])?;
         // The daemon learns of the detach from the kernel, and handles that before it answers a request.
-        one.weave(&["status"])?.ok()?;
+        first.weave(&["status"])?.ok()?;
         run_ip(&red, &["address", "add", "10.2.2.99/24", "dev", "ethwe"])?;
         red.no_ping(blue2)?;
         run_ip(&red, &["address", "del", "10.2.2.99/24", "dev", "ethwe"])?;
@@ -130,14 +136,14 @@ fn frames_with_forged_addresses_are_dropped() {
         run_ip(&red, &mac)?;
         red.no_ping(red2)?;
         ensure!(
-            dropped(one, "drop_spoofed_mac")? > 0,
+            dropped(first, "drop_spoofed_mac")? > 0,
             "the frame was not dropped as forged"
         );
 
         // `--no-spoof-check` allows forged addresses.
-        one.weave(&["stop"])?.ok()?;
-        one.launch(&["--resume", "--no-spoof-check"])?;
-        one.wait_connection_to(two, &["fastdp", "established"])?;
+        first.weave(&["stop"])?.ok()?;
+        first.launch(&["--resume", "--no-spoof-check"])?;
+        first.wait_connection_to(second, &["fastdp", "established"])?;
         red.wait_ping(red2)?;
         run_ip(&red, &["address", "add", "10.2.2.99/24", "dev", "ethwe"])?;
         wait_for("a ping response to a forged address", LIMIT, || {
@@ -166,6 +172,7 @@ impl Target {
             Ok(UdpSocket::bind((Ipv4Addr::UNSPECIFIED, PORT))?)
         })?;
         socket.set_read_timeout(Some(LIMIT))?;
+
         Ok(Self {
             mac: packets::mac(container.netns(), "ethwe")?,
             addresses: given
@@ -202,21 +209,23 @@ impl Target {
 #[ignore = "needs root"]
 fn vlan_tags_do_not_hide_forged_addresses() {
     Plan::mesh(2).trusted().test("isotags", |lab: &Lab| {
-        let (one, two) = (lab.host(1)?, lab.host(2)?);
-        one.launch(&[])?;
-        two.launch(&[&one.address().to_string()])?;
+        let (first, second) = (lab.host(1)?, lab.host(2)?);
+        first.launch(&[])?;
+        second.launch(&[&first.address().to_string()])?;
         lab.grant_all("10.2.0.0/16")?;
-        one.wait_connection_to(two, &["fastdp", "established"])?;
-        let red = one.container("red")?;
-        let own = *one
+        first.wait_connection_to(second, &["fastdp", "established"])?;
+
+        let red = first.container("red")?;
+        let own = *first
             .attach(&red, &["10.2.1.1/24"])?
             .first()
             .context("attach printed no address")?;
         let forged = Ipv4Addr::new(10, 2, 2, 99);
         let sender = Sender::open(red.netns(), "ethwe")?;
+
         for target in [
-            Target::new(one, ["10.2.1.2/24", "10.2.2.2/24"])?,
-            Target::new(two, ["10.2.1.3/24", "10.2.2.3/24"])?,
+            Target::new(first, ["10.2.1.2/24", "10.2.2.2/24"])?,
+            Target::new(second, ["10.2.1.3/24", "10.2.2.3/24"])?,
         ] {
             let [same_subnet, other] = target.addresses;
             red.wait_ping(same_subnet)?;
@@ -226,7 +235,7 @@ fn vlan_tags_do_not_hide_forged_addresses() {
 
             // Forged UDP and ARP packets are dropped behind any tags. So are packets that end one byte before the end
             // of the source address (16 bytes into IPv4, 18 into ARP).
-            let before = dropped(one, "drop_spoofed_ip")?;
+            let before = dropped(first, "drop_spoofed_ip")?;
             let udp_packet = packets::udp(forged, other, PORT, "spoofed");
             let arp_request = packets::arp_request(sender.mac, forged, other);
             let mut sent = 0;
@@ -242,14 +251,16 @@ fn vlan_tags_do_not_hide_forged_addresses() {
                     sent += 1;
                 }
             }
+
             // More tags than the check examines.
             send(&[TAG; 4], IPV4, &udp_packet)?;
             sent += 1;
             // An 802.2 SNAP frame, which is not examined, because no receiver accepts IPv4 in such frames.
             let snap = [&[0xaa, 0xaa, 3, 0, 0, 0, 8, 0], &udp_packet[..]].concat();
             send(&[], u16::try_from(snap.len())?, &snap)?;
+
             wait_for("all forged frames to be dropped", LIMIT, || {
-                Ok((dropped(one, "drop_spoofed_ip")? >= before + sent).then_some(()))
+                Ok((dropped(first, "drop_spoofed_ip")? >= before + sent).then_some(()))
             })?;
             ensure!(
                 !target.knows(forged, sender.mac)?,
@@ -276,8 +287,9 @@ fn vlan_tags_do_not_hide_forged_addresses() {
                     Ok(target.knows(own, sender.mac)?.then_some(()))
                 })?;
             }
+
             ensure!(
-                dropped(one, "drop_spoofed_ip")? == before + sent,
+                dropped(first, "drop_spoofed_ip")? == before + sent,
                 "a frame with valid addresses was dropped"
             );
         }
@@ -294,6 +306,7 @@ fn frames_with_forged_addresses_are_dropped_in_docker_networks() {
         engine.launch(&["--ipalloc-init=consensus=1"])?;
         engine.run_with("box", &["--net=weave", "--name=target"])?;
         engine.run_with("box", &["--net=weave", "--name=red", "--cap-add=NET_ADMIN"])?;
+
         let format = "{{.NetworkSettings.Networks.weave.IPAddress}}";
         let target = engine
             .docker(&["inspect", "--format", format, "target"])?

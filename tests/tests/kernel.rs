@@ -4,7 +4,7 @@
 use anyhow::{Result, ensure};
 use weave_overlay::fastdp::maps::Maps;
 use weave_tests::endpoints::{attach_all, bulk_tcp_both_ways, first_and_last, implied_ipv6};
-use weave_tests::lab::{Lab, Plan};
+use weave_tests::lab::{Host, Lab, Plan};
 use weave_tests::process::{LIMIT, wait_for};
 use weave_tests::verifier::verified_instructions;
 
@@ -30,6 +30,15 @@ fn each_program_is_cheap_to_verify() -> Result<()> {
     Ok(())
 }
 
+/// Reports a feature as present if `command` succeeds.
+fn probe(host: &Host, name: &str, command: &str) -> Result<()> {
+    let works = host
+        .exec(&command.split(' ').collect::<Vec<_>>())?
+        .success();
+    println!("FEATURE {name}: {}", if works { "yes" } else { "no" });
+    Ok(())
+}
+
 #[test]
 #[ignore = "needs root"]
 fn the_programs_load_and_carry_traffic() {
@@ -42,18 +51,19 @@ fn the_programs_load_and_carry_traffic() {
             for log in [second.log(), first.log()] {
                 ensure!(!log.contains("cannot load"), "{log}");
             }
+
             first.wait_connection_to(second, &["established unencrypted fastdp"])?;
             second.wait_connection_to(first, &["established unencrypted fastdp"])?;
 
             // The BPF programs carry TCP traffic, as their counters show.
             let ends = attach_all(lab)?;
-            let (one, two) = first_and_last(&ends)?;
-            one.container.wait_ping(two.ip)?;
+            let (near, far) = first_and_last(&ends)?;
+            near.container.wait_ping(far.ip)?;
             let maps = Maps::open(first.bpf_dir())?;
             // On a slow machine, late heartbeats can move a whole transfer to sleeve (the userspace overlay), so transfers
             // are repeated until the counters rise. A failed transfer ends the test at once.
             wait_for("a transfer on the fast path", LIMIT, || {
-                let transfer = bulk_tcp_both_ways(one, two, 200_000);
+                let transfer = bulk_tcp_both_ways(near, far, 200_000);
                 let counters = maps.counters()?;
                 let is_counted = counters.encap > 0 && counters.decap > 0;
                 ensure!(is_counted || transfer.is_err(), "{counters:?}");
@@ -61,13 +71,13 @@ fn the_programs_load_and_carry_traffic() {
             })??;
             println!("FEATURE redirect_peer: yes");
 
-            one.container.wait_ping(implied_ipv6(two.ip))?;
+            near.container.wait_ping(implied_ipv6(far.ip))?;
 
             // The VXLAN packet keeps the user ID of a local sender, and must pass although that user is not root.
             first.weave(&["expose"])?.ok()?;
             // ping gives up at once if ARP gets no answer within three seconds.
             wait_for("a ping response for an unprivileged user", LIMIT, || {
-                first.ping_as_nobody(two.ip).map(Some)
+                first.ping_as_nobody(far.ip).map(Some)
             })?;
 
             // The remaining features are optional, and are only reported.
@@ -78,18 +88,12 @@ fn the_programs_load_and_carry_traffic() {
                 "clsact"
             };
             println!("FEATURE attached by: {attach}");
-            let probe = |name: &str, command: &str| -> Result<()> {
-                let works = first
-                    .exec(&command.split(' ').collect::<Vec<_>>())?
-                    .success();
-                println!("FEATURE {name}: {}", if works { "yes" } else { "no" });
-                Ok(())
-            };
+
             println!(
                 "FEATURE ESP: {}",
                 if first.has_esp()? { "yes" } else { "no" }
             );
-            probe("netkit", "ip link add probe type netkit")?;
-            probe("Open vSwitch", "genl ctrl get name ovs_datapath")
+            probe(first, "netkit", "ip link add probe type netkit")?;
+            probe(first, "Open vSwitch", "genl ctrl get name ovs_datapath")
         });
 }

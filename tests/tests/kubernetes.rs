@@ -66,6 +66,7 @@ fn service(cluster: &Cluster, name: &str, mut spec: Value) -> Result<SocketAddr>
     cluster.apply(&[
         json!({"apiVersion": "v1", "kind": "Service", "metadata": {"name": name}, "spec": spec}),
     ])?;
+
     let ip: IpAddr = cluster
         .kubectl(&format!(
             "get service/{name} --output=jsonpath={{.spec.clusterIP}}"
@@ -89,8 +90,10 @@ fn reach(from: &str, to: SocketAddr, server: &Pod) -> Result<IpAddr> {
 }
 
 fn ping(from: &Pod, to: &Pod) -> Result<()> {
-    let once = || netns::run_in(&from.netns, &["ping", "-c1", "-W2", &to.ip.to_string()])?.ok();
-    eventually(&format!("{} to reach {}", from.name, to.name), once).map(drop)
+    eventually(&format!("{} to reach {}", from.name, to.name), || {
+        netns::run_in(&from.netns, &["ping", "-c1", "-W2", &to.ip.to_string()])?.ok()
+    })
+    .map(drop)
 }
 
 fn ipam(host: &Host) -> Result<Ipam> {
@@ -106,6 +109,7 @@ fn the_chart_renders_to_the_manifest() {
             helm.exists(),
             "needs Helm: cargo xtask setup --kubernetes=conda-forge"
         );
+
         let (helm, chart) = (helm.display().to_string(), chart.display().to_string());
         let run = |args: &[&str]| {
             lab.host(1)?
@@ -158,6 +162,7 @@ fn the_chart_renders_to_the_manifest() {
         for part in parts {
             ensure!(changed.contains(part), "no {part} in\n{changed}");
         }
+
         Ok(())
     });
 }

@@ -53,6 +53,7 @@ fn hosts_in_a_line_reach_their_neighbours_only() {
                 first.address_towards(last).is_err(),
                 "h1 and h3 share a segment"
             );
+
             // Routes at both ends must not help, because the host between them does not forward packets.
             first
                 .exec(&["ip", "route", "add", "172.30.1.0/24", "via", "172.30.0.2"])?
@@ -84,11 +85,13 @@ fn removing_a_lab_kills_its_processes() {
     Plan::mesh(1).test("lab-outer", |_| {
         let inner = Plan::mesh(1).build("lab-inner")?;
         let host = inner.host(1)?.clone();
+
         // The process leaves its session, as daemons do.
         host.exec(&["sh", "-c", "setsid sleep 1000 & echo started"])?
             .ok()?;
         let pids = netns::pids(host.netns());
         ensure!(pids.len() == 1, "running: {pids:?}");
+
         drop(inner);
         ensure!(
             !netns::path(host.netns()).exists() && !host.run_dir().exists(),
@@ -109,6 +112,7 @@ fn udp_reaches(from: &Host, to: &Host, port: u16, length: usize) -> Result<bool>
     let receiver = netns::inside(to.netns(), || Ok(UdpSocket::bind((to.address(), port))?))?;
     receiver.set_read_timeout(Some(Duration::from_millis(100)))?;
     let sender = netns::inside(from.netns(), || Ok(UdpSocket::bind((from.address(), 0))?))?;
+
     let mut buffer = [0; 65536];
     for _ in 0..5 {
         sender.send_to(&vec![0; length], SocketAddr::from((to.address(), port)))?;
@@ -119,6 +123,7 @@ fn udp_reaches(from: &Host, to: &Host, port: u16, length: usize) -> Result<bool>
             return Ok(true);
         }
     }
+
     Ok(false)
 }
 
@@ -255,12 +260,14 @@ fn the_relay_loses_reorders_and_duplicates_packets() {
             };
             let relay = Relay::start(lab, first, impairments)?;
             wait_reaches(first, second.address())?;
+
             let receiver = netns::inside(second.netns(), || {
                 Ok(UdpSocket::bind((second.address(), SLEEVE_PORT))?)
             })?;
             receiver.set_read_timeout(Some(Duration::from_millis(200)))?;
             let sender =
                 netns::inside(first.netns(), || Ok(UdpSocket::bind((first.address(), 0))?))?;
+
             let target = SocketAddr::from((second.address(), SLEEVE_PORT));
             let mut numbers = Vec::new();
             let mut buffer = [0; 4];
@@ -293,6 +300,7 @@ fn the_relay_loses_reorders_and_duplicates_packets() {
                 .windows(2)
                 .filter(|pair| pair.first() > pair.get(1))
                 .count();
+
             let printed = format!(
                 "{lost} lost, {doubled} duplicated, {late} reordered: {:?}",
                 relay.counts()
@@ -300,6 +308,7 @@ fn the_relay_loses_reorders_and_duplicates_packets() {
             ensure!((40..200).contains(&lost), "{printed}");
             ensure!((40..200).contains(&doubled), "{printed}");
             ensure!((50..400).contains(&late), "{printed}");
+
             // TCP repairs these errors. The data is larger than all buffers on the path.
             bulk_tcp(first.netns(), second.netns(), second.address(), 4 << 20)?;
             bulk_tcp(second.netns(), first.netns(), first.address(), 4 << 20)?;
@@ -333,6 +342,7 @@ fn a_site_is_rewired_under_traffic() {
         let stream = Stream::start(outside.netns(), inside.netns(), inside.address())?;
         let plain = Wiring::default();
         let mut site = lab.site(&[inside], plain)?;
+
         for wiring in [
             plain.link(Link::Tun).two_uplinks(),
             plain.link(Link::Tap).bridged(),
@@ -353,6 +363,7 @@ fn a_site_is_rewired_under_traffic() {
             }
             stream.wait_more(10)?;
         }
+
         site.remove()?;
         stream.wait_more(10)?;
         stream.finish()
@@ -374,10 +385,12 @@ fn hosts_behind_nat_share_an_address() {
             ensure!(seen_source(host, outside, outside.address())? == public);
             ensure!(seen_source(host, outside, outside.ipv6()?)? != host.ipv6()?);
         }
+
         ensure!(
             !reaches(outside, first.address())?,
             "a private address is reachable"
         );
+
         let _listener = netns::inside(first.netns(), || {
             Ok(std::net::TcpListener::bind("0.0.0.0:6783")?)
         })?;
@@ -411,6 +424,7 @@ fn a_site_has_an_mtu_limited_path_and_its_host_a_firewall() {
                 })?;
             }
         }
+
         for block in [Host::drop_incoming, Host::drop_outgoing] {
             let block = block(inside, "ip protocol icmp")?;
             ensure!(!reaches(outside, inside.address())?, "the firewall is open");
@@ -418,6 +432,7 @@ fn a_site_has_an_mtu_limited_path_and_its_host_a_firewall() {
                 Ok((block.dropped()? > 0).then_some(()))
             })?;
         }
+
         wait_reaches(outside, inside.address())
     });
 }

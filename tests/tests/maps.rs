@@ -19,10 +19,21 @@ fn repaired(host: &Host, map: &str) -> Result<u64> {
         .and_then(Value::as_array);
     let map = repairs.and_then(|all| {
         all.iter()
-            .find(|one| one.get("Name") == Some(&Value::from(map)))
+            .find(|entry| entry.get("Name") == Some(&Value::from(map)))
     });
     map.and_then(|map| map.get("Entries")?.as_u64())
         .with_context(|| format!("the report contains no repairs of this map: {report}"))
+}
+
+fn read_entries<const KEY: usize, const VALUE: usize>(
+    map: &Hash<[u8; KEY], [u8; VALUE]>,
+) -> Result<BTreeMap<[u8; KEY], [u8; VALUE]>> {
+    Ok(map.entries()?.into_iter().collect())
+}
+
+/// Returns whether a MAC address belongs to a port of this host.
+fn is_at_port((_, entry): &(MacKey, MacEntry)) -> bool {
+    entry.flags == MacEntry::LOCAL && entry.ifindex != 0
 }
 
 /// Deletes, changes and adds entries of a map, and waits each time until the daemon has repaired them. `KEY` and
@@ -32,15 +43,13 @@ fn check_repairs<const KEY: usize, const VALUE: usize>(
     name: &'static str,
 ) -> Result<()> {
     let mut map = Hash::<[u8; KEY], [u8; VALUE]>::open(host.bpf_dir(), name)?;
-    let read = |map: &Hash<[u8; KEY], [u8; VALUE]>| -> Result<BTreeMap<[u8; KEY], [u8; VALUE]>> {
-        Ok(map.entries()?.into_iter().collect())
-    };
+
     // A late heartbeat moves the connection to sleeve (the userspace overlay) for a moment. Entries read during that
     // moment would never be restored, so they are read until they are stable on the fast path.
     let expected = wait_for(&format!("stable entries of {name}"), LIMIT, || {
-        let entries = read(&map)?;
+        let entries = read_entries(&map)?;
         host.wait_connections(1, "established unencrypted fastdp")?;
-        Ok((read(&map)? == entries).then_some(entries))
+        Ok((read_entries(&map)? == entries).then_some(entries))
     })?;
     ensure!(!expected.is_empty(), "{name} is empty");
     let original: Vec<_> = map.entries()?;
@@ -52,8 +61,9 @@ fn check_repairs<const KEY: usize, const VALUE: usize>(
             map.set(*key, value)?;
         }
         map.set([0x5a; KEY], Some([1; VALUE]))?;
+
         wait_for(&format!("repairs of {name}"), LIMIT, || {
-            let now = read(&map)?;
+            let now = read_entries(&map)?;
             let good = expected
                 .iter()
                 .all(|(key, value)| now.get(key) == Some(value));
@@ -68,6 +78,7 @@ fn check_repairs<const KEY: usize, const VALUE: usize>(
             Ok((repaired(host, name)? > before).then_some(()))
         })?;
     }
+
     Ok(())
 }
 
@@ -78,26 +89,25 @@ fn the_daemon_repairs_its_bpf_maps() {
         lab.launch_all(&[])?;
         let ends = attach_all(lab)?;
         wait_all_pings(&ends)?;
-        let (host, (one, two)) = (lab.host(1)?, first_and_last(&ends)?);
+        let (host, (near, far)) = (lab.host(1)?, first_and_last(&ends)?);
         host.wait_connections(1, "established unencrypted fastdp")?;
 
         // Each hash map is repaired, and traffic passes afterwards.
         check_repairs::<4, 72>(host, "PEERS")?;
-        one.container.wait_ping(two.ip)?;
+        near.container.wait_ping(far.ip)?;
         check_repairs::<4, 520>(host, "FLOODS")?;
         check_repairs::<16, { size_of::<weave_common::Sender>() }>(host, "SENDERS")?;
-        one.container.wait_ping(two.ip)?;
+        near.container.wait_ping(far.ip)?;
         check_repairs::<4, { size_of::<weave_common::Source>() }>(host, "SOURCES")?;
 
         // The container's MAC address is restored without traffic. The others are learnt again.
         let mut macs = Hash::<MacKey, MacEntry>::open(host.bpf_dir(), "MACS")?;
-        let is_at_port =
-            |(_, entry): &(MacKey, MacEntry)| entry.flags == MacEntry::LOCAL && entry.ifindex != 0;
         let (own, right) = macs
             .entries()?
             .into_iter()
             .find(is_at_port)
             .context("no local address")?;
+
         for wrong in [
             None,
             Some(MacEntry::default()),
@@ -113,14 +123,16 @@ fn the_daemon_repairs_its_bpf_maps() {
                     macs.set(mac, wrong)?;
                 }
             }
+
             wait_for("a repair of the container's MAC address", LIMIT, || {
                 let mut all = macs.entries()?.into_iter().filter(is_at_port);
                 Ok(all
                     .any(|(mac, entry)| mac == own && entry.ifindex == right.ifindex)
                     .then_some(()))
             })?;
-            two.container.wait_ping(one.ip)?;
+            far.container.wait_ping(near.ip)?;
         }
+
         ensure!(repaired(host, "MACS")? > 0);
 
         // Zeroed settings are restored, which counts as one repair.
@@ -130,7 +142,7 @@ fn the_daemon_repairs_its_bpf_maps() {
             Ok((maps.config()?.short_id != 0 && repaired(host, "CONFIG")? > 0).then_some(()))
         })?;
         ensure!(repaired(host, "CONFIG")? == 1);
-        one.container.wait_ping(two.ip)?;
+        near.container.wait_ping(far.ip)?;
 
         // `status` and `doctor` report the repairs.
         let status = host.weave(&["status"])?.ok()?;

@@ -2,7 +2,7 @@
 //! interfaces are created by the test (wire.md 9.1, 9.2).
 
 use std::fs;
-use std::net::UdpSocket;
+use std::net::{Ipv4Addr, UdpSocket};
 use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
@@ -44,6 +44,7 @@ fn create_weave_net_interfaces(host: &Host, container: &str) -> Result<()> {
         args.extend(command.split(' '));
         netns::ip(&args)?;
     }
+
     let address = format!("{OLD_ADDRESS}/12");
     netns::ip(&["-n", container, "address", "add", &address, "dev", "ethwe"])?;
     netns::ip(&["-n", container, "link", "set", "ethwe", "up"])?;
@@ -52,14 +53,27 @@ fn create_weave_net_interfaces(host: &Host, container: &str) -> Result<()> {
 
 /// Returns the MAC address of a container's interface.
 fn mac(container: &Container) -> Result<String> {
-    let link = container
-        .exec(&["ip", "-o", "link", "show", "ethwe"])?
-        .ok()?;
+    let link = show_link(container)?;
     let mac = link
         .split("link/ether ")
         .nth(1)
         .and_then(|rest| rest.split(' ').next());
     mac.map(str::to_owned).context("ethwe has no MAC address")
+}
+
+/// Returns the MTU in the output of `ip link show`.
+fn mtu(link: &str) -> Option<u32> {
+    let words: Vec<&str> = link.split_whitespace().collect();
+    let at = words.iter().position(|word| *word == "mtu")?;
+    words.get(at + 1)?.parse().ok()
+}
+
+fn show_link(container: &Container) -> Result<String> {
+    container.exec(&["ip", "-o", "link", "show", "ethwe"])?.ok()
+}
+
+fn has_interface(container: &Container) -> Result<bool> {
+    Ok(container.exec(&["ip", "link", "show", "ethwe"])?.success())
 }
 
 /// Returns the forwarding table of the bridge `weave`.
@@ -74,6 +88,7 @@ fn add_outdated_entries(host: &Host, old: &Container, far: &Container, there: &s
     let neighbour = format!("neigh replace {there} lladdr {mac} dev ethwe nud permanent");
     old.exec(&[&["ip"][..], &neighbour.split(' ').collect::<Vec<_>>()].concat())?
         .ok()?;
+
     for (mac, port) in [
         (mac.as_str(), "vethwe-bridge"),
         ("02:00:00:00:77:77", "vethwepl77"),
@@ -87,6 +102,7 @@ fn add_outdated_entries(host: &Host, old: &Container, far: &Container, there: &s
             "the forwarding table does not contain the new entry"
         );
     }
+
     Ok(())
 }
 
@@ -109,14 +125,17 @@ fn check_takeover(underlay: Underlay) {
         let [first, second] = lab.hosts() else {
             anyhow::bail!("the lab does not have two hosts")
         };
+
         let seed = format!("seed={},{}", first.peer_name(), second.peer_name());
         second.launch(&["--ipalloc-init", &seed])?;
         let (far, there) = second.attached("far")?;
         // Unsolicited IPv6 packets from the container would correct the forwarding table.
         far.exec(&["sysctl", "-qw", "net.ipv6.conf.all.disable_ipv6=1"])?.ok()?;
+
         let old = first.container("old")?;
         create_weave_net_interfaces(first, old.netns())?;
         add_outdated_entries(first, &old, &far, &there.to_string())?;
+
         let source =
             Path::new(env!("CARGO_MANIFEST_DIR")).join("../weave-ctl/compat/src/data/testdata/weavedata.db");
         let file = first.data_dir().join("weavedata.db");
@@ -152,6 +171,7 @@ fn check_takeover(underlay: Underlay) {
             own.starts_with("7a:00:00:00:00:01(h1)") && own.contains("(50.0% of total) (5 active)"),
             "{page}"
         );
+
         let (fresh, address) = first.attached("new")?;
         ensure!(
             address.to_string() == "10.32.0.4",
@@ -174,14 +194,8 @@ fn check_takeover(underlay: Underlay) {
         second.attached("six")?.0.wait_ping(implied_ipv6(old_address))?;
 
         // The old container's MTU falls from 65535 to that of new containers.
-        let mtu = |link: &str| {
-            let words: Vec<&str> = link.split_whitespace().collect();
-            let at = words.iter().position(|word| *word == "mtu")?;
-            words.get(at + 1)?.parse::<u32>().ok()
-        };
         wait_for("the new MTU in the old container", LIMIT, || {
-            let show = |c: &Container| c.exec(&["ip", "-o", "link", "show", "ethwe"])?.ok();
-            let (old, new) = (show(&old)?, show(&fresh)?);
+            let (old, new) = (show_link(&old)?, show_link(&fresh)?);
             ensure!(
                 mtu(&old).context("ethwe has no MTU")? == mtu(&new).context("ethwe has no MTU")?,
                 "{old}{new}"
@@ -250,6 +264,58 @@ fn launch_refuses_an_unusable_state_file_of_weave_net() {
         });
 }
 
+/// Runs `stop --for-weave-net`, and checks that the host is ready for Weave Net and that both containers stay connected.
+fn stop_for_weave_net(
+    host: &Host,
+    [(first, here), (second, there)]: [(&Container, Ipv4Addr); 2],
+) -> Result<()> {
+    // `WEAVE_NO_FASTDP` says that Weave Net will run without its fast datapath.
+    let mut stop = host.command("weave-ctl")?;
+    stop.env("WEAVE_NO_FASTDP", "1")
+        .args(["stop", "--for-weave-net"]);
+    let done = process::run(&mut stop, LIMIT)?;
+    ensure!(done.success(), "{done}");
+
+    // Without Docker, the state is left in the data directory.
+    let file = host.data_dir().join("weavedata.db");
+    ensure!(
+        done.stderr.contains(&file.display().to_string()) && done.stderr.contains("Ready"),
+        "{done}"
+    );
+    ensure!(
+        String::from_utf8_lossy(&fs::read(file)?).contains(&second.id()),
+        "{} is missing",
+        second.id()
+    );
+
+    // The UDP port is free, no BPF programs are attached, and Weave Net's veth pair for packet capture exists.
+    let links = host.exec(&["ip", "-o", "link"])?.ok()?;
+    ensure!(
+        !links.contains("vxlan") && !links.contains("vethwe-sleeve"),
+        "{links}"
+    );
+    ensure!(links.contains("vethwe-bridge"), "{links}");
+    ensure!(
+        !host.bpf_dir().exists(),
+        "the directory of BPF pins still exists"
+    );
+    let rules = host.exec(&["nft", "list", "ruleset"])?.ok()?;
+    ensure!(
+        !rules.contains("table inet weave") && !rules.contains("table ip weave"),
+        "{rules}"
+    );
+    netns::inside(host.netns(), || {
+        Ok(UdpSocket::bind("0.0.0.0:6784").map(drop)?)
+    })?;
+
+    // Containers keep their addresses and reach each other. The host reaches them, too.
+    first.wait_ping(there)?;
+    second.wait_ping(here)?;
+    host.exec(&["ping", "-c1", "-W5", &here.to_string()])?
+        .ok()
+        .map(drop)
+}
+
 #[test]
 #[ignore = "needs root"]
 fn stop_for_weave_net_prepares_the_host_for_weave_net() {
@@ -261,59 +327,15 @@ fn stop_for_weave_net_prepares_the_host_for_weave_net() {
         .test("migrate-back", |lab| {
             let host = lab.host(1)?;
             host.launch(&[])?;
-            let (one, here) = host.attached("one")?;
-            let (two, there) = host.attached("two")?;
+            let (first, here) = host.attached("one")?;
+            let (second, there) = host.attached("two")?;
             host.weave(&["expose"])?.ok()?;
-            one.wait_ping(there)?;
+            first.wait_ping(there)?;
 
-            // `WEAVE_NO_FASTDP` says that Weave Net will run without its fast datapath.
-            let stop_for_weave_net = || {
-                let mut stop = host.command("weave-ctl")?;
-                stop.env("WEAVE_NO_FASTDP", "1")
-                    .args(["stop", "--for-weave-net"]);
-                let done = process::run(&mut stop, LIMIT)?;
-                ensure!(done.success(), "{done}");
-                // Without Docker, the state is left in the data directory.
-                let file = host.data_dir().join("weavedata.db");
-                ensure!(
-                    done.stderr.contains(&file.display().to_string())
-                        && done.stderr.contains("Ready"),
-                    "{done}"
-                );
-                ensure!(
-                    String::from_utf8_lossy(&fs::read(file)?).contains(&two.id()),
-                    "{} is missing",
-                    two.id()
-                );
-                // The UDP port is free, no BPF programs are attached, and Weave Net's veth pair for packet capture exists.
-                let links = host.exec(&["ip", "-o", "link"])?.ok()?;
-                ensure!(
-                    !links.contains("vxlan") && !links.contains("vethwe-sleeve"),
-                    "{links}"
-                );
-                ensure!(links.contains("vethwe-bridge"), "{links}");
-                ensure!(
-                    !host.bpf_dir().exists(),
-                    "the directory of BPF pins still exists"
-                );
-                let rules = host.exec(&["nft", "list", "ruleset"])?.ok()?;
-                ensure!(
-                    !rules.contains("table inet weave") && !rules.contains("table ip weave"),
-                    "{rules}"
-                );
-                netns::inside(host.netns(), || {
-                    Ok(UdpSocket::bind("0.0.0.0:6784").map(drop)?)
-                })?;
-                // Containers keep their addresses and reach each other. The host reaches them, too.
-                one.wait_ping(there)?;
-                two.wait_ping(here)?;
-                host.exec(&["ping", "-c1", "-W5", &here.to_string()])?
-                    .ok()
-                    .map(drop)
-            };
-            stop_for_weave_net()?;
+            let containers = [(&first, here), (&second, there)];
+            stop_for_weave_net(host, containers)?;
             // The command also works without a daemon.
-            stop_for_weave_net()?;
+            stop_for_weave_net(host, containers)?;
 
             // Another launch takes the host over again, and can be handed back again.
             host.launch(&[])?;
@@ -322,8 +344,8 @@ fn stop_for_weave_net_prepares_the_host_for_weave_net() {
                 links.contains("vxlan-6784") && !links.contains("vethwe-bridge"),
                 "{links}"
             );
-            one.wait_ping(there)?;
-            stop_for_weave_net()
+            first.wait_ping(there)?;
+            stop_for_weave_net(host, containers)
         });
 }
 
@@ -334,11 +356,13 @@ fn migrate_keeps_the_options_and_leaves_nothing_behind() {
     plan.test("migrate-all", |lab| {
         let host = lab.host(1)?;
         let engine = Engine::start(host)?;
+
         // An administrator's rule that resembles those of Weave Net.
         host.sh("iptables -A INPUT -d 172.17.0.1 -i docker0 -p tcp --dport 22 -j DROP")?;
         let rules = || host.sh("iptables-save | grep -e '^-A' -e WEAVE | sort");
         let before = rules()?;
         let migrate = weave_net::leave_behind(host, Some(&engine))?;
+
         // As after `weave expose --without-masquerade`.
         host.sh("iptables -t nat -F WEAVE; docker rm weave")?;
         let address = host.address().to_string();
@@ -361,6 +385,7 @@ fn migrate_keeps_the_options_and_leaves_nothing_behind() {
                 .all(|flag| refused.contains(flag)),
             "{refused}"
         );
+
         let migrate = format!("{migrate} --awsvpc=false --token=");
         let planned = engine.sh(&format!("{migrate} --dry-run"))?;
         ensure!(
@@ -377,6 +402,7 @@ fn migrate_keeps_the_options_and_leaves_nothing_behind() {
         // As after an interruption before the last step.
         weave_net::create_container(&engine, &[])?;
         engine.sh(&migrate)?;
+
         let listeners = host.sh("ss -Hltn sport = 6783")?;
         ensure!(listeners.contains(&format!("{address}:6783")), "{listeners}");
         let gateway = host.sh("nft list table ip weave")?;
@@ -422,12 +448,14 @@ fn going_back_puts_the_current_state_into_weavedb() {
             first.launch(&[])?;
             second.launch(&[&first.address().to_string()])?;
             first.wait_connections(1, "established")?;
+
             let ((kept, _), (ended, _)) = (first.attached("kept")?, first.attached("ended")?);
             first
                 .weave(&["dns-add", &ended.id(), "-h", "ended.weave.local"])?
                 .ok()?;
             first.weave(&["expose"])?.ok()?;
             let (pod, _) = Runtime::new(first)?.attached("pod")?;
+
             // The first host gives a part of its share away.
             second.attach(&second.container("far")?, &["net:10.32.5.0/24"])?;
             let divided = ring(first)?;
@@ -446,6 +474,7 @@ fn going_back_puts_the_current_state_into_weavedb() {
                     "create", "--name", "weavedb", "-v", "/weavedb", "box", "true",
                 ])?
                 .ok()?;
+
             let (file, inside) = (
                 first.data_dir().join("weavedata.db"),
                 "weavedb:/weavedb/weavedata.db",
@@ -457,6 +486,7 @@ fn going_back_puts_the_current_state_into_weavedb() {
                 engine.docker(&["cp", inside, &path])?.ok()?;
                 Ok(fs::read(&file)?)
             };
+
             let written = stop_and_fetch()?;
             let text = String::from_utf8_lossy(&written);
             // Weave Net's CNI plugin releases addresses by the container's ID.
@@ -485,15 +515,14 @@ fn going_back_puts_the_current_state_into_weavedb() {
                 "{}",
                 first.log()
             );
+
             ensure!(
                 first
                     .page("/ip")?
                     .contains(&format!("cni:weave:{}:eth0", pod.netns()))
             );
+
             kept.exec(&["ip", "link", "delete", "ethwe"])?.ok()?;
-            let has_interface = |container: &Container| {
-                Ok(container.exec(&["ip", "link", "show", "ethwe"])?.success())
-            };
             wait_for("the repair of a recorded interface", LIMIT, || {
                 has_interface(&kept).map(|has| has.then_some(()))
             })?;
@@ -501,6 +530,7 @@ fn going_back_puts_the_current_state_into_weavedb() {
                 !has_interface(&ended)?,
                 "a detached container was attached again"
             );
+
             ensure!(first.weave(&["dns-lookup", "ended"])?.ok()?.is_empty());
             let addresses = first
                 .exec(&["ip", "-4", "address", "show", "weave"])?
@@ -508,6 +538,29 @@ fn going_back_puts_the_current_state_into_weavedb() {
             ensure!(!addresses.contains("inet"), "{addresses}");
             Ok(())
         });
+}
+
+/// Waits until `policy check` gives the expected verdict on a connection from the client with this number to the server.
+fn wait_verdict(host: &Host, server: &App, number: u8, is_allowed: bool) -> Result<()> {
+    wait_for(
+        &format!("client {number} to be allowed: {is_allowed}"),
+        LIMIT,
+        || {
+            let check = host.weave(&[
+                "policy",
+                "check",
+                &format!("10.2.0.{number}"),
+                &format!("{}:80", server.ip),
+            ])?;
+            ensure!(
+                check
+                    .stdout
+                    .starts_with(if is_allowed { "allowed" } else { "denied" }),
+                "{check}"
+            );
+            Ok(Some(()))
+        },
+    )
 }
 
 #[test]
@@ -522,6 +575,7 @@ fn labels_end_when_their_host_runs_weave_net_again_or_leaves() {
             let peer = first.address().to_string();
             first.launch(&[])?;
             let server = App::attach(first, "server")?;
+
             // Hosts without address space leave no trace in the ring.
             for (number, host) in (1..).zip([returning, leaving, removed]) {
                 host.launch(&["--ipalloc-range=", &peer])?;
@@ -532,41 +586,24 @@ fn labels_end_when_their_host_runs_weave_net_again_or_leaves() {
                 )?;
                 clients.push(client);
             }
+
             policy::apply(first, &policy::only_between("client", "server", 80))?;
-            let wait_verdict = |number: u8, is_allowed: bool| {
-                wait_for(
-                    &format!("client {number} to be allowed: {is_allowed}"),
-                    LIMIT,
-                    || {
-                        let check = first.weave(&[
-                            "policy",
-                            "check",
-                            &format!("10.2.0.{number}"),
-                            &format!("{}:80", server.ip),
-                        ])?;
-                        ensure!(
-                            check
-                                .stdout
-                                .starts_with(if is_allowed { "allowed" } else { "denied" }),
-                            "{check}"
-                        );
-                        Ok(Some(()))
-                    },
-                )
-            };
-            (1..=3).try_for_each(|number| wait_verdict(number, true))?;
+            (1..=3).try_for_each(|number| wait_verdict(first, &server, number, true))?;
 
             removed.weave(&["stop"])?.ok()?;
             leaving.weave(&["reset"])?.ok()?;
-            wait_verdict(2, false)?;
+            wait_verdict(first, &server, 2, false)?;
+
             returning.weave(&["stop", "--for-weave-net"])?.ok()?;
             let _weave_net = MeshPeer::start(returning, &[&peer])?;
-            wait_verdict(1, false)?;
+            wait_verdict(first, &server, 1, false)?;
+
             // This fails if a host does not confirm the change.
             policy::apply(first, &policy::only_between("other", "another", 80))?;
+
             // The containers of a host that is only stopped keep their rights.
-            wait_verdict(3, true)?;
+            wait_verdict(first, &server, 3, true)?;
             first.weave(&["rmpeer", &removed.name()])?.ok()?;
-            wait_verdict(3, false)
+            wait_verdict(first, &server, 3, false)
         });
 }

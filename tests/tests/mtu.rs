@@ -23,6 +23,7 @@ fn check_all_sizes(from: &Container, to: &Endpoint) -> Result<()> {
             ping_size(from, to.ip, 3000, df)?.ok().map(Some)
         })?;
     }
+
     bulk_tcp(from.netns(), to.container.netns(), to.ip, 1 << 20)
 }
 
@@ -100,13 +101,15 @@ fn packets_are_relayed_to_a_host_with_a_smaller_mtu() {
         lab.set_mtu(middle, 9000)?;
         lab.disable_offloads()?;
         let _block = lab.block_all(first, last)?;
+
         lab.launch_all(&[])?;
         let ends = attach_all(lab)?;
         wait_all_pings(&ends)?;
         middle.wait_connections(2, FAST)?;
-        let (one, three) = first_and_last(&ends)?;
-        check_all_sizes(&one.container, three)?;
-        check_all_sizes(&three.container, one)
+
+        let (near, far) = first_and_last(&ends)?;
+        check_all_sizes(&near.container, far)?;
+        check_all_sizes(&far.container, near)
     });
 }
 
@@ -121,7 +124,8 @@ fn the_fast_path_adapts_to_a_smaller_path_mtu() {
             lab.launch_all(&[])?;
             let ends = attach_all(lab)?;
             wait_all_pings(&ends)?;
-            let (one, two) = first_and_last(&ends)?;
+
+            let (near, far) = first_and_last(&ends)?;
             for (host, other) in [(first, second), (second, first)] {
                 host.wait_connection_to(other, &[FAST, "mtu=1412"])?;
             }
@@ -133,7 +137,7 @@ fn the_fast_path_adapts_to_a_smaller_path_mtu() {
             } else {
                 "mtu=1330"
             };
-            let _traffic = keep_busy(one, two)?;
+            let _traffic = keep_busy(near, far)?;
             let block = lab.drop_longer_than(1400)?;
             for (host, other) in [(first, second), (second, first)] {
                 host.wait_connection_to(
@@ -143,8 +147,10 @@ fn the_fast_path_adapts_to_a_smaller_path_mtu() {
                 no_firewall_finding(host)?;
             }
             ensure!(block.dropped()? > 0, "the firewall dropped nothing");
-            check_all_sizes(&one.container, two)?;
-            check_all_sizes(&two.container, one)?;
+
+            check_all_sizes(&near.container, far)?;
+            check_all_sizes(&far.container, near)?;
+
             // The check is repeated, because a late heartbeat moves the connection to sleeve for a while, and `doctor` does
             // not report the path MTU meanwhile.
             wait_for("doctor to report the path MTU", LIMIT, || {
@@ -165,8 +171,8 @@ fn the_fast_path_adapts_to_a_smaller_mtu_of_an_interface() {
         lab.launch_all(&[])?;
         let ends = attach_all(lab)?;
         wait_all_pings(&ends)?;
-        let (one, two) = first_and_last(&ends)?;
-        let _traffic = keep_busy(one, two)?;
+        let (near, far) = first_and_last(&ends)?;
+        let _traffic = keep_busy(near, far)?;
 
         // One host's kernel knows the new MTU. The other host measures it; its port may pass the length of a VLAN tag more.
         lab.set_mtu(second, 1300)?;
@@ -177,7 +183,8 @@ fn the_fast_path_adapts_to_a_smaller_mtu_of_an_interface() {
         };
         second.wait_connection_to(first, &[FAST, mtu])?;
         first.wait_connection_to(second, &[FAST, mtu])?;
-        check_all_sizes(&one.container, two)?;
-        check_all_sizes(&two.container, one)
+
+        check_all_sizes(&near.container, far)?;
+        check_all_sizes(&far.container, near)
     });
 }

@@ -1,4 +1,4 @@
-//! The MTU of a path belongs to its pair of hosts: it changes no container's interface, and only probes decide it.
+//! A path MTU applies only to its pair of hosts. It changes no container's interface, and only probes determine it.
 
 use std::io::Write as _;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
@@ -36,9 +36,11 @@ fn check_traffic(from: &Endpoint, to: &Endpoint) -> Result<()> {
     wait_for("a response to a ping of 1280 bytes", LIMIT, || {
         from.container.exec(&["sh", "-c", &ping])?.ok().map(Some)
     })?;
+
     for address in both_families(to.ip) {
         bulk_tcp(source, target, address, 1 << 20)?;
     }
+
     let full = usize::try_from(mtu_of(&from.container)?)?;
     for (any, group, headers) in [("0.0.0.0:0", "224.0.0.1", 28), ("[::]:0", "ff02::1", 48)] {
         let receiver = netns::inside(target, || Ok(UdpSocket::bind(any)?))?;
@@ -46,6 +48,7 @@ fn check_traffic(from: &Endpoint, to: &Endpoint) -> Result<()> {
         let sender = netns::inside(source, || Ok(UdpSocket::bind(any)?))?;
         let sender = Socket::from(sender);
         netns::inside(source, || Ok(sender.bind_device(Some(b"ethwe"))?))?;
+
         let group = SocketAddr::new(group.parse()?, receiver.local_addr()?.port());
         let (sent, mut received) = (vec![7; full - headers], vec![0; full]);
         wait_for(&format!("multicast of full size to {group}"), LIMIT, || {
@@ -54,6 +57,7 @@ fn check_traffic(from: &Endpoint, to: &Endpoint) -> Result<()> {
             Ok((received.get(..length) == Some(&sent)).then_some(()))
         })?;
     }
+
     Ok(())
 }
 
@@ -69,7 +73,7 @@ fn a_peer_behind_an_mtu_limited_vpn_changes_no_container() {
             let seed = format!("--ipalloc-init=seed={}", first.peer_name());
             first.launch(&[&seed])?;
             second.launch(&[&seed, &first.address().to_string()])?;
-            let (one, two) = (first.endpoint("c")?, second.endpoint("c")?);
+            let (near, neighbour) = (first.endpoint("c")?, second.endpoint("c")?);
 
             let _site = lab.site(&[third], Wiring::default().link(Link::Tun).mtu(1280))?;
             for host in [first, second] {
@@ -79,22 +83,29 @@ fn a_peer_behind_an_mtu_limited_vpn_changes_no_container() {
                 ))?;
             }
             third.launch(&[&seed, &first.address().to_string()])?;
-            let three = third.endpoint("c")?;
+            let behind_vpn = third.endpoint("c")?;
+
             first.wait_connection_to(third, &[FAST, "mtu-limited="])?;
             ensure!(
-                mtu_of(&one.container)? == 1412,
+                mtu_of(&near.container)? == 1412,
                 "a running container was changed"
             );
             first.wait_connection_to(third, &[FAST, "mtu=1230"])?;
             first.wait_connection_to(second, &[FAST, "mtu=1412"])?;
-            check_traffic(&one, &three)?;
-            check_traffic(&three, &one)?;
-            check_traffic(&two, &one)?;
+
+            check_traffic(&near, &behind_vpn)?;
+            check_traffic(&behind_vpn, &near)?;
+            check_traffic(&neighbour, &near)?;
             ensure!(mtu_of(&first.endpoint("new")?.container)? == 1412);
 
             // The host itself is told that its packets are too long, although they take the bridge.
             first.weave(&["expose"])?.ok()?;
-            bulk_tcp(first.netns(), three.container.netns(), three.ip, 1 << 20)
+            bulk_tcp(
+                first.netns(),
+                behind_vpn.container.netns(),
+                behind_vpn.ip,
+                1 << 20,
+            )
         });
 }
 
@@ -108,12 +119,14 @@ fn silent_path(name: &str, plan: Plan, state: &[&str]) {
             Wiring::default().mtu_limit(MtuLimit::Silent(1300)),
         )?;
         let _block = lab.drop_fragments()?;
+
         lab.launch_all(&[])?;
         let ends = attach_all(lab)?;
         first.wait_connection_to(second, state)?;
         second.wait_connection_to(first, state)?;
-        let (one, two) = first_and_last(&ends)?;
-        check_traffic(one, two)
+
+        let (near, far) = first_and_last(&ends)?;
+        check_traffic(near, far)
     });
 }
 
@@ -143,28 +156,31 @@ fn a_path_that_sends_icmp_errors_is_followed() {
             lab.launch_all(&[])?;
             let ends = attach_all(lab)?;
             wait_all_pings(&ends)?;
-            let (one, two) = first_and_last(&ends)?;
-            let _traffic = keep_busy(one, two)?;
+
+            let (near, far) = first_and_last(&ends)?;
+            let _traffic = keep_busy(near, far)?;
             first.wait_connection_to(second, &[FAST, "mtu=1412"])?;
+
             site.rewire(site.wiring().mtu_limit(MtuLimit::WithIcmp(1300)))?;
             first.wait_connection_to(second, &[FAST, "mtu=1250"])?;
             second.wait_connection_to(first, &[FAST, "mtu=1250"])?;
             ensure!(
-                mtu_of(&one.container)? == 1412,
+                mtu_of(&near.container)? == 1412,
                 "a running container was changed"
             );
-            check_traffic(one, two)
+            check_traffic(near, far)
         });
 }
 
 /// Sends an ICMP error from `forger`, which says that sleeve's packets from `victim` to `peer` must not exceed 1300 bytes.
-/// Newer kernels believe no value below 1280.
+/// Newer kernels accept no value below 1280.
 fn forge_too_big(forger: &Host, victim: Ipv4Addr, peer: Ipv4Addr) -> Result<()> {
     let mut icmp = vec![3, 4, 0, 0, 0, 0];
     icmp.extend(1300u16.to_be_bytes());
     icmp.write_all(&[0x45, 0, 5, 220, 0, 0, 0x40, 0, 64, 17, 0, 0])?;
     icmp.extend([victim.octets(), peer.octets()].concat());
     icmp.extend([6783u16, 6783, 1480, 0].map(u16::to_be_bytes).concat());
+
     let words = icmp
         .as_chunks()
         .0
@@ -172,6 +188,7 @@ fn forge_too_big(forger: &Host, victim: Ipv4Addr, peer: Ipv4Addr) -> Result<()> 
         .map(|word| u32::from(u16::from_be_bytes(*word)));
     let checksum = u16::try_from(0xffff - words.sum::<u32>() % 0xffff)?;
     icmp.splice(2..4, checksum.to_be_bytes());
+
     netns::inside(forger.netns(), || {
         let socket = Socket::new(
             Domain::IPV4,
@@ -205,27 +222,31 @@ fn a_forged_icmp_error_changes_no_mtu() {
             let ends = attach_all(lab)?;
             wait_all_pings(&ends)?;
             first.wait_connection_to(second, &state)?;
+
             wait_for("the kernel to believe the error", LIMIT, || {
                 forge_too_big(second, first.ipv4()?, second.ipv4()?)?;
                 let route = first.sh(&format!("ip route get {}", second.address()))?;
                 Ok(route.contains("mtu 1300").then_some(()))
             })?;
-            let (one, two) = first_and_last(&ends)?;
+
+            let (near, far) = first_and_last(&ends)?;
             let check = || {
                 first.wait_connection_to(second, &state)?;
                 wait_for("a response to a ping of full size", LIMIT, || {
-                    ping_size(&one.container, two.ip, 1412, "do")?
+                    ping_size(&near.container, far.ip, 1412, "do")?
                         .ok()
                         .map(Some)
                 })
             };
+
             bulk_tcp(
-                one.container.netns(),
-                two.container.netns(),
-                two.ip,
+                near.container.netns(),
+                far.container.netns(),
+                far.ip,
                 1 << 20,
             )?;
             check()?;
+
             // A new connection starts while the kernel still believes it.
             first.kill_daemon()?;
             first.launch(&[&second.address().to_string()])?;

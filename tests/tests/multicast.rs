@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use weave_tests::endpoints::{Endpoint, attach_all, wait_all_pings};
-use weave_tests::lab::{Container, Lab, Options, Plan, netns};
+use weave_tests::lab::{Container, Host, Lab, Options, Plan, netns};
 use weave_tests::packets::{self, Sender};
 use weave_tests::process::{LIMIT, wait_for, wait_for_without_backoff};
 
@@ -58,6 +58,15 @@ fn received_bytes(container: &Container) -> Result<u64> {
     netns::counter(container.netns(), "ethwe", netns::Counter::ReceivedBytes)
 }
 
+/// Returns `x` if a whole burst has arrived, `-` if next to nothing has, and `?` otherwise.
+fn delivery_sign(datagrams: u64) -> char {
+    match datagrams {
+        0..5 => '-',
+        BURST.. => 'x',
+        _ => '?',
+    }
+}
+
 /// Waits until the datagrams of the first container for a group take exactly the links between successive hosts, and
 /// reach exactly the other containers, for which `links` and `containers` have an `x`.
 fn wait_spread(
@@ -69,12 +78,12 @@ fn wait_spread(
 ) -> Result<()> {
     let (first, others) = ends.split_first().context("no container")?;
     let sender = open(first.container.netns(), group, 0)?;
-    let count = |link: &[_]| lab.change_packets(&link[0], &link[1], "meta length 800-1000");
     let counters = lab
         .hosts()
         .windows(2)
-        .map(count)
+        .map(|link| lab.change_packets(&link[0], &link[1], "meta length 800-1000"))
         .collect::<Result<Vec<_>>>()?;
+
     let datagrams = || -> Result<Vec<u64>> {
         let at_ports = others
             .iter()
@@ -85,6 +94,7 @@ fn wait_spread(
             .chain(at_ports)
             .collect()
     };
+
     wait_for(
         &format!("{group} to spread as {links} {containers}"),
         LIMIT,
@@ -93,16 +103,16 @@ fn wait_spread(
             for _ in 0..BURST {
                 sender.send_to(&DATAGRAM, (group, PORT))?;
             }
-            // The answers follow the datagrams.
+
+            // The pings follow the datagrams, so those have arrived once the pings are answered.
             others
                 .iter()
                 .try_for_each(|end| first.container.wait_ping(end.ip))?;
-            let sign = |(now, before): (u64, u64)| match now - before {
-                0..5 => '-',
-                BURST.. => 'x',
-                _ => '?',
-            };
-            let seen: String = datagrams()?.into_iter().zip(before).map(sign).collect();
+            let seen: String = datagrams()?
+                .into_iter()
+                .zip(before)
+                .map(|(now, before)| delivery_sign(now - before))
+                .collect();
             ensure!(
                 seen == format!("{links}{containers}"),
                 "it spreads as {seen}"
@@ -146,6 +156,7 @@ fn check_line(lab: &Lab, reached: &str) -> Result<()> {
             "the first datagram for {group} took {fastest:?}"
         );
     }
+
     Ok(())
 }
 
@@ -194,6 +205,24 @@ fn stream_without_loss(from: &Container, listener: &UdpSocket, done: &AtomicBool
         // This sets the rate of the stream.
         std::thread::sleep(Duration::from_millis(2));
     }
+
+    Ok(())
+}
+
+/// Kills and relaunches each daemon in turn, and checks that a listener who joins in between gets its group.
+fn restart_each_daemon(lab: &Lab, ends: &[Endpoint]) -> Result<()> {
+    for host in lab.hosts() {
+        wait_spread(lab, ends, GROUPS[1], "-", "--")?;
+        host.kill_daemon()?;
+        let newcomer = join(&ends[2].container, GROUPS[1])?;
+        wait_stream(&ends[0].container, GROUPS[1], &newcomer)?;
+
+        host.launch(&["--resume"])?;
+        // The new daemon has seen no report of either listener.
+        wait_spread(lab, ends, OTHER_GROUP, "-", "--")?;
+        wait_spread(lab, ends, GROUPS[1], "x", "-x")?;
+    }
+
     Ok(())
 }
 
@@ -208,22 +237,10 @@ fn listeners_lose_nothing_while_a_daemon_is_away() {
             let sender = &ends[0].container;
             let listener = join(&ends[1].container, GROUPS[0])?;
             wait_stream(sender, GROUPS[0], &listener)?;
-            let restart_each = || {
-                for host in lab.hosts() {
-                    wait_spread(lab, &ends, GROUPS[1], "-", "--")?;
-                    host.kill_daemon()?;
-                    let newcomer = join(&ends[2].container, GROUPS[1])?;
-                    wait_stream(sender, GROUPS[1], &newcomer)?;
-                    host.launch(&["--resume"])?;
-                    // The new daemon has seen no report of either listener.
-                    wait_spread(lab, &ends, OTHER_GROUP, "-", "--")?;
-                    wait_spread(lab, &ends, GROUPS[1], "x", "-x")?;
-                }
-                Ok(())
-            };
+
             std::thread::scope(|scope| {
                 let stream = scope.spawn(|| stream_without_loss(sender, &listener, &done));
-                let restarted: Result<()> = restart_each();
+                let restarted = restart_each_daemon(lab, &ends);
                 done.store(true, Ordering::Relaxed);
                 stream
                     .join()
@@ -232,6 +249,15 @@ fn listeners_lose_nothing_while_a_daemon_is_away() {
                     .and(restarted)
             })
         });
+}
+
+/// Returns a socket that has joined 100 IPv6 groups. `high` selects the groups.
+fn join_many(container: &Container, high: u16) -> Result<UdpSocket> {
+    let socket = open(container.netns(), GROUPS[1], 0)?;
+    for low in 0..100 {
+        socket.join_multicast_v6(&Ipv6Addr::new(0xff05, 0, 0, 0, 0, 1, high, low), 0)?;
+    }
+    Ok(socket)
 }
 
 #[test]
@@ -267,14 +293,9 @@ fn hosts_routers_and_greedy_containers_get_their_groups() {
             wait_nothing(&ends)?;
 
             // A container with too many groups gets all, and its neighbour still gets none.
-            let join_many = |high| {
-                let socket = open(container.netns(), GROUPS[1], 0)?;
-                (0..100).try_for_each(|low| {
-                    socket.join_multicast_v6(&Ipv6Addr::new(0xff05, 0, 0, 0, 0, 1, high, low), 0)
-                })?;
-                Ok(socket)
-            };
-            let sockets = (0..3).map(join_many).collect::<Result<Vec<_>>>()?;
+            let sockets = (0..3)
+                .map(|high| join_many(&container, high))
+                .collect::<Result<Vec<_>>>()?;
             wait_spread(lab, &ends, OTHER_GROUP, "x", "x-")?;
             drop(sockets);
             wait_nothing(&ends)?;
@@ -295,9 +316,11 @@ fn no_report_suppresses_that_of_another_container() {
         let (first, second) = (&ends[0].container, &ends[1].container);
         let old = ["net.ipv4.conf.all.force_igmp_version=2", "net.ipv6.conf.all.force_mld_version=1"];
         first.exec(&["sysctl", "-qw", old[0], old[1]])?.ok()?;
+
         let count = "table netdev t { counter c { }; chain in { type filter hook ingress device ethwe priority 0;
                      igmp type membership-report-v2 counter name c; icmpv6 type mld-listener-report counter name c; }; }";
         second.exec(&["nft", count])?.ok()?;
+
         // Just after the start, a single report sometimes gets through. This checks only the settled state.
         wait_for("reports that the second container does not hear", LIMIT, || {
             second.exec(&["nft", "reset counter netdev t c"])?.ok()?;
@@ -321,10 +344,12 @@ fn a_datagram_of_the_host_arrives_once() {
             let (ends, host, group) = (launch(lab)?, lab.host(1)?, GROUPS[0]);
             host.weave(&["expose"])?.ok()?;
             host.sh("ip route add 224.0.0.0/4 dev weave")?;
+
             let (sender, listener) = (
                 open(host.netns(), group, 0)?,
                 join(&ends[1].container, group)?,
             );
+
             let mut seen = BTreeSet::new();
             let mut numbers = 0u64..;
             wait_for_without_backoff("twenty datagrams", LIMIT, || {
@@ -348,6 +373,7 @@ fn send_group_messages(end: &Endpoint, text: &str) -> Result<BTreeSet<String>> {
     // Query, report and an unknown type; query, done and report.
     const IGMP_TYPES: [u8; 3] = [0x11, 0x22, 0x30];
     const MLD_TYPES: [u8; 3] = [130, 132, 143];
+
     let sender = Sender::open(end.container.netns(), "ethwe")?;
     let [a, b, c, d, e, f] = sender.mac;
     let link_local = Ipv6Addr::from([
@@ -368,6 +394,7 @@ fn send_group_messages(end: &Endpoint, text: &str) -> Result<BTreeSet<String>> {
         e,
         f,
     ]);
+
     let mut marks = BTreeSet::new();
     let mut message = |kind: u8| {
         let mark = format!("{text}:{kind};");
@@ -375,6 +402,7 @@ fn send_group_messages(end: &Endpoint, text: &str) -> Result<BTreeSet<String>> {
         marks.insert(mark);
         message
     };
+
     for kind in IGMP_TYPES {
         let packet = packets::igmp(end.ip, Ipv4Addr::new(224, 0, 0, 1), &message(kind));
         // The kernel may report a drop.
@@ -383,6 +411,7 @@ fn send_group_messages(end: &Endpoint, text: &str) -> Result<BTreeSet<String>> {
             &packets::tagged(&[], libc::ETH_P_IP as u16, &packet),
         );
     }
+
     for kind in MLD_TYPES {
         let packet = packets::mld(
             link_local,
@@ -394,7 +423,14 @@ fn send_group_messages(end: &Endpoint, text: &str) -> Result<BTreeSet<String>> {
             &packets::tagged(&[], libc::ETH_P_IPV6 as u16, &packet),
         );
     }
+
     Ok(marks)
+}
+
+fn attach_sandbox(host: &Host, name: &str) -> Result<Endpoint> {
+    let container = host.container(name)?;
+    let ip = host.attach(&container, &["--label=weave.egress="])?.pop();
+    Ok(Endpoint::from((container, ip.context("no address")?)))
 }
 
 #[test]
@@ -406,12 +442,8 @@ fn a_sandbox_joins_groups_but_no_container_hears_its_igmp_and_mld() {
         .test("mcsandbox", |lab: &Lab| {
             let host = lab.host(1)?;
             host.launch(&[])?;
-            let attach_sandbox = |name| {
-                let container = host.container(name)?;
-                let ip = host.attach(&container, &["--label=weave.egress="])?.pop();
-                anyhow::Ok(Endpoint::from((container, ip.context("no address")?)))
-            };
-            let (sandbox, accomplice) = (attach_sandbox("box")?, attach_sandbox("accomplice")?);
+            let sandbox = attach_sandbox(host, "box")?;
+            let accomplice = attach_sandbox(host, "accomplice")?;
             let (ordinary, near, far) = (
                 host.endpoint("ordinary")?,
                 host.endpoint("near")?,
@@ -439,13 +471,16 @@ fn a_sandbox_joins_groups_but_no_container_hears_its_igmp_and_mld() {
                     String::new(),
                 ));
             }
+
             let secrets = wait_for("the messages of an ordinary container", LIMIT, || {
                 let secrets = send_group_messages(&sandbox, "secret")?;
                 let sentinels = send_group_messages(&ordinary, "sentinel")?;
                 for (end, is_ordinary, tap, heard) in &mut taps {
                     *heard += &String::from_utf8_lossy(&tap.drain()?.concat());
-                    let missing =
-                        Vec::from_iter(sentinels.iter().filter(|mark| !heard.contains(*mark)));
+                    let missing: Vec<_> = sentinels
+                        .iter()
+                        .filter(|mark| !heard.contains(*mark))
+                        .collect();
                     ensure!(
                         !*is_ordinary || missing.is_empty(),
                         "{} lacks {missing:?}",
@@ -454,8 +489,12 @@ fn a_sandbox_joins_groups_but_no_container_hears_its_igmp_and_mld() {
                 }
                 Ok(Some(secrets))
             })?;
+
             for (end, _, _, heard) in &taps {
-                let leaked = Vec::from_iter(secrets.iter().filter(|mark| heard.contains(*mark)));
+                let leaked: Vec<_> = secrets
+                    .iter()
+                    .filter(|mark| heard.contains(*mark))
+                    .collect();
                 ensure!(
                     leaked.is_empty(),
                     "{} has heard {leaked:?}",

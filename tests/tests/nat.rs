@@ -26,16 +26,18 @@ fn relayed(host: &Host) -> Result<u64> {
         .context("no counter")
 }
 
+fn open_socket(end: &Endpoint) -> Result<UdpSocket> {
+    netns::inside(end.container.netns(), || {
+        Ok(UdpSocket::bind("0.0.0.0:9000")?)
+    })
+}
+
 /// Waits until a datagram with [`SECRET`] from one container arrives in another, at its address or a group's.
 fn wait_datagram(from: &Endpoint, to: &Endpoint, address: Ipv4Addr) -> Result<()> {
-    let open = |end: &Endpoint| {
-        netns::inside(end.container.netns(), || {
-            Ok(UdpSocket::bind("0.0.0.0:9000")?)
-        })
-    };
-    let (sender, receiver) = (open(from)?, open(to)?);
+    let (sender, receiver) = (open_socket(from)?, open_socket(to)?);
     receiver.join_multicast_v4(&GROUP, &Ipv4Addr::UNSPECIFIED)?;
     receiver.set_read_timeout(Some(Duration::from_millis(50)))?;
+
     wait_for_without_backoff(
         &format!("a datagram from {} to {address} at {}", from.ip, to.ip),
         LIMIT,
@@ -46,14 +48,15 @@ fn wait_datagram(from: &Endpoint, to: &Endpoint, address: Ipv4Addr) -> Result<()
     )
 }
 
-fn check_traffic(one: &Endpoint, two: &Endpoint) -> Result<()> {
-    bulk_tcp_both_ways(one, two, 1 << 20)?;
-    for (from, to) in [(one, two), (two, one)] {
+fn check_traffic(near: &Endpoint, far: &Endpoint) -> Result<()> {
+    bulk_tcp_both_ways(near, far, 1 << 20)?;
+    for (from, to) in [(near, far), (far, near)] {
         wait_datagram(from, to, to.ip)?;
         wait_datagram(from, to, GROUP)?;
     }
+
     wait_for("a ping of full size", LIMIT, || {
-        ping_size(&one.container, two.ip, 1412, "do")?
+        ping_size(&near.container, far.ip, 1412, "do")?
             .ok()
             .map(|_| Some(()))
     })
@@ -62,12 +65,12 @@ fn check_traffic(one: &Endpoint, two: &Endpoint) -> Result<()> {
 fn says(host: &Host, command: &[&str], part: &str) -> Result<()> {
     wait_for(part, LIMIT, || {
         let output = host.weave(command)?;
-        ensure!(
-            Vec::from_iter(output.stdout.split_whitespace())
-                .join(" ")
-                .contains(part),
-            "{output}"
-        );
+        let text = output
+            .stdout
+            .split_whitespace()
+            .collect::<Vec<_>>()
+            .join(" ");
+        ensure!(text.contains(part), "{output}");
         Ok(Some(()))
     })
 }
@@ -89,10 +92,11 @@ fn every_pair_passes_traffic_and_is_direct_where_that_is_possible() {
         lab.internet(&places)?.launch_all(&[])?;
         let (ends, hosts) = (attach_all(lab)?, lab.hosts());
         wait_all_pings(&ends)?;
+
         let all = || hosts.iter().zip(&ends).zip(places);
-        for (at, ((host, one), here)) in all().enumerate() {
-            for ((other, two), there) in all().skip(at + 1) {
-                let _pings = secret_pings(&one.container, two.ip)?;
+        for (at, ((host, near), here)) in all().enumerate() {
+            for ((other, far), there) in all().skip(at + 1) {
+                let _pings = secret_pings(&near.container, far.ip)?;
                 let expected = match (here, there) {
                     (Public, NoUdp) => OVER_TCP,
                     (Public, _) => "established encrypted",
@@ -102,12 +106,13 @@ fn every_pair_passes_traffic_and_is_direct_where_that_is_possible() {
                     _ => DIRECT,
                 };
                 host.wait_connection_to(other, &[expected])?;
-                bulk_tcp_both_ways(one, two, 1 << 18)
-                    .and_then(|()| wait_datagram(one, two, GROUP))
-                    .and_then(|()| wait_datagram(two, one, one.ip))
+                bulk_tcp_both_ways(near, far, 1 << 18)
+                    .and_then(|()| wait_datagram(near, far, GROUP))
+                    .and_then(|()| wait_datagram(far, near, near.ip))
                     .with_context(|| format!("{here:?} and {there:?}"))?;
             }
         }
+
         says(
             &hosts[1],
             &["doctor"],
@@ -137,33 +142,37 @@ fn traffic_leaves_the_relay_without_a_loss_and_survives_a_new_address() {
         let [relay, left, right] = lab.hosts() else {
             unreachable!()
         };
+
         // Only the relay is reachable at first.
         let closed = "nft add rule inet nat passing ip daddr != 198.51.1.2 oifname wan drop";
         internet.at_router(left, closed)?;
         internet.launch_all(&[])?;
-        let (one, two) = (left.endpoint("c")?, right.endpoint("c")?);
-        one.container.wait_ping(two.ip)?;
+
+        let (near, far) = (left.endpoint("c")?, right.endpoint("c")?);
+        near.container.wait_ping(far.ip)?;
         left.wait_connection_to(right, &["relayed", "no UDP passes the NAT"])?;
-        check_traffic(&one, &two)?;
+        check_traffic(&near, &far)?;
 
         // A new address also ends the pause after the search that has failed.
-        let pings = secret_pings(&one.container, two.ip)?;
+        let pings = secret_pings(&near.container, far.ip)?;
         wait_answers(&pings, 5)?;
         internet.at_router(left, "nft flush chain inet nat passing")?;
         internet.renumber(left, 3)?;
         right.wait_connection_to(left, &["198.51.2.3:6783", DIRECT])?;
         left.wait_connection_to(right, &[DIRECT])?;
         wait_answers(&pings, 5)?;
+
         println!(
             "a new address has cost {} pings, 20 ms apart",
             longest_ping_gap(&pings.printed()?)
         );
+
         wait_for("the relay's counter to stand still", LIMIT, || {
             let before = relayed(relay)?;
             wait_answers(&pings, 25)?;
             Ok((before > 0 && relayed(relay)? == before).then_some(()))
         })?;
-        check_traffic(&one, &two)?;
+        check_traffic(&near, &far)?;
 
         // The path is lost, and the relay takes over.
         internet.at_router(left, closed)?;
@@ -187,7 +196,7 @@ fn traffic_leaves_the_relay_without_a_loss_and_survives_a_new_address() {
 #[test]
 #[ignore = "needs root"]
 fn the_first_packets_are_relayed_and_none_is_lost_by_the_move() {
-    // Hosts with room for another connection would punch before the first packet.
+    // Hosts with room for another connection would punch through the NAT before the first packet.
     let limited = || Options::new().arg("--conn-limit=1");
     let plan = Plan::mesh(3)
         .host_options(2, limited())
@@ -197,9 +206,11 @@ fn the_first_packets_are_relayed_and_none_is_lost_by_the_move() {
         let [_, left, right] = lab.hosts() else {
             unreachable!()
         };
+
         internet.at_router(left, "ip route add 198.51.3.2 via 198.51.2.1 mtu lock 1400")?;
         internet.launch_all(&[])?;
-        let (one, two) = (left.endpoint("c")?, right.endpoint("c")?);
+        let (near, far) = (left.endpoint("c")?, right.endpoint("c")?);
+
         for (host, other) in [(left, right), (right, left)] {
             wait_for("a session", LIMIT, || {
                 Ok(host
@@ -211,7 +222,8 @@ fn the_first_packets_are_relayed_and_none_is_lost_by_the_move() {
                     .find_map(|peer| peer.mtu))
             })?;
         }
-        let (pings, start) = (secret_pings(&one.container, two.ip)?, Instant::now());
+
+        let (pings, start) = (secret_pings(&near.container, far.ip)?, Instant::now());
         left.wait_connection_to(right, &[DIRECT])?;
         right.wait_connection_to(left, &[DIRECT])?;
         println!(
@@ -219,10 +231,11 @@ fn the_first_packets_are_relayed_and_none_is_lost_by_the_move() {
             start.elapsed(),
             answered(&pings.printed()?).len()
         );
+
         wait_answers(&pings, 25)?;
         check_no_loss(pings)?;
         // Full-size packets pass the MTU-limited path in fragments.
-        check_traffic(&one, &two)
+        check_traffic(&near, &far)
     });
 }
 
@@ -265,12 +278,14 @@ fn another_relay_stands_in_for_one_that_hangs() {
         let [first, left, right, second] = lab.hosts() else {
             unreachable!()
         };
-        let (one, two) = (left.endpoint("c")?, right.endpoint("c")?);
+
+        let (near, far) = (left.endpoint("c")?, right.endpoint("c")?);
         for host in [left, right] {
             host.wait_connection_to(second, &["established"])?;
         }
-        let pings = secret_pings(&one.container, two.ip)?;
+        let pings = secret_pings(&near.container, far.ip)?;
         wait_answers(&pings, 25)?;
+
         // Either relay may have the shorter round trip.
         let mut relays = [first, second];
         if left
@@ -280,11 +295,13 @@ fn another_relay_stands_in_for_one_that_hangs() {
             relays.reverse();
         }
         let [first, second] = relays;
+
         let before = relayed(second)?;
         first
             .daemon_pids()
             .into_iter()
             .for_each(|pid| weave_tests::process::signal(pid, libc::SIGSTOP));
+
         wait_for("the second relay", LIMIT, || {
             Ok((relayed(second)? > before + 50).then_some(()))
         })?;
@@ -297,7 +314,7 @@ fn another_relay_stands_in_for_one_that_hangs() {
     });
 }
 
-/// The relay's memory has all that it has decrypted lately. The cluster has host keys.
+/// Anything that the relay had decrypted recently would still be in its memory. The cluster has host keys.
 #[test]
 #[ignore = "needs root"]
 fn a_relay_never_has_the_plain_text() {
@@ -306,6 +323,7 @@ fn a_relay_never_has_the_plain_text() {
         let [relay, left, right] = lab.hosts() else {
             unreachable!()
         };
+
         relay
             .weave(&["init", "--no-restart", "--nickname", &relay.name()])?
             .ok()?;
@@ -321,10 +339,11 @@ fn a_relay_never_has_the_plain_text() {
             .ok()?;
             host.wait_connection_to(relay, &["established"])?;
         }
-        let (one, two) = (left.endpoint("c")?, right.endpoint("c")?);
-        let pings = secret_pings(&one.container, two.ip)?;
+
+        let (near, far) = (left.endpoint("c")?, right.endpoint("c")?);
+        let pings = secret_pings(&near.container, far.ip)?;
         wait_answers(&pings, 50)?;
-        wait_datagram(&one, &two, GROUP)?;
+        wait_datagram(&near, &far, GROUP)?;
         ensure!(relayed(relay)? > 100, "nothing was relayed");
         ensure!(!has_in_memory(relay)?, "the relay has decrypted a frame");
         ensure!(has_in_memory(right)?, "the search is blind");
@@ -338,8 +357,21 @@ fn a_relay_never_has_the_plain_text() {
                 .is_empty()
                 .then_some(()))
         })?;
-        one.container.no_ping(two.ip)
+        near.container.no_ping(far.ip)
     });
+}
+
+fn contains_secret(bytes: &[u8]) -> bool {
+    // SAFETY: both pointers are valid for their lengths.
+    let found = unsafe {
+        libc::memmem(
+            bytes.as_ptr().cast(),
+            bytes.len(),
+            SECRET.as_ptr().cast(),
+            SECRET.len(),
+        )
+    };
+    !found.is_null()
 }
 
 /// Returns whether the writable memory of a host's daemon contains [`SECRET`].
@@ -350,6 +382,7 @@ fn has_in_memory(host: &Host) -> Result<bool> {
         std::fs::read_to_string(format!("/proc/{pid}/maps"))?,
         std::fs::File::open(format!("/proc/{pid}/mem"))?,
     );
+
     for line in maps.lines().filter(|line| line.contains(" rw-p ")) {
         let (start, end) = line
             .split(' ')
@@ -361,20 +394,27 @@ fn has_in_memory(host: &Host) -> Result<bool> {
             u64::from_str_radix(end, 16)?,
         );
         let mut bytes = vec![0; usize::try_from(end - start)?];
-        // SAFETY: both pointers are valid for their lengths.
-        let find = |bytes: &[u8]| unsafe {
-            libc::memmem(
-                bytes.as_ptr().cast(),
-                bytes.len(),
-                SECRET.as_ptr().cast(),
-                SECRET.len(),
-            )
-        };
-        if memory.read_exact_at(&mut bytes, start).is_ok() && !find(&bytes).is_null() {
+        if memory.read_exact_at(&mut bytes, start).is_ok() && contains_secret(&bytes) {
             return Ok(true);
         }
     }
+
     Ok(false)
+}
+
+/// Waits until a host has exactly one connection, which works, and uses TCP or UDP as expected.
+fn wait_transport(host: &Host, is_over_tcp: bool) -> Result<()> {
+    wait_for(&format!("over TCP: {is_over_tcp}"), LIMIT, || {
+        let states: Vec<_> = host
+            .report()?
+            .router
+            .connections
+            .into_iter()
+            .filter_map(|connection| connection.remote)
+            .map(|remote| (remote.is_over_tcp, remote.failure))
+            .collect();
+        Ok(states.eq(&[(is_over_tcp, None)]).then_some(()))
+    })
 }
 
 #[test]
@@ -387,29 +427,30 @@ fn frames_go_over_tcp_while_udp_is_blocked() {
         plan.test(name, |lab: &Lab| {
             let internet = lab.internet(&[Place::Public, Place::NoUdp])?;
             let [public, hidden] = lab.hosts() else { unreachable!() };
+
             // Only port 443 leaves the site.
             public.sh("nft 'table ip web { chain in { type nat hook prerouting priority -100; tcp dport 443 redirect to 6783; udp dport 443 redirect to 6783; }; }'")?;
             internet.at_router(hidden, "nft add rule inet nat passing oifname wan tcp dport != 443 drop")?;
             public.launch(&[])?;
             hidden.launch(&[&format!("{}:443", internet.address(public))])?;
-            let (one, two) = (public.endpoint("c")?, hidden.endpoint("c")?);
-            one.container.wait_ping(two.ip)?;
-            check_traffic(&one, &two)?;
-            let pings = secret_pings(&one.container, two.ip)?;
+
+            let (near, far) = (public.endpoint("c")?, hidden.endpoint("c")?);
+            near.container.wait_ping(far.ip)?;
+            check_traffic(&near, &far)?;
+            let pings = secret_pings(&near.container, far.ip)?;
             let wait_both = |is_over_tcp| {
                 for host in [public, hidden] {
-                    wait_for(&format!("over TCP: {is_over_tcp}"), LIMIT, || {
-                        let remotes = host.report()?.router.connections.into_iter().filter_map(|one| one.remote);
-                        Ok(Vec::from_iter(remotes.map(|one| (one.is_over_tcp, one.failure))).eq(&[(is_over_tcp, None)]).then_some(()))
-                    })?;
+                    wait_transport(host, is_over_tcp)?;
                 }
                 wait_answers(&pings, 5)
             };
+
             wait_both(true)?;
             internet.at_router(hidden, "nft flush chain inet nat passing")?;
             wait_both(false)?;
             internet.at_router(hidden, "nft add rule inet nat passing meta l4proto udp drop")?;
             wait_both(true)?;
+
             // A stream that is cut is opened again.
             hidden.sh("ss -HKnt dport = :443 | grep :443")?;
             wait_answers(&pings, 50)

@@ -1,4 +1,4 @@
-//! Hosts behind different NATs depend on no third (wire.md 14.8).
+//! Hosts behind different NATs do not depend on a third host (wire.md 14.8).
 
 use anyhow::Result;
 use weave_tests::endpoints::Endpoint;
@@ -38,22 +38,24 @@ fn hosts_behind_nat_need_no_hub_even_after_a_reboot() {
         let [hub, left, right] = lab.hosts() else {
             unreachable!()
         };
+
         internet.launch_all(&[])?;
-        let one = left.endpoint("c")?;
-        let two = right.endpoint("c")?;
-        one.container.wait_ping(two.ip)?;
+        let near = left.endpoint("c")?;
+        let far = right.endpoint("c")?;
+        near.container.wait_ping(far.ip)?;
         wait_topology(left, 3)?;
 
         hub.kill_daemon()?;
         wait_topology(left, 2)?;
         // Its kernel would go on relaying.
         hub.sh("ip link set eth1 down")?;
-        check_new_name(left, right, "first.weave.local", &one)?;
-        one.container.wait_ping(two.ip)?;
+        check_new_name(left, right, "first.weave.local", &near)?;
+        near.container.wait_ping(far.ip)?;
 
         for host in [left, right] {
             host.weave(&["stop"])?.ok()?;
         }
+
         // Each router keeps its address, and forgets its mappings.
         for host in [left, right] {
             internet.renumber(host, 2)?;
@@ -61,7 +63,8 @@ fn hosts_behind_nat_need_no_hub_even_after_a_reboot() {
         for host in [left, right] {
             host.launch(&["--resume"])?;
         }
-        check_new_name(right, left, "second.weave.local", &two)?;
-        one.container.wait_ping(two.ip)
+
+        check_new_name(right, left, "second.weave.local", &far)?;
+        near.container.wait_ping(far.ip)
     });
 }

@@ -26,6 +26,7 @@ fn hosts_behind_one_nat_address_reach_each_other_through_a_relay() {
         .test("one-address", |lab: &Lab| {
             let (public, first, second) = (lab.host(1)?, lab.host(2)?, lab.host(3)?);
             let _site = lab.site(&[first, second], Wiring::default().nat(Nat::ForwardsPorts))?;
+
             public.launch(&[INIT])?;
             for (host, state) in [(first, FAST), (second, "established unencrypted sleeve")] {
                 // With discovery, the two would connect over their LAN.
@@ -52,6 +53,7 @@ fn hosts_with_one_address_and_two_ports_both_have_the_fast_path() {
             second.address()
         );
         netns::run_in(site.router(), &["nft", &rule])?.ok()?;
+
         first.launch(&[INIT, "--no-discovery"])?;
         second.launch(&[INIT, "--no-discovery", "--port=7783"])?;
         let address = site.public_address(first);
@@ -91,6 +93,7 @@ fn a_peer_behind_a_tap_is_named_while_it_is_dropped_and_admitted_once_it_is_give
             .test(name, |lab: &Lab| {
                 let (inside, outside) = (lab.host(1)?, lab.host(2)?);
                 let _site = lab.site(&[inside], wiring)?;
+
                 let peer = outside.address().to_string();
                 inside.launch(&["--ipalloc-init=consensus=2"])?;
                 outside.launch(&[&inside.address().to_string()])?;

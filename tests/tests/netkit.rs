@@ -45,6 +45,7 @@ fn containers_on_netkit_skip_the_queue_and_keep_every_check() {
                 container.wait_ping(client.ip)?;
             }
             wait_linked(second, &server.container)?;
+
             ensure!(
                 first
                     .weave(&["ps"])?
@@ -70,6 +71,7 @@ fn containers_on_netkit_skip_the_queue_and_keep_every_check() {
             wait_linked(first, &client.container)?;
             first.kill_daemon()?;
             wait_queue_skipped(first, &client, &server)?;
+
             first.launch(&["--no-netkit", &second.address().to_string()])?;
             let (on_veth, _) = first.attached("veth")?;
             ensure!(interface(&on_veth)?.0 == "veth");
@@ -126,6 +128,7 @@ fn docker_containers_get_netkit_and_are_listed_by_stop_for_weave_net() {
                     .ok()
                     .map(Some)
             })?;
+
             let (id, address) = (engine.run("attached", "none")?, engine.attach("attached")?);
             engine.run("plugged", "weave")?;
             engine
@@ -140,6 +143,7 @@ fn docker_containers_get_netkit_and_are_listed_by_stop_for_weave_net() {
                     &address.to_string(),
                 ])?
                 .ok()?;
+
             let ports = host
                 .exec(&[
                     "ip", "-o", "link", "show", "master", "weave", "type", "netkit",
@@ -173,6 +177,7 @@ fn wait_queue_skipped(host: &Host, client: &App, server: &App) -> Result<()> {
         port.and_then(|port| port["stats64"]["rx"]["packets"].as_u64())
             .context("no statistics")
     };
+
     let connection = client.connect(&server.listen(0)?)?;
     wait_for("packets that skip the queue", LIMIT, || {
         let before = queued()?;
@@ -192,6 +197,7 @@ fn check_source_validation(
     let maps = Maps::open(host.bpf_dir())?;
     let before = maps.counters()?;
     let sender = Sender::open(from.netns(), "ethwe")?;
+
     // The socket claims IPv4 for both frames. The header of the second contradicts this with 0x88b5, an EtherType for
     // experiments, so it counts as malformed.
     sender.claim_protocol(0x0800)?;
@@ -201,6 +207,7 @@ fn check_source_validation(
             &packets::tagged(&[], ether_type, &forged),
         )?;
     }
+
     wait_for("the forged packets to be dropped", LIMIT, || {
         let now = maps.counters()?;
         Ok((now.drop_spoofed_ip > before.drop_spoofed_ip

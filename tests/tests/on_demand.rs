@@ -36,6 +36,7 @@ fn the_first_packet_of_a_pair_waits_for_its_keys_and_opens_a_direct_path() {
         lab.launch_all(&["--full-mesh-limit=2"])?;
         let ends = attach_all(lab)?;
         wait_idle(lab)?;
+
         let (first, last) = (lab.host(1)?, lab.host(3)?);
         let hosts = first.weave(&["hosts"])?;
         ensure!(hosts.stdout.contains(" idle "), "{hosts}");
@@ -46,6 +47,7 @@ fn the_first_packet_of_a_pair_waits_for_its_keys_and_opens_a_direct_path() {
         for host in [first, last] {
             ensure!(counter(host, "drop_held")? == 0, "a waiting frame was lost");
         }
+
         let _pings = ends[0]
             .container
             .spawn(&["ping", "-qi", "0.2", &ends[2].ip.to_string()])?;

@@ -81,7 +81,7 @@ fn an_address_that_docker_has_not_released_becomes_free() {
         engine.run("web", "weave")?;
         let before = allocated(engine)?;
 
-        // This is what the plugin has left if Docker's call to release the address is lost.
+        // This is what the plugin leaves behind if Docker's call to release the address is lost.
         engine.sh("curl --silent --fail -X POST 127.0.0.1:6784/ip/_")?;
         ensure!(allocated(engine)? == before + 1);
 

@@ -26,10 +26,11 @@ fn containers_on_two_hosts_reach_each_other() {
         for host in lab.hosts() {
             host.wait_connections(1, "established unencrypted fastdp")?;
         }
-        let [one, two] = ends.as_slice() else {
+
+        let [near, far] = ends.as_slice() else {
             anyhow::bail!("the lab does not have two hosts")
         };
-        bulk_tcp_both_ways(one, two, TCP_BYTES)?;
+        bulk_tcp_both_ways(near, far, TCP_BYTES)?;
 
         // `status peers` lists both hosts with peer name and nickname.
         let peers = lab.host(1)?.weave(&["status", "peers"])?.ok()?;
@@ -65,6 +66,7 @@ fn containers_run_their_own_tunnel_through_the_overlay() {
                 );
                 end.container.exec(&["sh", "-ec", &script])?.ok()?;
             }
+
             bulk_tcp(
                 ends[0].container.netns(),
                 ends[1].container.netns(),
@@ -81,14 +83,15 @@ fn containers_on_one_host_reach_each_other() {
     Plan::mesh(1).test("one-host", |lab: &Lab| {
         let host = lab.host(1)?;
         host.launch(&[])?;
-        let (one, two) = (host.endpoint("c1")?, host.endpoint("c2")?);
+
+        let (near, far) = (host.endpoint("c1")?, host.endpoint("c2")?);
         ensure!(
-            one.ip != two.ip,
+            near.ip != far.ip,
             "both containers got the address {}",
-            one.ip
+            near.ip
         );
-        one.container.wait_ping(two.ip)?;
-        bulk_tcp_both_ways(&one, &two, TCP_BYTES)
+        near.container.wait_ping(far.ip)?;
+        bulk_tcp_both_ways(&near, &far, TCP_BYTES)
     });
 }
 
@@ -104,6 +107,7 @@ fn five_hosts_connect_and_allocate_distinct_addresses() {
             distinct.len() == 5,
             "an address was allocated twice: {ends:?}"
         );
+
         for host in lab.hosts() {
             host.wait_connections(4, "established unencrypted fastdp")?;
         }
@@ -122,6 +126,7 @@ fn packets_between_the_ends_of_a_line_are_relayed() {
             .wait_connections(1, "established unencrypted fastdp")?;
         lab.host(2)?
             .wait_connections(2, "established unencrypted fastdp")?;
+
         let [first, _, last] = ends.as_slice() else {
             anyhow::bail!("the lab does not have three hosts")
         };
@@ -141,6 +146,7 @@ fn traffic_passes_with_xdp() {
                 let ends = attach_all(lab)?;
                 wait_all_pings(&ends)?;
                 lab.host(2)?.sh("ip link show eth0 | grep xdp")?;
+
                 let [first, middle, last] = ends.as_slice() else {
                     anyhow::bail!("the lab does not have three hosts")
                 };
@@ -167,11 +173,12 @@ fn traffic_resumes_when_a_link_is_up_again() {
         lab.launch_all(&[])?;
         let ends = attach_all(lab)?;
         wait_all_pings(&ends)?;
-        let [one, two] = ends.as_slice() else {
+        let [near, far] = ends.as_slice() else {
             anyhow::bail!("the lab does not have two hosts")
         };
+
         lab.link(lab.host(2)?, false)?;
-        one.container.no_ping(two.ip)?;
+        near.container.no_ping(far.ip)?;
         lab.link(lab.host(2)?, true)?;
         wait_all_pings(&ends)
     });
@@ -194,27 +201,29 @@ fn packets_above_the_mtu_are_refused_or_fragmented() {
         lab.launch_all(&[])?;
         let ends = attach_all(lab)?;
         wait_all_pings(&ends)?;
+
         // Wait for the fast path: the pings below are sent only once, and on sleeve a stalled daemon could lose them.
         for host in lab.hosts() {
             host.wait_connections(1, "established unencrypted fastdp")?;
         }
+
         let (first, last) = first_and_last(&ends)?;
-        let (one, two, target) = (&first.container, &last.container, &last.ip);
+        let (near, far, target) = (&first.container, &last.container, &last.ip);
 
         // A packet as large as the MTU passes with the DF flag (`do`).
-        let mtu = mtu_of(one)?;
+        let mtu = mtu_of(near)?;
         ensure!(
             (1300..1500).contains(&mtu),
             "the overlay MTU is {mtu} with an underlay MTU of 1500"
         );
-        ping_size(one, *target, mtu, "do")?
+        ping_size(near, *target, mtu, "do")?
             .ok()
             .context("a packet as large as the MTU was lost")?;
 
         // The container raises its MTU above that of the overlay. Its large packets are refused if they have the DF
         // flag, and fragmented otherwise.
-        netns::ip(&["-n", one.netns(), "link", "set", "ethwe", "mtu", "3000"])?;
-        let refused = ping_size(one, *target, 2500, "do")?;
+        netns::ip(&["-n", near.netns(), "link", "set", "ethwe", "mtu", "3000"])?;
+        let refused = ping_size(near, *target, 2500, "do")?;
         ensure!(
             !refused.success(),
             "a packet of 2500 bytes passed despite its DF flag"
@@ -223,10 +232,11 @@ fn packets_above_the_mtu_are_refused_or_fragmented() {
             refused.stdout.contains("Frag needed") || refused.stderr.contains("too long"),
             "{refused}"
         );
-        ping_size(one, *target, 2500, "dont")?
+
+        ping_size(near, *target, 2500, "dont")?
             .ok()
             .context("a packet without the DF flag was not fragmented")?;
-        bulk_tcp(one.netns(), two.netns(), *target, 1 << 20)
+        bulk_tcp(near.netns(), far.netns(), *target, 1 << 20)
             .context("TCP did not learn the path MTU")?;
         Ok(())
     });
@@ -243,20 +253,22 @@ fn the_overlay_mtu_follows_the_underlay_or_the_option() {
             lab.launch_all(&[])?;
             let ends = attach_all(lab)?;
             wait_all_pings(&ends)?;
+
             // Wait for the fast path: the pings below are sent only once, and on sleeve a stalled daemon could lose them.
             for host in lab.hosts() {
                 host.wait_connections(1, "established unencrypted fastdp")?;
             }
-            let [one, two] = ends.as_slice() else {
+
+            let [near, far] = ends.as_slice() else {
                 anyhow::bail!("the lab does not have two hosts")
             };
-            let mtu = mtu_of(&one.container)?;
+            let mtu = mtu_of(&near.container)?;
             ensure!(
                 (8500..9000).contains(&mtu),
                 "the overlay MTU is {mtu} with an underlay MTU of 9000"
             );
-            ping_size(&one.container, two.ip, mtu, "do")?.ok()?;
-            bulk_tcp_both_ways(one, two, TCP_BYTES)
+            ping_size(&near.container, far.ip, mtu, "do")?.ok()?;
+            bulk_tcp_both_ways(near, far, TCP_BYTES)
         });
 
     // `--mtu` overrides the detected MTU.
@@ -293,6 +305,7 @@ fn traffic_resumes_after_an_underlay_address_changed() {
                 "scope",
                 "global",
             ])?;
+
             let (new, shown) = if host.address().is_ipv4() {
                 ("172.30.0.102/24", "172.30.0.102:")
             } else {
@@ -308,6 +321,7 @@ fn traffic_resumes_after_an_underlay_address_changed() {
                 "eth0",
                 "nodad",
             ])?;
+
             wait_for("a connection from the new address", LIMIT, || {
                 let status = lab.host(1)?.weave(&["status", "connections"])?;
                 let found = status.stdout.lines().any(|line| {

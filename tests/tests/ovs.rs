@@ -61,6 +61,7 @@ fn wait_report(
     // This text is part of the errors "cannot write ..." and "cannot update ...", which must never have occurred.
     let log = host.log();
     ensure!(!log.contains("the flows of Open vSwitch"), "{log}");
+
     wait_for(what, LIMIT, || {
         let fast = host.report()?.fast_datapath.unwrap_or_default();
         let ovs = fast
@@ -84,6 +85,7 @@ fn dpctl(host: &Host, arguments: &str) -> Result<String> {
         "PATH=$PATH:'{0}/bin' LD_LIBRARY_PATH='{0}'/lib/$(uname -m)-linux-gnu ovs-dpctl",
         usr.display()
     );
+
     ensure!(
         host.sh(&format!("{program} --version")).is_ok(),
         "needs ovs-dpctl"
@@ -114,6 +116,7 @@ fn check_tagged(from: &Endpoint, to: &Endpoint) -> Result<()> {
         Sender::open(from.container.netns(), "ethwe")?,
         packets::mac(to.container.netns(), "ethwe")?,
     );
+
     for tags in [&[TAG][..], &[SERVICE_TAG, TAG]] {
         let (socket, packet) = (listen(to)?, packets::udp(from.ip, to.ip, 9000, "tagged"));
         // The first frame may match no flow, so that the daemon forwards it and adds the flow for the second.
@@ -125,18 +128,19 @@ fn check_tagged(from: &Endpoint, to: &Endpoint) -> Result<()> {
             wait_for(way, LIMIT, || Ok(Some(socket.recv(&mut [0; 16])?)))?;
         }
     }
+
     Ok(())
 }
 
-/// Forges a VXLAN packet with the outer source address `source` and a frame from container `one` to `two`. Checks that
+/// Forges a VXLAN packet with the outer source address `source` and a frame from container `near` to `far`. Checks that
 /// the second host drops it, and counts it as `verdict`.
 fn check_refused(
     lab: &Lab,
-    (one, two): (&Endpoint, &Endpoint),
+    (near, far): (&Endpoint, &Endpoint),
     source: [u8; 4],
     verdict: &str,
 ) -> Result<()> {
-    let (second, socket) = (lab.host(2)?, listen(two)?);
+    let (second, socket) = (lab.host(2)?, listen(far)?);
     let peers = second.report()?.router.peers;
     let id = |nick| {
         peers
@@ -145,25 +149,29 @@ fn check_refused(
             .map(|peer| u32::from(peer.short_id))
     };
     let (dst, src) = id("h2").zip(id("h1")).context("a peer is missing")?;
+
     let vxlan = [
         // VXLAN header: I flag; VNI = destination and source short IDs, 12 bits each. The inner frame follows.
         &(8 << 56 | u64::from(dst << 12 | src) << 8).to_be_bytes()[..],
-        &packets::mac(two.container.netns(), "ethwe")?,
-        &packets::mac(one.container.netns(), "ethwe")?,
-        &packets::tagged(&[], 0x0800, &packets::udp(one.ip, two.ip, 9000, "forged")),
+        &packets::mac(far.container.netns(), "ethwe")?,
+        &packets::mac(near.container.netns(), "ethwe")?,
+        &packets::tagged(&[], 0x0800, &packets::udp(near.ip, far.ip, 9000, "forged")),
     ];
     let forged = packets::udp(source.into(), second.ipv4()?, VXLAN_PORT, vxlan.concat());
+
     // `s0` is the bridge that connects the hosts.
     let (attacker, to) = (
         Sender::open(&lab.underlay(), "s0")?,
         packets::mac(second.netns(), "eth0")?,
     );
+
     // Remove the nftables and IPsec filters so that only the flows can drop the packet; freeze the daemon so that it
     // cannot restore them.
     while_frozen(second, || {
         second.sh("nft delete table inet weave; ip xfrm policy deleteall dir in")?;
         attacker.send(to, &packets::tagged(&[], 0x0800, &forged))
     })?;
+
     wait_counted(second, verdict)?;
     ensure!(
         socket.recv(&mut [0; 16]).is_err(),
@@ -215,7 +223,7 @@ fn a_host_without_bpf_uses_open_vswitch() {
         .host_options(1, bpf_forbidden())
         .test("ovs", |lab: &Lab| {
             let (ends, first) = (launch(lab)?, lab.host(1)?);
-            let (one, two) = first_and_last(&ends)?;
+            let (near, far) = first_and_last(&ends)?;
 
             // The status names the back end, and warns that source validation and network policy are missing.
             let status = first.weave(&["status"])?.ok()?;
@@ -225,9 +233,9 @@ fn a_host_without_bpf_uses_open_vswitch() {
             );
 
             // Traffic passes, and most packets match a flow in the kernel instead of going through the daemon.
-            bulk_tcp_both_ways(one, two, 200_000)?;
+            bulk_tcp_both_ways(near, far, 200_000)?;
             // After a late heartbeat, the TCP stream may have used sleeve. Continuous pings ensure that flows are used.
-            let _pings = one.container.spawn(&["ping", "-n", &two.ip.to_string()])?;
+            let _pings = near.container.spawn(&["ping", "-n", &far.ip.to_string()])?;
             wait_report(first, "packets in flows", |fast, ovs| {
                 fast.counters["bridge_out"] > 0 && ovs.hit > ovs.missed
             })?;
@@ -250,14 +258,15 @@ fn the_kernel_floods_and_relays_between_ipv4_ipv6_and_sleeve() {
         .host_underlay(3, Underlay::Ipv6);
     plan.test("ovs-relay", |lab: &Lab| {
         let ends = launch(lab)?;
-        let (one, two) = first_and_last(&ends)?;
+        let (near, far) = first_and_last(&ends)?;
         let (first, middle) = (lab.host(1)?, lab.host(2)?);
+
         // Unicast, fragments, VLAN tags and broadcasts pass between the ends of the line.
         let check = || {
-            bulk_tcp_both_ways(one, two, 300_000)?;
-            wait_large_ping(&one.container, implied_ipv6(two.ip))?;
-            check_tagged(one, two)?;
-            check_tagged(two, one)?;
+            bulk_tcp_both_ways(near, far, 300_000)?;
+            wait_large_ping(&near.container, implied_ipv6(far.ip))?;
+            check_tagged(near, far)?;
+            check_tagged(far, near)?;
             wait_broadcast_answers(&ends, 0)?;
             wait_broadcast_answers(&ends, 2)
         };
@@ -275,16 +284,16 @@ fn the_kernel_floods_and_relays_between_ipv4_ipv6_and_sleeve() {
 
         // Packets from the host itself pass, also if their sender is not root.
         first.weave(&["expose"])?.ok()?;
-        first.ping_as_nobody(two.ip)?;
+        first.ping_as_nobody(far.ip)?;
 
         // A packet above the overlay MTU of 1416 is fragmented, or refused by ICMP if it has the DF flag (`do`).
-        one.container
+        near.container
             .exec(&["ip", "link", "set", "ethwe", "mtu", "3000"])?
             .ok()?;
-        ping_size(&one.container, two.ip, 2000, "dont")?.ok()?;
-        let refused = ping_size(&one.container, two.ip, 2000, "do")?;
+        ping_size(&near.container, far.ip, 2000, "dont")?.ok()?;
+        let refused = ping_size(&near.container, far.ip, 2000, "do")?;
         ensure!(refused.stdout.contains("Frag needed"), "{refused}");
-        one.container
+        near.container
             .exec(&["ip", "link", "set", "ethwe", "mtu", "1416"])?
             .ok()?;
 
@@ -346,10 +355,10 @@ fn flows_outlive_the_daemon_and_are_repaired() {
         .options(bpf_forbidden())
         .test("ovs-repair", |lab: &Lab| {
             let ends = launch(lab)?;
-            let ((one, two), first, second) = (first_and_last(&ends)?, lab.host(1)?, lab.host(2)?);
+            let ((near, far), first, second) = (first_and_last(&ends)?, lab.host(1)?, lab.host(2)?);
 
             // No ping is lost while the daemon is killed and restarted. The new daemon adopts the existing flows.
-            let pings = secret_pings(&one.container, two.ip)?;
+            let pings = secret_pings(&near.container, far.ip)?;
             wait_answers(&pings, 5)?;
             first.kill_daemon()?;
             wait_answers(&pings, 20)?;
@@ -379,15 +388,17 @@ fn flows_outlive_the_daemon_and_are_repaired() {
             // The daemon notices an overflow of its netlink socket, and restores deleted flows. Without flows, all
             // frames queue up for the frozen daemon. 0x88b5 is an EtherType for experiments.
             let (sender, frame) = (
-                Sender::open(one.container.netns(), "ethwe")?,
+                Sender::open(near.container.netns(), "ethwe")?,
                 packets::tagged(&[], 0x88b5, &[0; 1300]),
             );
+
             while_frozen(first, || {
                 dpctl(first, "del-flows")?;
                 // The kernel refuses a frame with ENOBUFS while its backlog queue is full.
                 let send = || sender.send([2; 6], &frame).map(Some);
                 (0..3000).try_for_each(|_| wait_for("room for a frame", LIMIT, send))
             })?;
+
             wait_report(first, "the repair after an overflow", |_, ovs| {
                 ovs.overflows > 0 && ovs.lost > 0 && ovs.repairs > 1
             })?;
@@ -406,6 +417,7 @@ fn flows_outlive_the_daemon_and_are_repaired() {
                     dpctl
                 };
                 run(first, damage)?;
+
                 wait_for(&format!("the repair after {damage}"), LIMIT, || {
                     // The two ports are `vxlan-6784` and `vethwe-sleeve`.
                     Ok((first
@@ -416,7 +428,7 @@ fn flows_outlive_the_daemon_and_are_repaired() {
                         .then_some(()))
                 })?;
                 wait_overlay(first, second, "fastdp").context(damage)?;
-                one.container.wait_ping(two.ip).context(damage)?;
+                near.container.wait_ping(far.ip).context(damage)?;
             }
 
             // Unlike a crash, `stop` deletes the flows.
@@ -452,11 +464,11 @@ fn traffic_is_encrypted_and_never_in_clear() {
             .test("ovs-esp", |lab: &Lab| {
                 let (first, second) = (lab.host(1)?, lab.host(2)?);
                 let (tap, ends) = (Wiretap::start(lab, first)?, launch(lab)?);
-                let (one, two) = first_and_last(&ends)?;
+                let (near, far) = first_and_last(&ends)?;
 
                 // No ping is lost while keys are replaced, or while a daemon is killed and restarted.
-                let pings = secret_pings(&one.container, two.ip)?;
-                bulk_tcp_both_ways(one, two, 200_000)?;
+                let pings = secret_pings(&near.container, far.ip)?;
+                bulk_tcp_both_ways(near, far, 200_000)?;
                 // 1,000 pings take 20 s, which is long enough for the first keys to be deleted.
                 wait_answers(&pings, 1000)?;
                 second.kill_daemon()?;
@@ -467,13 +479,13 @@ fn traffic_is_encrypted_and_never_in_clear() {
 
                 // Pings run in both directions from here on, so that any leak appears in the capture.
                 let pings = [
-                    secret_pings(&one.container, two.ip)?,
-                    secret_pings(&two.container, one.ip)?,
+                    secret_pings(&near.container, far.ip)?,
+                    secret_pings(&far.container, near.ip)?,
                 ];
 
                 // Unencrypted VXLAN is dropped even if it has a peer's address. The test can forge only IPv4 packets.
                 if let Ok(neighbour) = first.ipv4() {
-                    check_refused(lab, (one, two), neighbour.octets(), "drop_unencrypted")?;
+                    check_refused(lab, (near, far), neighbour.octets(), "drop_unencrypted")?;
                 }
 
                 // Without IPsec policies, traffic stops instead of leaving unencrypted, until the daemon restores them.
@@ -487,7 +499,7 @@ fn traffic_is_encrypted_and_never_in_clear() {
                         host.sh("nft list table inet weave").map(Some)
                     })?;
                     while_frozen(host, || {
-                        host.sh(damage).and_then(|_| one.container.no_ping(two.ip))
+                        host.sh(damage).and_then(|_| near.container.no_ping(far.ip))
                     })?;
                     wait_answers(&pings[0], 10)?;
                     wait_overlay(first, second, "fastdp")?;
@@ -497,7 +509,7 @@ fn traffic_is_encrypted_and_never_in_clear() {
                 second.kill_daemon()?;
                 check_reset(second)?;
                 first.weave(&["stop"])?.ok()?;
-                one.container.no_ping(two.ip)?;
+                near.container.no_ping(far.ip)?;
                 tap.check_encrypted()
             });
     }
@@ -509,24 +521,25 @@ fn traffic_is_encrypted_and_never_in_clear() {
 fn source_validation_mac_moves_and_policy_work() {
     Plan::mesh(2).without_keys().dual_stack().underlay(Underlay::Ipv4).options(explicit_ovs()).test("ovs-checks", |lab: &Lab| {
         let ends = launch(lab)?;
-        let ((one, two), first, second) = (first_and_last(&ends)?, lab.host(1)?, lab.host(2)?);
+        let ((near, far), first, second) = (first_and_last(&ends)?, lab.host(1)?, lab.host(2)?);
 
         // `doctor` does not report BPF programs or interfaces as no longer attached.
         let findings = first.weave(&["doctor"])?;
         ensure!(findings.success() && !findings.stdout.contains("attached"), "{findings}");
 
         // A container's packet with a source address that is not its own is dropped.
-        let forged = packets::udp([10, 33, 0, 9].into(), two.ip, 9000, "forged");
-        Sender::open(one.container.netns(), "ethwe")?.send([0xff; 6], &packets::tagged(&[], 0x0800, &forged))?;
+        let forged = packets::udp([10, 33, 0, 9].into(), far.ip, 9000, "forged");
+        Sender::open(near.container.netns(), "ethwe")?.send([0xff; 6], &packets::tagged(&[], 0x0800, &forged))?;
         wait_counted(first, "drop_spoofed_ip")?;
 
         // VXLAN from an underlay address that belongs to no peer is dropped.
-        check_refused(lab, (one, two), [172, 30, 0, 99], "drop_unknown_sender")?;
+        check_refused(lab, (near, far), [172, 30, 0, 99], "drop_unknown_sender")?;
 
         // The flows follow a MAC address that moves to the second host and back, like a migrating virtual machine.
         let guest = first.container("guest")?;
         let plug = format!("ip link add guest up master weave type veth peer name eth0 netns {}", guest.netns());
         let set_up = "ip link set eth0 address 02:00:00:00:00:77 up; ip address add 10.33.0.7/12 dev eth0";
+
         for host in [first, second, first] {
             host.sh(&plug)?;
             guest.exec(&["sh", "-ec", set_up])?.ok()?;
@@ -536,9 +549,10 @@ fn source_validation_mac_moves_and_policy_work() {
 
         // A policy that admits only `client` stays in force when the server's host changes its back end.
         let (client, server) = (App::attach(first, "client")?, App::attach(second, "server")?);
-        one.container.wait_ping(server.ip)?;
+        near.container.wait_ping(server.ip)?;
         let from = serde_json::json!({"ingress": [{"from": [{"podSelector": {"matchLabels": {"app": "client"}}}]}]});
         policy::apply(first, &[policy::network_policy("server", "server", from)])?;
+
         for datapath in ["ovs", "bpf", "ovs"] {
             second.kill_daemon()?;
             second.launch(&["--datapath", datapath, &first.address().to_string()])?;
@@ -552,6 +566,6 @@ fn source_validation_mac_moves_and_policy_work() {
         second.kill_daemon()?;
         second.launch(&["--no-fastdp", &first.address().to_string()])?;
         ensure!(second.sh("ip link show weave-ovs").is_err());
-        one.container.wait_ping(two.ip)
+        near.container.wait_ping(far.ip)
     });
 }

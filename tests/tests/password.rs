@@ -44,11 +44,13 @@ fn a_password_change_loses_no_packets() {
             host.weave(&["password", "change", "--password-file", &file])?
                 .ok()
         };
+
         lab.launch_all(&[])?;
         let ends = attach_all(lab)?;
         for (from, to) in [(first, second), (first, third), (second, third)] {
             from.wait_connection_to(to, &[ENCRYPTED])?;
         }
+
         let pings = |to: usize| {
             let (from, to) = (&ends[0].container, ends[to].ip);
             from.wait_ping(to)?;
@@ -78,6 +80,7 @@ fn a_password_change_loses_no_packets() {
             host.wait_connection_to(third, &[ENCRYPTED, "password=\"previous\""])?;
             wait_status(host, 1, &["previous password", "(h3)"])?;
         }
+
         let summary = first.weave(&["status"])?.ok()?;
         ensure!(summary.contains("Password: being changed"), "{summary}");
         change(third)?;
@@ -98,6 +101,7 @@ fn a_password_change_loses_no_packets() {
                 "the log contains the password"
             );
         }
+
         check_no_loss(to_second)?;
         check_no_loss(to_third)?;
 
@@ -115,6 +119,7 @@ fn a_password_change_loses_no_packets() {
             ensure!(!page.contains("established"), "{page}");
             Ok(Some(()))
         })?;
+
         third.weave(&["stop"])?.ok()?;
         third.launch(&["--password-file", &file, &first.address().to_string()])?;
         second.wait_connection_to(third, &[ENCRYPTED]).map(drop)
@@ -131,6 +136,7 @@ fn a_stranger_receives_nothing_encrypted() {
     plan.test("guess", |lab: &Lab| {
         let (host, stranger) = (lab.host(1)?, lab.host(2)?);
         host.launch(&[])?;
+
         let hello = [b"weave\x02\x02\x01".as_slice(), &[9; 32]].concat();
         let guess = [[0, 0, 0, 40].as_slice(), &[7; 40]].concat();
         for (message, answer) in [(&[][..], &b""[..]), (&guess, b"\0\0\0\x0ewrong password")] {
@@ -139,6 +145,7 @@ fn a_stranger_receives_nothing_encrypted() {
                 stream.set_read_timeout(Some(LIMIT))?;
                 stream.write_all(&[&hello, message].concat())?;
                 stream.read_exact(&mut vec![0; hello.len()])?;
+
                 // The stream stays open until the daemon has answered: closing it may cause a reset.
                 let mut received = vec![0; answer.len()];
                 stream.read_exact(&mut received)?;

@@ -42,6 +42,7 @@ fn launch(engines: &[&Engine], args: &[&str]) -> Result<()> {
         .host()
         .address()
         .to_string();
+
     for (index, engine) in engines.iter().enumerate() {
         let peer = (index > 0).then_some(first.as_str());
         let args: Vec<&str> = [majority.as_str()]
@@ -59,8 +60,8 @@ fn launch(engines: &[&Engine], args: &[&str]) -> Result<()> {
 #[ignore = "needs root"]
 fn a_docker_network_connects_two_hosts_and_survives_a_restart() {
     Plan::mesh(2).trusted().test("plugin2", |lab: &Lab| {
-        let (one, two) = (Engine::start(lab.host(1)?)?, Engine::start(lab.host(2)?)?);
-        launch(&[&one, &two], &[])?;
+        let (engine1, engine2) = (Engine::start(lab.host(1)?)?, Engine::start(lab.host(2)?)?);
+        launch(&[&engine1, &engine2], &[])?;
         let status = lab.host(1)?.weave(&["status"])?.ok()?;
         ensure!(
             status.contains("Service: plugin (legacy)\n     DriverName: weave\n"),
@@ -68,7 +69,7 @@ fn a_docker_network_connects_two_hosts_and_survives_a_restart() {
         );
 
         // Containers on different hosts reach each other, and resolve by host name, container name and alias.
-        let id = one.run_with(
+        let id = engine1.run_with(
             "box",
             &[
                 "--net=weave",
@@ -76,41 +77,44 @@ fn a_docker_network_connects_two_hosts_and_survives_a_restart() {
                 "--hostname=first.weave.local",
             ],
         )?;
-        two.run_with(
+        engine2.run_with(
             "box",
             &["--net=weave", "--name=second", "--network-alias=db"],
         )?;
+
         let (first, second) = (
-            address(&one, "first", "weave")?,
-            address(&two, "second", "weave")?,
+            address(&engine1, "first", "weave")?,
+            address(&engine2, "second", "weave")?,
         );
-        one.wait_ping("first", second)?;
-        two.wait_ping("second", first)?;
+        engine1.wait_ping("first", second)?;
+        engine2.wait_ping("second", first)?;
         wait_resolved(lab.host(2)?, "first", &[first])?;
         for name in ["second", "db"] {
             wait_resolved(lab.host(1)?, name, &[second])?;
         }
 
         // The plugin adds the multicast route and shortens the lifetime of ARP entries to 5 s.
-        let routes = one.docker(&["exec", "first", "ip", "route"])?.ok()?;
+        let routes = engine1.docker(&["exec", "first", "ip", "route"])?.ok()?;
         ensure!(
             routes.contains("224.0.0.0/4 dev ethwe0"),
             "the multicast route is missing: {routes}"
         );
+
         let sysctl = "/proc/sys/net/ipv4/neigh/ethwe0/base_reachable_time_ms";
         wait_for("the ARP settings of the container", LIMIT, || {
-            let set = one
+            let set = engine1
                 .docker(&["exec", "first", "busybox", "cat", sysctl])?
                 .ok()?;
             Ok((set == "5000\n").then_some(()))
         })?;
+
         // `doctor` would report a bridge port without BPF programs. The plugin's ports are named `vethwl…`.
-        let doctor = one.weave(&["doctor"])?.findings()?;
+        let doctor = engine1.weave(&["doctor"])?.findings()?;
         ensure!(!doctor.contains("vethwl"), "{doctor}");
 
         // `stop` does not affect attached containers. It keeps the network as long as containers use it, and prints
         // their IDs for scripts and their names for people.
-        let stopped = one.weave(&["stop"])?;
+        let stopped = engine1.weave(&["stop"])?;
         let short = id.get(..12).context("docker run printed no ID")?;
         let output = format!("{}{}", stopped.stdout, stopped.stderr);
         ensure!(
@@ -119,54 +123,57 @@ fn a_docker_network_connects_two_hosts_and_survives_a_restart() {
         );
 
         // The next daemon restores the DNS name and the address (/12 is the default range) of the running container.
-        one.launch(&[&two.host().address().to_string()])?;
+        engine1.launch(&[&engine2.host().address().to_string()])?;
         wait_resolved(lab.host(2)?, "first", &[first])?;
-        let listed = one.weave(&["ps"])?.ok()?;
+        let listed = engine1.weave(&["ps"])?.ok()?;
         ensure!(
             listed.contains(&format!("{first}/12")),
             "ps printed {listed}"
         );
-        two.wait_ping("second", first)?;
+        engine2.wait_ping("second", first)?;
+
         // The address of a running container is not allocated to another one.
-        one.run_with("box", &["--net=weave", "--name=third"])?;
+        engine1.run_with("box", &["--net=weave", "--name=third"])?;
         ensure!(
-            address(&one, "third", "weave")? != first,
+            address(&engine1, "third", "weave")? != first,
             "the address was allocated twice"
         );
 
-        let shown = process::run_at_terminal(two.command("script")?, "weave-ctl stop")?.ok()?;
+        let shown = process::run_at_terminal(engine2.command("script")?, "weave-ctl stop")?.ok()?;
         ensure!(shown.contains("  second"), "{shown}");
-        two.launch(&[&one.host().address().to_string()])?;
+        engine2.launch(&[&engine1.host().address().to_string()])?;
         wait_resolved(lab.host(2)?, "first", &[first])?;
 
         // DNS names and addresses are released when containers are removed.
         for name in ["first", "third"] {
-            one.docker(&["rm", "--force", name])?.ok()?;
+            engine1.docker(&["rm", "--force", name])?.ok()?;
         }
         wait_resolved(lab.host(2)?, "first", &[])?;
         wait_for("the release of the addresses", LIMIT, || {
-            let owned = one.owned()?;
+            let owned = engine1.owned()?;
             ensure!(!owned.contains("/12"), "{owned}");
             Ok(Some(()))
         })?;
 
         // Without attached containers, `stop` removes the network and the plugins' sockets.
-        one.weave(&["stop"])?.ok()?;
-        let networks = one.docker(&["network", "ls"])?.ok()?;
+        engine1.weave(&["stop"])?.ok()?;
+        let networks = engine1.docker(&["network", "ls"])?.ok()?;
         ensure!(!networks.contains("weave"), "{networks}");
         let left = std::fs::read_dir(directory(lab.host(1)?)?.join("plugins"))?.count();
         ensure!(left == 0, "sockets of the plugins still exist");
 
         // After a reset, the host can start as a new one, even if containers still run.
-        two.weave(&["reset"])?.ok()?;
-        two.weave(&["init", "--no-restart"])?.ok()?;
+        engine2.weave(&["reset"])?.ok()?;
+        engine2.weave(&["init", "--no-restart"])?.ok()?;
         wait_for("the port of the running container", LIMIT, || {
-            two.host()
+            engine2
+                .host()
                 .sh("ip link show master weave | grep vethwl")
                 .map(Some)
         })?;
-        two.host().attached("new")?;
-        let log = two.host().log();
+
+        engine2.host().attached("new")?;
+        let log = engine2.host().log();
         ensure!(!log.contains("another program"), "{log}");
         Ok(())
     });
@@ -179,6 +186,7 @@ fn docker_networks_have_subnets_and_options() {
     Plan::mesh(1).test("plugin1", |lab: &Lab| {
         let engine = Engine::start(lab.host(1)?)?;
         launch(&[&engine], &[])?;
+
         let create = |args: &[&str]| engine.docker(&[&["network", "create"], args].concat());
         create(&[
             "--driver=weavemesh",
@@ -216,7 +224,7 @@ fn docker_networks_have_subnets_and_options() {
             let (net, name_arg) = (format!("--net={network}"), format!("--name={name}"));
             let options: Vec<&str> = [net.as_str(), name_arg.as_str(), ip]
                 .into_iter()
-                .filter(|o| !o.is_empty())
+                .filter(|option| !option.is_empty())
                 .collect();
             engine.run_with("box", &options)?;
             let got = address(&engine, name, network)?;
@@ -253,9 +261,11 @@ fn stopped_containers_start_whatever_happens_to_the_network() {
             host.sh("docker start db")?;
             wait_resolved(host, "alias", &[Ipv4Addr::new(10, 32, 0, 77)])
         };
+
         engine.launch(&[])?;
         let first = wait_for("the network", LIMIT, || network(".Id").map(Some))?;
         host.sh("docker create --net=weave --name=db --ip=10.32.0.77 --network-alias=alias --stop-signal=KILL box sleep 100000")?;
+
         for state in ["created", "stopped"] {
             relaunch(&[])?;
             ensure!(network(".Id")? == first, "a {state} container has lost its network");
@@ -275,6 +285,7 @@ fn stopped_containers_start_whatever_happens_to_the_network() {
         let wait_kept = || {
             wait_for("the finding", LIMIT, || Ok(engine.weave(&["doctor"])?.findings()?.contains("docker-network").then_some(())))
         };
+
         relaunch(&["--ipalloc-default-subnet=10.32.0.0/24"])?;
         wait_kept()?;
         host.sh("docker stop db")?;
@@ -298,6 +309,7 @@ fn stopped_containers_start_whatever_happens_to_the_network() {
         engine.weave(&["reset"])?.ok()?;
         let refused = engine.docker(&["run", "--rm", "--net=weave", "box", "true"])?.fails_with(125)?;
         ensure!(refused.contains("weave is not running"), "{refused}");
+
         let removed = engine.weave(&["stop", "--for-uninstall"])?.ok()?;
         ensure!(removed.contains("the container db"), "{removed}");
         ensure!(!host.sh("docker network ls")?.contains("weave"), "{removed}");
@@ -353,6 +365,13 @@ impl KeptResolver {
     }
 }
 
+/// Waits until WeaveDNS answers a new socket in the container `app`.
+fn wait_served(engine: &Engine) -> Result<()> {
+    wait_for("WeaveDNS in the container", LIMIT, || {
+        Ok((KeptResolver::open(engine, "app")?.ask("far")? == FOUND).then_some(()))
+    })
+}
+
 /// Only weave knows the name `far`; Docker also knows `app` (control.md 8.7).
 #[test]
 #[ignore = "needs root"]
@@ -362,18 +381,11 @@ fn a_resolver_that_keeps_its_socket_outlives_every_daemon() {
         let engine = Engine::start(host)?;
         launch(&[&engine], &[])?;
         engine.run("app", "weave")?;
-        let add_name = || {
-            engine
-                .weave(&["dns-add", "10.32.7.7", "-h", "far.weave.local"])?
-                .ok()
-        };
-        let wait_served = || {
-            wait_for("WeaveDNS in the container", LIMIT, || {
-                Ok((KeptResolver::open(&engine, "app")?.ask("far")? == FOUND).then_some(()))
-            })
-        };
-        add_name()?;
-        wait_served()?;
+
+        engine
+            .weave(&["dns-add", "10.32.7.7", "-h", "far.weave.local"])?
+            .ok()?;
+        wait_served(&engine)?;
         let resolver = KeptResolver::open(&engine, "app")?;
         resolver.wait_found("far")?;
 
@@ -395,12 +407,13 @@ fn a_resolver_that_keeps_its_socket_outlives_every_daemon() {
             "kill -STOP {DAEMON}; kill -KILL {STANDBY} {DAEMON}"
         ))?;
         launch(&[&engine], &[])?;
-        wait_served()?;
+        wait_served(&engine)?;
         resolver.wait_found("far")?;
 
         // When weave is gone, the socket reaches Docker's server again.
         engine.weave(&["stop"])?.ok()?;
         ensure!(resolver.ask("app")? == FOUND);
+
         engine.sh(&format!("kill {STANDBY}"))?;
         wait_for("the standby process to end", LIMIT, || {
             Ok((!host.run_dir().join("weave-standby.pid").exists()).then_some(()))
@@ -465,6 +478,7 @@ fn docker_does_not_block_while_no_daemon_runs() {
         for name in ["first", "second"] {
             engine.run(name, "weave")?;
         }
+
         let first = address(&engine, "first", "weave")?;
         host.kill_daemon()?;
 
@@ -508,6 +522,14 @@ fn docker_does_not_block_while_no_daemon_runs() {
     });
 }
 
+/// Counts the entries of a process's directory in /proc. The process ID is valid only in Docker's PID namespace.
+fn count_in_proc(engine: &Engine, pid: &str, directory: &str) -> Result<usize> {
+    let mut list = engine.command("ls")?;
+    list.arg(format!("/proc/{}/{directory}", pid.trim()));
+    let listed = process::run(&mut list, LIMIT)?.ok()?;
+    Ok(listed.lines().count())
+}
+
 /// The daemon answers DNS queries inside each container's network namespace, but needs no thread for each container.
 #[test]
 #[ignore = "needs root"]
@@ -517,15 +539,10 @@ fn the_number_of_threads_does_not_grow_with_containers() {
         let engine = Engine::start(lab.host(1)?)?;
         launch(&[&engine], &[])?;
         engine.run_with("box", &["--net=weave", "--name=first"])?;
+
         let pid = engine.weave(&["report", "-f", "{{.Process.PID}}"])?.ok()?;
-        // Counts entries of the daemon's directory in /proc. The process ID is valid only in Docker's PID namespace.
-        let count_in_proc = |directory: &str| -> Result<usize> {
-            let mut list = engine.command("ls")?;
-            list.arg(format!("/proc/{}/{directory}", pid.trim()));
-            let listed = process::run(&mut list, LIMIT)?.ok()?;
-            Ok(listed.lines().count())
-        };
-        let (threads, descriptors) = (count_in_proc("task")?, count_in_proc("fd")?);
+        let threads = count_in_proc(&engine, &pid, "task")?;
+        let descriptors = count_in_proc(&engine, &pid, "fd")?;
 
         let names: Vec<String> = (0..COUNT).map(|number| format!("c{number}")).collect();
         for name in &names {
@@ -540,14 +557,14 @@ fn the_number_of_threads_does_not_grow_with_containers() {
 
         // The margin of 10 allows for threads that briefly work in a container's namespace or wait for a file.
         wait_for("threads to end", LIMIT, || {
-            let now = count_in_proc("task")?;
+            let now = count_in_proc(&engine, &pid, "task")?;
             ensure!(now < threads + 10, "{now} threads, {threads} before");
             Ok(Some(()))
         })?;
 
         // Each container costs a UDP socket, a TCP socket and the redirection of its queries, each with one copy.
         wait_for("file descriptors to be closed", LIMIT, || {
-            let now = count_in_proc("fd")?;
+            let now = count_in_proc(&engine, &pid, "fd")?;
             ensure!(
                 now < descriptors + 6 * COUNT + 20,
                 "{now} file descriptors, {descriptors} before"

@@ -32,18 +32,20 @@ fn address(engine: &Engine, container: &str) -> Result<String> {
 fn a_swarm_service_on_two_hosts_uses_the_managed_plugin() {
     Plan::mesh(2).test("pluginv2", |lab: &Lab| {
         let engines = [Engine::start(lab.host(1)?)?, Engine::start(lab.host(2)?)?];
-        let [one, two] = &engines;
+        let [first, second] = &engines;
         let manager = lab.host(1)?.address().to_string();
+
         // Swarm needs port 2377 for cluster management and port 7946 for gossip between nodes.
         for engine in &engines {
             for (protocol, port) in [("tcp", 2377), ("tcp", 7946), ("udp", 7946)] {
                 engine.host().open_port(protocol, port)?;
             }
         }
-        one.docker(&["swarm", "init", "--advertise-addr", &manager])?
+
+        first.docker(&["swarm", "init", "--advertise-addr", &manager])?
             .ok()?;
-        let token = one.docker(&["swarm", "join-token", "--quiet", "worker"])?.ok()?;
-        two.docker(&[
+        let token = first.docker(&["swarm", "join-token", "--quiet", "worker"])?.ok()?;
+        second.docker(&[
             "swarm",
             "join",
             "--token",
@@ -66,6 +68,7 @@ fn a_swarm_service_on_two_hosts_uses_the_managed_plugin() {
                     .unwrap_or_else(|_| bail!("a thread that enables the plugin panicked"))
             })
         })?;
+
         // Docker waits for the plugin's socket only, which exists before the daemon is ready.
         let status = wait_for("the daemon in the plugin", LIMIT, || {
             lab.host(1)?.weave(&["status"])?.ok().map(Some)
@@ -75,7 +78,7 @@ fn a_swarm_service_on_two_hosts_uses_the_managed_plugin() {
         lab.host(2)?.wait_connections(1, "established")?;
 
         // A global service runs one container on each host, and these reach each other over the plugin's network.
-        one.docker(&[
+        first.docker(&[
             "network",
             "create",
             "--driver=weave:test",
@@ -84,8 +87,9 @@ fn a_swarm_service_on_two_hosts_uses_the_managed_plugin() {
         ])?
         .ok()?;
         #[rustfmt::skip]
-        one.docker(&["service", "create", "--detach", "--no-resolve-image", "--name=web", "--mode=global",
+        first.docker(&["service", "create", "--detach", "--no-resolve-image", "--name=web", "--mode=global",
                      "--network=net", "box", "sleep", "100000"])?.ok()?;
+
         let mut found = Vec::new();
         for engine in &engines {
             found.push(wait_for("the service's container", LIMIT, || {
@@ -96,10 +100,11 @@ fn a_swarm_service_on_two_hosts_uses_the_managed_plugin() {
                 Ok(Some((id.to_owned(), address(engine, id)?)))
             })?);
         }
+
         let [(id, _), (_, target)] = found.as_slice() else {
             unreachable!()
         };
-        one.wait_ping(id, target)
+        first.wait_ping(id, target)
     });
 }
 
@@ -112,6 +117,7 @@ fn enable_plugin(engine: &Engine, plugin_dir: &Path) -> Result<()> {
         .args(["plugin", "create", "weave:test"])
         .arg(plugin_dir);
     process::run(&mut create, COMPRESSION_LIMIT)?.ok()?;
+
     let docker = format!(
         "docker.source={}",
         directory(host)?.join("docker.sock").display()
@@ -121,6 +127,7 @@ fn enable_plugin(engine: &Engine, plugin_dir: &Path) -> Result<()> {
     engine
         .docker(&["plugin", "set", "weave:test", &docker, &args])?
         .ok()?;
+
     engine
         .docker(&["plugin", "enable", "weave:test"])?
         .ok()
@@ -134,6 +141,7 @@ fn the_container_image_runs_the_daemon() {
         let host = lab.host(1)?;
         let engine = Engine::start(host)?;
         let directory = directory(host)?;
+
         let (rootfs, to) = (directory.join("rootfs"), directory.join("image.tar"));
         image::rootfs(&rootfs, host.binary())?;
         image::archive(

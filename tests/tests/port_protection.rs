@@ -38,6 +38,7 @@ impl Receiver {
             for socket in &closed {
                 socket.set_nonblocking(true)?;
             }
+
             let open = udp(OPEN)?;
             open.set_read_timeout(Some(LIMIT))?;
             let tcp = |port| TcpListener::bind((Ipv6Addr::UNSPECIFIED, port));
@@ -65,6 +66,7 @@ impl Receiver {
         self.open
             .recv(&mut [0; 9])
             .with_context(|| format!("no packet from {sender} to {target}"))?;
+
         for socket in &self.closed {
             let received = socket.recv(&mut [0; 9]);
             let nothing = received
@@ -76,6 +78,7 @@ impl Receiver {
                 socket.local_addr()
             );
         }
+
         ensure!(
             run(&connect(target, OPEN, LIMIT))?,
             "{sender} cannot connect to the unprotected port"
@@ -117,10 +120,12 @@ fn container_behind(
         here,
         &format!("link add {device} type veth peer name eth0 netns {name}"),
     )?;
+
     if let Some(bridge) = bridge {
         ip(here, &format!("link add {bridge} type bridge"))?;
         ip(here, &format!("link set {device} master {bridge} up"))?;
     }
+
     let gateway = bridge.unwrap_or(device);
     ip(here, &format!("address add {subnet}.1/24 dev {gateway}"))?;
     ip(here, &format!("link set {gateway} up"))?;
@@ -146,6 +151,7 @@ fn containers_and_users_cannot_use_the_ports_for_peers() {
         let receiver = Receiver::new(other)?;
         host.enable_forwarding()?;
         host.exec(&["nft", NAT])?.ok()?;
+
         // These interfaces are created while the daemon runs.
         let bridged = container_behind(host, "vethx", Some("anyname"), "172.17.0")?;
         let routed = container_behind(host, "cali1", None, "172.18.0")?;
@@ -153,6 +159,7 @@ fn containers_and_users_cannot_use_the_ports_for_peers() {
         ip(host.netns(), "address add fd17::1/64 dev anyname nodad")?;
         ip(bridged.netns(), "address add fd17::2/64 dev eth0 nodad")?;
         ip(bridged.netns(), "route add default via fd17::1")?;
+
         // Wait for the rules for the new network card, or their installation would reset the counters for `doctor`.
         wait_for("eth9 in the daemon's rules", LIMIT, || {
             let rules = host
@@ -182,6 +189,7 @@ fn containers_and_users_cannot_use_the_ports_for_peers() {
                 }
             }
         }
+
         let shell = |script: &str| Ok(bridged.exec(&["bash", "-c", script])?.success());
         receiver.check_blocked("a container by IPv6", &other.ipv6()?.to_string(), &shell)?;
 
@@ -235,6 +243,7 @@ fn check_peers_behind(underlay: Underlay, bits: u8) {
         .underlay(underlay)
         .test("behind", |lab: &Lab| {
             let (host, machine) = (lab.host(1)?, lab.host(2)?);
+
             // Move the first host's link into a bridge, so that the second host looks like a virtual machine on it.
             for args in [
                 "link add virbr0 type bridge".to_owned(),
@@ -277,8 +286,11 @@ fn check_peers_behind(underlay: Underlay, bits: u8) {
                 .weave(&["connect", &host.address().to_string()])?
                 .ok()?;
             machine.wait_connection_to(host, &["established"])?;
-            let ((one, _), (_, two)) = (host.attached("c1")?, machine.attached("c2")?);
-            one.wait_ping(two)?;
+
+            let (container, _) = host.attached("c1")?;
+            let (_, address) = machine.attached("c2")?;
+            container.wait_ping(address)?;
+
             let status = host.weave(&["status"])?.ok()?;
             ensure!(
                 status.contains(&format!("PeersBehind: {allowed}")),
@@ -355,11 +367,13 @@ fn services_on_127_0_0_1_are_protected_against_other_hosts() {
             status(host)?.contains(" 200 "),
             "the daemon refuses requests from its own host"
         );
+
         let log = host.log();
         ensure!(
             log.matches("the program nft is missing").count() == 1,
             "{log}"
         );
+
         let doctor = host.weave(&["doctor"])?.stdout;
         ensure!(
             doctor.contains("no firewall rules") && doctor.contains("nftables"),
@@ -377,6 +391,7 @@ fn services_on_127_0_0_1_are_protected_against_other_hosts() {
             status(host)?.contains(" 200 "),
             "the daemon refuses requests from its own host"
         );
+
         wait_for("the firewall to drop a packet", LIMIT, || {
             let rules = host
                 .exec(&["nft", "list", "chain", "inet", "weave", "prerouting"])?

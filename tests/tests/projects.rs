@@ -31,32 +31,34 @@ fn address(engine: &Engine<'_>, container: &str, network: &str) -> Result<Ipv4Ad
 }
 
 fn parse_answer(printed: &str) -> Vec<Ipv4Addr> {
-    let lines = printed
+    let mut found: Vec<Ipv4Addr> = printed
         .lines()
-        .filter_map(|line| line.strip_prefix("Address: "));
-    let mut found = Vec::from_iter(lines.filter_map(|text| text.parse().ok()));
+        .filter_map(|line| line.strip_prefix("Address: "))
+        .filter_map(|text| text.parse().ok())
+        .collect();
     found.sort_unstable();
     found
 }
 
 /// Waits until a container gets exactly these addresses for a name.
-fn wait_answer(engine: &Engine<'_>, asker: &str, name: &str, expected: &[Ipv4Addr]) -> Result<()> {
+fn wait_answer(engine: &Engine<'_>, client: &str, name: &str, expected: &[Ipv4Addr]) -> Result<()> {
     wait_for(
-        &format!("{asker} to get {expected:?} for {name}"),
+        &format!("{client} to get {expected:?} for {name}"),
         LIMIT,
         || {
             let answer = engine.docker(&[
                 "exec",
-                asker,
+                client,
                 "busybox",
                 "nslookup",
                 "-type=a",
                 &format!("{name}."),
             ])?;
+
             let has_answered =
                 answer.stdout.contains("Address: ") || answer.stdout.contains("can't find");
             // Names of the Internet are passed on, to servers that the lab does not have.
-            let has_answered = has_answered || name.contains('.') && !name.ends_with(".local");
+            let has_answered = has_answered || (name.contains('.') && !name.ends_with(".local"));
             ensure!(
                 has_answered && parse_answer(&answer.stdout) == expected,
                 "{answer}"
@@ -66,15 +68,26 @@ fn wait_answer(engine: &Engine<'_>, asker: &str, name: &str, expected: &[Ipv4Add
     )
 }
 
+/// Starts a service of a project, and returns the ID of its container.
+fn up(engine: &Engine<'_>, project: &str, service: &str) -> Result<String> {
+    sh(
+        engine,
+        &format!(
+            "cd {project}; docker compose up -d --no-deps {service} >&2; docker compose ps -q {service}"
+        ),
+    )
+}
+
 #[test]
 #[ignore = "needs root, Compose 2"]
 fn two_projects_keep_their_names_apart() {
     Plan::mesh(2).test("projects", |lab: &Lab| {
-        let (one, two) = (Engine::start(lab.host(1)?)?, Engine::start(lab.host(2)?)?);
+        let (engine1, engine2) = (Engine::start(lab.host(1)?)?, Engine::start(lab.host(2)?)?);
         let options = ["--ipalloc-init=consensus=2", "--resolv-conf=/dev/null"];
-        one.launch(&options)?;
-        two.launch(&[options[0], options[1], &one.host().address().to_string()])?;
-        for engine in [&one, &two] {
+        engine1.launch(&options)?;
+        engine2.launch(&[options[0], options[1], &engine1.host().address().to_string()])?;
+
+        for engine in [&engine1, &engine2] {
             engine.install_compose()?;
             sh(engine, IMAGES)?;
             for project in ["shop", "wiki"] {
@@ -84,69 +97,103 @@ fn two_projects_keep_their_names_apart() {
                 std::fs::write(dir.join("docker-compose.yml"), rest.split("```").next().context("no end")?)?;
             }
         }
-        let up = |engine: &Engine<'_>, project: &str, service: &str| {
-            sh(engine, &format!("cd {project}; docker compose up -d --no-deps {service} >&2; docker compose ps -q {service}"))
-        };
-        let (shop_web, shop_db) = (up(&one, "shop", "web")?, up(&two, "shop", "db")?);
-        let (wiki_web, wiki_db) = (up(&one, "wiki", "web")?, up(&one, "wiki", "db")?);
-        let (shop_db, wiki_db) = (address(&two, &shop_db, "weave")?, address(&one, &wiki_db, "weave")?);
-        one.run("plain", "weave")?;
-        wait_answer(&one, "plain", "db.shop.weave.local", &[shop_db])?;
-        wait_answer(&one, &shop_web, "db", &[shop_db])?;
-        wait_answer(&one, &wiki_web, "db", &[wiki_db])?;
-        wait_answer(&one, &wiki_web, "db.shop.weave.local", &[shop_db])?;
-        wait_answer(&one, "plain", "db", &[])?;
+
+        let (shop_web, shop_db) = (up(&engine1, "shop", "web")?, up(&engine2, "shop", "db")?);
+        let (wiki_web, wiki_db) = (up(&engine1, "wiki", "web")?, up(&engine1, "wiki", "db")?);
+        let (shop_db, wiki_db) = (address(&engine2, &shop_db, "weave")?, address(&engine1, &wiki_db, "weave")?);
+        engine1.run("plain", "weave")?;
+
+        wait_answer(&engine1, "plain", "db.shop.weave.local", &[shop_db])?;
+        wait_answer(&engine1, &shop_web, "db", &[shop_db])?;
+        wait_answer(&engine1, &wiki_web, "db", &[wiki_db])?;
+        wait_answer(&engine1, &wiki_web, "db.shop.weave.local", &[shop_db])?;
+        wait_answer(&engine1, "plain", "db", &[])?;
         // `shop` is a top-level domain.
-        wait_answer(&one, &shop_web, "db.shop", &[])?;
+        wait_answer(&engine1, &shop_web, "db.shop", &[])?;
+
         // The first query of a container comes before Docker has reported its start.
-        let first = sh(&one, "cd shop; docker compose run --rm --no-deps -T web sh -c 'busybox nslookup -type=a db. || true'")?;
+        let first = sh(&engine1, "cd shop; docker compose run --rm --no-deps -T web sh -c 'busybox nslookup -type=a db. || true'")?;
         ensure!(!parse_answer(&first).contains(&wiki_db), "{first}");
 
         let full = "db.shop.weave.local, db.wiki.weave.local";
-        let lookup = two.weave(&["dns-lookup", "db"])?;
+        let lookup = engine2.weave(&["dns-lookup", "db"])?;
         ensure!(lookup.stdout.is_empty() && lookup.stderr.contains(full), "{lookup}");
 
         // Docker alone would answer from `weave`, which sorts before `wiki_default`.
-        let private = up(&one, "wiki", "api")?;
+        let private = up(&engine1, "wiki", "api")?;
         let foreign = "--network weave --network-alias api --network-alias www.example.com";
-        sh(&one, &format!("docker run -d --name foreign {foreign} --label com.docker.compose.project=other box sleep 9999"))?;
-        let foreign = address(&one, "foreign", "weave")?;
-        wait_answer(&one, &shop_web, "api.other.weave.local", &[foreign])?;
-        wait_answer(&one, &shop_web, "api", &[])?;
-        wait_answer(&one, &wiki_web, "api", &[address(&one, &private, "wiki_default")?])?;
-        wait_answer(&one, &shop_web, "www.example.com", &[])?;
-        sh(&one, &format!("docker network disconnect wiki_default {private}"))?;
-        wait_answer(&one, &wiki_web, "api", &[])?;
+        sh(&engine1, &format!("docker run -d --name foreign {foreign} --label com.docker.compose.project=other box sleep 9999"))?;
+        let foreign = address(&engine1, "foreign", "weave")?;
+        wait_answer(&engine1, &shop_web, "api.other.weave.local", &[foreign])?;
+        wait_answer(&engine1, &shop_web, "api", &[])?;
+        wait_answer(&engine1, &wiki_web, "api", &[address(&engine1, &private, "wiki_default")?])?;
+        wait_answer(&engine1, &shop_web, "www.example.com", &[])?;
+        sh(&engine1, &format!("docker network disconnect wiki_default {private}"))?;
+        wait_answer(&engine1, &wiki_web, "api", &[])?;
 
         // Docker's own server, which answers while the daemon is away, knows only the wiki's `db`.
-        one.weave(&["stop", "--keep-traffic"])?.ok()?;
-        let away = sh(&one, &format!("docker exec {shop_web} sh -c 'busybox timeout 2 busybox nslookup -type=a db. || true'"))?;
+        engine1.weave(&["stop", "--keep-traffic"])?.ok()?;
+        let away = sh(&engine1, &format!("docker exec {shop_web} sh -c 'busybox timeout 2 busybox nslookup -type=a db. || true'"))?;
         ensure!(parse_answer(&away).is_empty(), "{away}");
-        wait_answer(&one, &wiki_web, "db", &[wiki_db])?;
-        one.launch(&["--resume"])?;
-        wait_answer(&one, &shop_web, "db", &[shop_db])?;
+        wait_answer(&engine1, &wiki_web, "db", &[wiki_db])?;
+        engine1.launch(&["--resume"])?;
+        wait_answer(&engine1, &shop_web, "db", &[shop_db])?;
 
         // Nobody takes the place of a stopped service.
-        sh(&two, "cd shop; docker compose stop db")?;
-        wait_answer(&one, "plain", "db.shop.weave.local", &[])?;
-        wait_answer(&one, "plain", "db", &[])?;
-        wait_answer(&one, &shop_web, "db", &[])?;
-        sh(&two, "cd shop; docker compose start db")?;
-        let stopped = "cd wiki; docker compose up -d --no-deps --force-recreate api; docker compose stop api";
-        sh(&one, stopped)?;
-        wait_answer(&one, &wiki_web, "api", &[])?;
-        let shop_db = address(&two, &up(&two, "shop", "db")?, "weave")?;
+        sh(&engine2, "cd shop; docker compose stop db")?;
+        wait_answer(&engine1, "plain", "db.shop.weave.local", &[])?;
+        wait_answer(&engine1, "plain", "db", &[])?;
+        wait_answer(&engine1, &shop_web, "db", &[])?;
+        sh(&engine2, "cd shop; docker compose start db")?;
 
-        // A container without a project does not come before the asker's project.
-        two.run("db", "weave")?;
-        wait_answer(&one, "plain", "db", &[address(&two, "db", "weave")?])?;
-        wait_answer(&one, &shop_web, "db", &[shop_db])?;
+        let stopped = "cd wiki; docker compose up -d --no-deps --force-recreate api; docker compose stop api";
+        sh(&engine1, stopped)?;
+        wait_answer(&engine1, &wiki_web, "api", &[])?;
+        let shop_db = address(&engine2, &up(&engine2, "shop", "db")?, "weave")?;
+
+        // A container without a project does not come before the client's project.
+        engine2.run("db", "weave")?;
+        wait_answer(&engine1, "plain", "db", &[address(&engine2, "db", "weave")?])?;
+        wait_answer(&engine1, &shop_web, "db", &[shop_db])?;
 
         // Compose renames the old container, and removes it only after it has started the new one.
-        sh(&two, "cd shop; docker compose up -d --no-deps --force-recreate db")?;
-        wait_answer(&one, &shop_web, "db", &[address(&two, &up(&two, "shop", "db")?, "weave")?])?;
-        one.wait_ping(&shop_web, shop_db)
+        sh(&engine2, "cd shop; docker compose up -d --no-deps --force-recreate db")?;
+        wait_answer(&engine1, &shop_web, "db", &[address(&engine2, &up(&engine2, "shop", "db")?, "weave")?])?;
+        engine1.wait_ping(&shop_web, shop_db)
     });
+}
+
+/// Waits until a name resolves, and returns its address.
+fn wait_address(engine: &Engine<'_>, name: &str) -> Result<Ipv4Addr> {
+    wait_for(&format!("the name {name}"), LIMIT, || {
+        Ok(Some(
+            sh(engine, &format!("weave-ctl dns-lookup {name}"))?.parse::<Ipv4Addr>()?,
+        ))
+    })
+}
+
+/// Starts a container that joins the network by `method`, and returns its address. `more` has further options.
+fn start(engine: &Engine<'_>, method: &str, name: &str, more: &str) -> Result<Ipv4Addr> {
+    let run = format!("run -d --name {name} --hostname {name}.weave.local {more}");
+    let script = match method {
+        "plugin" => format!("docker {run} --net weave box sleep 9999"),
+        "proxy" => format!("docker $(weave-ctl config) {run} box sleep 9999"),
+        "attach" => format!("docker {run} box sleep 9999; weave-ctl attach {name}"),
+        _ => format!("docker {run} box sleep 9999; docker network connect weave {name}"),
+    };
+
+    sh(engine, &script)?;
+    wait_address(engine, name)
+}
+
+/// Removes a container, and waits until its name no longer resolves.
+fn remove(engine: &Engine<'_>, name: &str) -> Result<()> {
+    sh(engine, &format!("docker rm --force {name}"))?;
+    wait_for("the end of the name", LIMIT, || {
+        Ok(sh(engine, &format!("weave-ctl dns-lookup {name}"))?
+            .is_empty()
+            .then_some(()))
+    })
 }
 
 #[test]
@@ -155,53 +202,33 @@ fn a_container_gets_the_address_of_the_one_that_it_replaces() {
     Plan::members(1).test("successor", |lab: &Lab| {
         let engine = Engine::start(lab.host(1)?)?;
         engine.launch(&["--resolv-conf=/dev/null"])?;
-        let named = |name: &str| {
-            wait_for(&format!("the name {name}"), LIMIT, || {
-                Ok(Some(
-                    sh(&engine, &format!("weave-ctl dns-lookup {name}"))?.parse::<Ipv4Addr>()?,
-                ))
-            })
-        };
-        let start = |method: &str, name: &str, more: &str| {
-            let run = format!("run -d --name {name} --hostname {name}.weave.local {more}");
-            let script = match method {
-                "plugin" => format!("docker {run} --net weave box sleep 9999"),
-                "proxy" => format!("docker $(weave-ctl config) {run} box sleep 9999"),
-                "attach" => format!("docker {run} box sleep 9999; weave-ctl attach {name}"),
-                _ => format!("docker {run} box sleep 9999; docker network connect weave {name}"),
-            };
-            sh(&engine, &script)?;
-            named(name)
-        };
-        let remove = |name: &str| {
-            sh(&engine, &format!("docker rm --force {name}"))?;
-            wait_for("the end of the name", LIMIT, || {
-                Ok(sh(&engine, &format!("weave-ctl dns-lookup {name}"))?
-                    .is_empty()
-                    .then_some(()))
-            })
-        };
+
         let methods = ["plugin", "proxy", "attach", "connect"];
         let old = methods
-            .map(|method| start(method, method, ""))
+            .map(|method| start(&engine, method, method, ""))
             .into_iter()
             .collect::<Result<Vec<_>>>()?;
+
         sh(
             &engine,
             "weave-ctl attach --allow-source any plugin; weave-ctl dns-add plugin -h inherited",
         )?;
-        methods.into_iter().try_for_each(remove)?;
+        methods
+            .into_iter()
+            .try_for_each(|name| remove(&engine, name))?;
+
         sh(&engine, "weave-ctl stop --keep-traffic")?;
         engine.launch(&["--resume"])?;
-        let stranger = start("plugin", "proxy", "--label weave.namespace=other")?;
+        let stranger = start(&engine, "plugin", "proxy", "--label weave.namespace=other")?;
         ensure!(
             !old.contains(&stranger),
             "a container of another namespace has got {stranger}"
         );
-        remove("proxy")?;
-        start("plugin", "client", "")?;
+        remove(&engine, "proxy")?;
+        start(&engine, "plugin", "client", "")?;
+
         for (method, old) in methods.into_iter().zip(&old).rev() {
-            let new = start(method, method, "")?;
+            let new = start(&engine, method, method, "")?;
             // Docker may not show in time whom the plugin's address is for. The old one is then a further address.
             ensure!(
                 new == *old || matches!(method, "plugin" | "connect"),
@@ -209,22 +236,28 @@ fn a_container_gets_the_address_of_the_one_that_it_replaces() {
             );
             engine.wait_ping("client", old)?;
         }
+
         let rights = sh(&engine, "ip link; weave-ctl status dns")?;
         ensure!(
             !rights.contains("+any") && !rights.contains("inherited"),
             "{rights}"
         );
+
         wait_for(
             "the same address for a container that starts alone",
             LIMIT,
             || {
-                let before = named("plugin")?;
-                remove("plugin")?;
-                Ok((start("plugin", "plugin", "")? == before).then_some(()))
+                let before = wait_address(&engine, "plugin")?;
+                remove(&engine, "plugin")?;
+                Ok((start(&engine, "plugin", "plugin", "")? == before).then_some(()))
             },
         )?;
+
         // The second address of `connect` goes with its interface.
-        methods.into_iter().chain(["client"]).try_for_each(remove)?;
+        methods
+            .into_iter()
+            .chain(["client"])
+            .try_for_each(|name| remove(&engine, name))?;
         wait_for("the release", LIMIT, || {
             let owned = engine.owned()?;
             ensure!(!owned.contains("/13"), "{owned}");
@@ -244,6 +277,7 @@ fn a_waiting_address_is_given_away_if_no_other_is_free() {
             let own = address(&engine, name, "weave")?;
             wait_answer(&engine, name, &format!("{name}.weave.local"), &[own]).map(|()| own)
         };
+
         let first = run("one")?;
         sh(&engine, "docker rm --force one")?;
         ensure!(run("two")? != first && run("three")? == first);
@@ -267,6 +301,7 @@ fn one_rule_says_what_a_name_is() {
                 "{name}"
             );
         }
+
         for name in [
             &long,
             &format!("{long}.weave.local"),
@@ -286,10 +321,12 @@ fn one_rule_says_what_a_name_is() {
                 );
             }
         }
+
         let refused = host
             .weave(&["dns-add", "192.0.2.7", "-h", "db.example.com"])?
             .fails_with(1)?;
         ensure!(refused.contains("outside the domain"), "{refused}");
+
         let refused = host
             .weave(&["dns-add", &host.container("loose")?.id(), "-h", "db"])?
             .fails_with(1)?;

@@ -22,10 +22,12 @@ fn check_addresses(world: &World<'_>) -> Result<()> {
         status.contains(&format!("Service: proxy\n        Address: {address}\n")),
         "{status}"
     );
+
     let report = engine
         .weave(&["report", "-f", "{{range .Proxy.Addresses}}{{.}} {{end}}"])?
         .ok()?;
     ensure!(report == format!("{address} "), "{report}");
+
     let env = engine.weave(&["env"])?.ok()?;
     let docker = world.files()?.join("docker.sock");
     ensure!(
@@ -36,10 +38,12 @@ fn check_addresses(world: &World<'_>) -> Result<()> {
         "{env}"
     );
     ensure!(engine.weave(&["config"])?.ok()? == format!("-H={address}\n"));
+
     let (ours, dockers) = (fs::metadata(world.socket())?, fs::metadata(docker)?);
     ensure!(
         ours.permissions().mode() == dockers.permissions().mode() && ours.gid() == dockers.gid()
     );
+
     world.docker(&["version"])?.ok().map(drop)
 }
 
@@ -48,6 +52,7 @@ fn check_addresses(world: &World<'_>) -> Result<()> {
 fn check_attached(world: &World<'_>) -> Result<()> {
     let shown = world.run(&[], &INTERFACE)?;
     ensure!(shown.contains(" inet 10.3"), "{shown}");
+
     world.run_detached("c1", &[])?;
     let cidrs = world.cidrs("c1")?;
     let reported = world.inspect(
@@ -55,18 +60,21 @@ fn check_attached(world: &World<'_>) -> Result<()> {
         "{{.NetworkSettings.IPAddress}}/{{.NetworkSettings.IPPrefixLen}}",
     )?;
     ensure!([reported.clone()] == cidrs[..], "{reported} {cidrs:?}");
+
     let mac = world.inspect("c1", "{{.NetworkSettings.MacAddress}}")?;
     let line = world.engine.weave(&["ps", "c1"])?.ok()?;
     ensure!(line.split(' ').nth(1) == Some(mac.as_str()), "{mac} {line}");
 
     // The hosts file contains the container's address, even if the command does not run as root.
-    let address = |cidr: &str| cidr.split('/').next().unwrap_or_default().to_owned();
     let shown = world.run(&["--user", "4711"], &["busybox", "hostname", "-i"])?;
     ensure!(shown.trim().starts_with("10.3"), "{shown}");
     let shown = world
         .docker(&["exec", "c1", "busybox", "hostname", "-i"])?
         .ok()?;
-    ensure!(shown.trim() == address(&reported), "{shown}");
+    ensure!(
+        shown.trim() == reported.split('/').next().unwrap_or_default(),
+        "{shown}"
+    );
 
     // The proxy adds one read-only mount, `/w`. It contains `/w/w`, which waits until the container is attached.
     let volumes = ["--detach", "--name", "mounts", "-v", "/a", "-v", "/b"];
@@ -102,6 +110,7 @@ fn check_commands(world: &World<'_>) -> Result<()> {
         message == "Error response from daemon: No command specified\n",
         "{message}"
     );
+
     // `/w/w` reports a missing program in the same words as Docker.
     let message = world
         .docker(&["run", "--rm", "box", "nope"])?
@@ -110,6 +119,7 @@ fn check_commands(world: &World<'_>) -> Result<()> {
         message.contains("exec: \"nope\": executable file not found in $PATH"),
         "{message}"
     );
+
     // The Docker client tries to pull a missing image. This registry does not exist.
     let message = world
         .docker(&["run", "--rm", "127.0.0.1:1/nope"])?
@@ -130,6 +140,7 @@ fn check_commands(world: &World<'_>) -> Result<()> {
         .docker(&["build", "--tag", "both", &context.display().to_string()])?
         .ok()?;
     ensure!(built.contains("300000 /large"), "{built}");
+
     let echo = ["--entrypoint", "busybox", "both", "echo", "given"];
     for (args, printed) in [
         (&["both"][..], "entry cmd\n"),
@@ -314,9 +325,11 @@ fn check_streams(world: &World<'_>) -> Result<()> {
         "only {} bytes were returned",
         output.len()
     );
+
     let run = ["run", "--rm", "--interactive", "box", "busybox", "wc", "-c"];
     let output = world.with_input(&run, &input)?.ok()?;
     ensure!(output.trim() == input.len().to_string(), "{output}");
+
     let script = ["busybox", "sh", "-c", "busybox cat; exit 3"];
     let run = [
         &["run", "--interactive", "--name", "status", "box"],
@@ -329,6 +342,7 @@ fn check_streams(world: &World<'_>) -> Result<()> {
     let exec = r#"{"AttachStdin":true,"AttachStdout":true,"Cmd":["busybox","cat"]}"#;
     let (status, body) = world.post("/v1.41/containers/c1/exec", exec)?;
     ensure!(status == 201, "{body}");
+
     // The body is `{"Id":"…"}`.
     let id = body
         .split('"')
@@ -366,6 +380,7 @@ fn check_streams(world: &World<'_>) -> Result<()> {
     world
         .docker(&["load", "--input", &saved.display().to_string()])?
         .ok()?;
+
     let large = files.join("context/large");
     world
         .docker(&["cp", &large.display().to_string(), "c1:/copied"])?
@@ -396,21 +411,32 @@ fn check_streams(world: &World<'_>) -> Result<()> {
         "run", "--detach", "--name", "ticker", "box", "busybox", "sh", "-c", script,
     ];
     world.docker(&ticker)?.ok()?;
+
     let logs = Background::start(&mut world.command(&["logs", "--follow", "ticker"])?)?;
     wait_for("the first line", LIMIT, || {
         Ok((logs.printed()? == "ready\n").then_some(()))
     })?;
+
     world
         .docker(&["exec", "ticker", "busybox", "touch", "/go"])?
         .ok()?;
     wait_for("the last line", LIMIT, || {
         Ok((logs.printed()? == "ready\ngone\n").then_some(()))
     })?;
+
     // A followed log ends with the container.
     world.docker(&["kill", "ticker"])?.ok()?;
     logs.finish(LIMIT)?.ok()?;
     let follow = world.docker(&["logs", "--follow", "ticker"])?.ok()?;
     ensure!(follow == "ready\ngone\n", "{follow}");
+    Ok(())
+}
+
+/// Creates a container with API version 1.21.
+fn create_with_old_api(world: &World<'_>, name: &str) -> Result<()> {
+    let body = r#"{"Image":"box","Cmd":["sleep","100000"]}"#;
+    let (status, text) = world.post(&format!("/v1.21/containers/create?name={name}"), body)?;
+    ensure!(status == 201, "{status} {text}");
     Ok(())
 }
 
@@ -424,12 +450,7 @@ fn check_old_start_requests(world: &World<'_>) -> Result<()> {
         // This engine no longer supports API version 1.21.
         return Ok(());
     }
-    let create = |name: &str, extra: &str| -> Result<()> {
-        let body = format!(r#"{{"Image":"box","Cmd":["sleep","100000"]{extra}}}"#);
-        let (status, text) = world.post(&format!("/v1.21/containers/create?name={name}"), &body)?;
-        ensure!(status == 201, "{status} {text}");
-        Ok(())
-    };
+
     // A container is attached unless the request selects the network of the host or of another container.
     for (name, body, attached) in [
         ("old-empty", "", true),
@@ -444,9 +465,10 @@ fn check_old_start_requests(world: &World<'_>) -> Result<()> {
         ),
         ("old-shared", r#"{"NetworkMode":"container:c1"}"#, false),
     ] {
-        create(name, "")?;
+        create_with_old_api(world, name)?;
         let (status, text) = world.post(&format!("/v1.21/containers/{name}/start"), body)?;
         ensure!(status == 204, "{name}: {status} {text}");
+
         // `exec` succeeds only in a running container, whether it is attached or not.
         let exec = ["exec", name, "busybox", "true"];
         world.engine.docker(&exec)?.ok()?;
@@ -480,6 +502,7 @@ fn check_other_options(world: &World<'_>) -> Result<()> {
     let server = tls.server_options();
     options.extend(server.iter().map(String::as_str));
     world.launch(&options)?;
+
     let status = world.engine.weave(&["status"])?.ok()?;
     let shown = format!(
         "Address: tcp://0.0.0.0:12375, unix://{}, unix://{}\n",
@@ -573,39 +596,47 @@ fn check_other_options(world: &World<'_>) -> Result<()> {
     Ok(())
 }
 
+/// Checks that a launch with these arguments fails with `text`, and leaves no socket.
+fn launch_fails(world: &World<'_>, args: &[&str], text: &str) -> Result<()> {
+    let message = world
+        .engine
+        .weave(&[&["launch"], args].concat())?
+        .fails_with(1)?;
+    ensure!(message.contains(text), "{args:?}: {message}");
+    ensure!(!world.socket().exists());
+    Ok(())
+}
+
 /// Checks the errors that prevent the proxy from starting.
 fn check_refusals(world: &World<'_>) -> Result<()> {
-    let fails = |args: &[&str], text: &str| -> Result<()> {
-        let message = world
-            .engine
-            .weave(&[&["launch"], args].concat())?
-            .fails_with(1)?;
-        ensure!(message.contains(text), "{args:?}: {message}");
-        ensure!(!world.socket().exists());
-        Ok(())
-    };
-    fails(
+    launch_fails(
+        world,
         &["-H", "foo://bar"],
         "FATA: Invalid protocol format: \"foo://bar\"",
     )?;
-    fails(
+    launch_fails(
+        world,
         &["-H", "unix://relative"],
         "When launching the proxy, unix sockets must be specified as an absolute path.",
     )?;
-    fails(
+    launch_fails(
+        world,
         &["--hostname-match", "("],
         "FATA: Could not start proxy: Incorrect hostname match '('",
     )?;
-    fails(
+    launch_fails(
+        world,
         &["-H=:12376", "--tlsverify", "--tlscacert=/nope"],
         "Could not configure tls for proxy: Couldn't read CA certificate: ",
     )?;
     // 192.0.2.1 is a documentation address (RFC 5737), which the host does not have.
-    fails(
+    launch_fails(
+        world,
         &["-H=tcp://192.0.2.1:1", "--no-detect-tls"],
         "Cannot listen on tcp://192.0.2.1:1: ",
     )?;
-    fails(
+    launch_fails(
+        world,
         &["--proxy", "--docker-api=unix:///nope.sock"],
         "Could not start proxy: ",
     )
@@ -642,6 +673,7 @@ fn the_proxy_starts_after_docker() {
     Plan::mesh(1).test("proxylate", |lab: &Lab| {
         let host = lab.host(1)?;
         let mut engine = Engine::prepare(host)?;
+
         // Without Docker there is no proxy, and WeaveDNS does not listen on Docker's bridge.
         engine.launch(&[])?;
         let socket = host.run_dir().join("weave.sock");
@@ -655,11 +687,13 @@ fn the_proxy_starts_after_docker() {
         wait_for("the proxy", Duration::from_secs(90), || {
             Ok(socket.exists().then_some(()))
         })?;
+
         // WeaveDNS now also answers at the address of Docker's bridge.
         wait_for("WeaveDNS at Docker's bridge", LIMIT, || {
             let args = engine.weave(&["dns-args"])?.ok()?;
             Ok(args.contains(&format!("--dns={GATEWAY} ")).then_some(()))
         })?;
+
         let through = |args: &[&str]| {
             let option = format!("-H=unix://{}", socket.display());
             host.exec(&[&["docker", option.as_str()], args].concat())
@@ -688,6 +722,7 @@ fn the_proxy_connects_to_docker_with_tls() {
         let tls = Certificates::make(host, &files.join("tls"))?;
         let engine = Engine::start_with_tls(host, "127.0.0.1:2376", &tls)?;
         let listen = format!("-H=unix://{}", host.run_dir().join("weave.sock").display());
+
         let world = World { engine };
         world.engine.launch(&[&listen])?;
         let shown = world.run(&["--network", "none"], &INTERFACE)?;

@@ -35,14 +35,20 @@ done
 wait
 cat said.*"#;
 
+/// Runs the script `COMBINATIONS` in `shell`, and returns its output.
+fn run_combinations(mut shell: Command, directory: &str) -> Result<String> {
+    process::run(shell.args(["-c", COMBINATIONS, "sh", directory]), LIMIT)?.ok()
+}
+
+fn lower_case_error(text: &str) -> String {
+    text.replace("No command", "no command")
+}
+
 /// Checks that containers run the same command as with plain Docker, for all combinations of entry points and commands
 /// in images and requests.
 fn check_entry_points_and_commands(world: &World<'_>) -> Result<()> {
     let directory = world.files()?.display().to_string();
-    let run = |mut command: Command| {
-        process::run(command.args(["-c", COMBINATIONS, "sh", &directory]), LIMIT)?.ok()
-    };
-    let direct = run(world.engine.host().command("sh")?)?;
+    let direct = run_combinations(world.engine.host().command("sh")?, &directory)?;
     // Make sure that the script works at all. The line has exit status, image, empty option and command, and output.
     ensure!(
         direct
@@ -50,13 +56,14 @@ fn check_entry_points_and_commands(world: &World<'_>) -> Result<()> {
             .any(|line| line == "0 ec  : </bin/show> of the image E show C"),
         "{direct}"
     );
-    let through = run(world.proxied_command("sh")?)?;
+
+    let through = run_combinations(world.proxied_command("sh")?, &directory)?;
     // The proxy keeps Weave Net's `No command specified`, which newer engines write in lower case.
-    let normalize = |text: &str| text.replace("No command", "no command");
     ensure!(
-        normalize(&through) == normalize(&direct),
+        lower_case_error(&through) == lower_case_error(&direct),
         "through the proxy:\n{through}\nwithout it:\n{direct}"
     );
+
     Ok(())
 }
 
@@ -72,6 +79,7 @@ fn check_hosts_file_without_root(world: &World<'_>) -> Result<()> {
         &(script.to_owned() + &INTERFACE.join(" ")),
     ];
     let shown = world.docker(&all)?.ok()?;
+
     let lines: Vec<&str> = shown.lines().map(str::trim).collect();
     let [user, address, interface] = lines[..] else {
         anyhow::bail!("{shown}");
@@ -92,6 +100,7 @@ fn decode_chunked(answer: &str) -> Result<(String, usize)> {
         head.starts_with("HTTP/1.1 200 ") && head.contains("Transfer-Encoding: chunked"),
         "{head}"
     );
+
     let (mut body, mut largest) = (String::new(), 0);
     loop {
         let (size, after) = rest.split_once("\r\n").context("a chunk has no size")?;
@@ -99,6 +108,7 @@ fn decode_chunked(answer: &str) -> Result<(String, usize)> {
         if size == 0 {
             return Ok((body, largest));
         }
+
         largest = largest.max(size);
         body += after.get(..size).context("a chunk is incomplete")?;
         rest = after
@@ -113,6 +123,7 @@ fn check_large_chunks(world: &World<'_>) -> Result<()> {
     world
         .docker(&["create", "--name", "large", &label, "nothing", "show"])?
         .ok()?;
+
     let request =
         "GET /containers/large/json HTTP/1.1\r\nHost: docker\r\nConnection: close\r\n\r\n";
     let (body, largest) = decode_chunked(&raw(&world.files()?.join("docker.sock"), request)?)?;
@@ -121,6 +132,7 @@ fn check_large_chunks(world: &World<'_>) -> Result<()> {
         largest > 1 << 16,
         "Docker's largest chunk has {largest} bytes"
     );
+
     let (passed_on, _) = decode_chunked(&world.raw(request)?)?;
     ensure!(
         passed_on == body,
@@ -139,6 +151,7 @@ fn check_large_chunks(world: &World<'_>) -> Result<()> {
         "the image has only {} bytes",
         tar.len()
     );
+
     let head = format!(
         "POST /images/load?quiet=1 HTTP/1.1\r\nHost: docker\r\nContent-Type: application/x-tar\r\n\
          Connection: close\r\nTransfer-Encoding: chunked\r\n\r\n{:x}\r\n",
@@ -146,6 +159,7 @@ fn check_large_chunks(world: &World<'_>) -> Result<()> {
     );
     let answer = world.raw([head.as_bytes(), &tar, b"\r\n0\r\n\r\n"].concat())?;
     ensure!(answer.contains("Loaded image: c:latest"), "{answer}");
+
     let shown = world.docker(&["run", "--rm", "c"])?.ok()?;
     ensure!(shown == "</bin/show> C\n", "{shown}");
     Ok(())
@@ -158,6 +172,7 @@ fn check_host_names(world: &World<'_>) -> Result<()> {
         "--hostname-replacement=my-app-$1",
     );
     let label = "--hostname-from-label=name";
+
     // Each case is a container name, the value of its label `name` (empty counts as missing) and the expected host
     // name.
     for (options, cases) in [
@@ -183,6 +198,7 @@ fn check_host_names(world: &World<'_>) -> Result<()> {
         ),
     ] {
         world.launch(options)?;
+
         for (name, label, expected) in cases {
             let label = format!("--label=name={label}");
             world.run_detached(name, &["--network", "none", &label])?;
@@ -193,6 +209,7 @@ fn check_host_names(world: &World<'_>) -> Result<()> {
                 names == format!("{expected}.weave.local\n"),
                 "{options:?} {name}: {names}"
             );
+
             let cidr = world.cidr(name)?;
             let address = cidr
                 .split('/')
@@ -203,6 +220,7 @@ fn check_host_names(world: &World<'_>) -> Result<()> {
                 Ok((found == format!("{address}\n")).then_some(()))
             })?;
         }
+
         world.stop()?;
     }
     Ok(())
@@ -219,6 +237,7 @@ fn containers_run_the_same_commands_as_without_the_proxy() {
             .host()
             .exec(&["sh", "-c", IMAGES, "sh", &directory])?
             .ok()?;
+
         world.launch(&[])?;
         check_entry_points_and_commands(&world)?;
         check_hosts_file_without_root(&world)?;

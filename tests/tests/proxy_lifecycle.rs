@@ -36,6 +36,7 @@ fn check_short_lived_containers(world: &World<'_>) -> Result<()> {
             wait
             n=$((n + 5))
         done"#;
+
     let mut command = world.proxied_command("sh")?;
     let printed = process::run(
         command.args(["-c", script, "sh", SMALL_SUBNET]),
@@ -63,6 +64,7 @@ fn check_restart_policy(world: &World<'_>) -> Result<()> {
         world.cidr("always")?,
         world.inspect("always", "{{.State.Pid}}")?,
     );
+
     process::run(
         world.engine.command("kill")?.args(["-KILL", &killed]),
         LIMIT,
@@ -86,6 +88,7 @@ fn check_paused_containers(world: &World<'_>) -> Result<()> {
         world.docker(&["pause", name])?.ok()?;
     }
     let cidr = world.cidr("sleeper")?;
+
     world.engine.host().kill_daemon()?;
     world.launch(&[])?;
     ensure!(
@@ -93,6 +96,7 @@ fn check_paused_containers(world: &World<'_>) -> Result<()> {
         "{:?}",
         world.cidrs("sleeper")?
     );
+
     world.docker(&["unpause", "sleeper"])?.ok()?;
     ensure!(
         world.cidr("sleeper")? == cidr,
@@ -101,6 +105,7 @@ fn check_paused_containers(world: &World<'_>) -> Result<()> {
     );
     wait_reaches(world, "witness", &cidr)?;
     wait_reaches(world, "sleeper", &world.cidr("witness")?)?;
+
     // `check_owners` later verifies that the address of a container that was killed while paused is released.
     world.docker(&["kill", "killed"])?.ok().map(drop)
 }
@@ -114,9 +119,11 @@ fn check_changes_during_a_pause(world: &World<'_>) -> Result<()> {
     for n in 0..6 {
         world.run_detached(&format!("old{n}"), &["--network", "none"])?;
     }
+
     let mut shell = host.command("sh")?;
     let daemons = host.daemon_pids();
     daemons.iter().for_each(|pid| signal(*pid, libc::SIGSTOP));
+
     // Only old0 to old3 (restarted) and newa0 to newa9 survive this script. The others are killed or removed.
     let script = r#"
         for n in 0 1 2 3; do docker restart --time 0 old$n & done; docker rm --force old4; docker kill old5
@@ -131,6 +138,7 @@ fn check_changes_during_a_pause(world: &World<'_>) -> Result<()> {
     let done = process::run(shell.args(["-c", script, "sh", &wait]), 3 * LIMIT);
     daemons.iter().for_each(|pid| signal(*pid, libc::SIGCONT));
     done?.ok()?;
+
     for name in (0..4)
         .map(|n| format!("old{n}"))
         .chain((0..10).map(|n| format!("newa{n}")))
@@ -150,6 +158,7 @@ fn check_owners(world: &World<'_>) -> Result<()> {
         .ok()?;
     let mut running: Vec<&str> = listed.lines().collect();
     running.sort_unstable();
+
     wait_for(
         "the addresses of stopped containers to be released",
         RELEASE_LIMIT,
@@ -183,6 +192,7 @@ fn addresses_follow_the_life_of_containers() {
         world.run_detached("kept", &["--env", KEPT_SUBNET])?;
         let kept = world.cidr("kept")?;
         world.docker(&["stop", "--time", "0", "kept"])?.ok()?;
+
         check_restart_policy(&world)?;
         check_paused_containers(&world)?;
         check_changes_during_a_pause(&world)?;
@@ -209,6 +219,7 @@ fn addresses_follow_the_life_of_containers() {
 fn start_waiting(world: &World<'_>, name: &str) -> Result<Background> {
     let args = ["run", "--detach", "--name", name, "box", "sleep", "100000"];
     let client = Background::start(&mut world.command(&args)?)?;
+
     wait_for("the container to wait", LIMIT, || {
         let format = ["inspect", "--format", "{{.State.Running}}", name];
         let running = world.engine.docker(&format)?.ok()? == "true\n";
@@ -221,6 +232,7 @@ fn start_waiting(world: &World<'_>, name: &str) -> Result<Background> {
         );
         Ok(Some(()))
     })?;
+
     Ok(client)
 }
 
@@ -267,6 +279,7 @@ fn relay_without_start_events(mut client: UnixStream, docker: &Path) -> io::Resu
     thread::spawn(move || {
         io::copy(&mut from_docker, &mut client).and(client.shutdown(Shutdown::Both))
     });
+
     while let data @ [_, ..] = from_client.fill_buf()? {
         let length = data.len();
         // The filter is URL-encoded JSON: `%22start%22%2C` is `"start",`.
@@ -277,6 +290,7 @@ fn relay_without_start_events(mut client: UnixStream, docker: &Path) -> io::Resu
         )?;
         from_client.consume(length);
     }
+
     to_docker.shutdown(Shutdown::Write)
 }
 
@@ -297,13 +311,16 @@ fn containers_are_attached_if_docker_loses_their_start_event() {
                 thread::spawn(move || relay_without_start_events(client, &docker));
             }
         });
+
         world.launch(&[&format!("--docker-api=unix://{}", relay.display())])?;
         let has_logged = |text| world.engine.host().log().contains(text);
+
         // Start the container only after the daemon has listed the running ones, or it would be found without any
         // event.
         wait_for("the subscription to events", LIMIT, || {
             Ok(has_logged("running containers of Docker count=0").then_some(()))
         })?;
+
         world.run_detached("unannounced", &[])?;
         ensure!(world.cidr("unannounced")? == "10.32.0.1/12");
         ensure!(

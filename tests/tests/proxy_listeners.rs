@@ -8,7 +8,7 @@ use std::process::Command;
 
 use anyhow::{Result, ensure};
 use weave_tests::engine::{Engine, directory};
-use weave_tests::lab::{Lab, Plan, netns};
+use weave_tests::lab::{Host, Lab, Plan, netns};
 use weave_tests::process::{self, Background, LIMIT, wait_for};
 use weave_tests::proxied::{INTERFACE, World};
 
@@ -30,6 +30,7 @@ fn check_commands_through_proxy(world: &World<'_>) -> Result<()> {
     world.run_detached("c1", &["--network", "none"])?;
     let weave = world.engine.host().binary().display().to_string();
     let proxy = format!("unix://{}", world.socket().display());
+
     for (args, part) in [
         (&["version"][..], "weave "),
         (&["ps"], "weave:expose "),
@@ -47,6 +48,7 @@ fn check_commands_through_proxy(world: &World<'_>) -> Result<()> {
             Ok(Some(()))
         })?;
     }
+
     Ok(())
 }
 
@@ -57,6 +59,7 @@ fn check_environment(world: &World<'_>) -> Result<()> {
     let socket = format!("unix://{}", world.socket().display());
     let restore = world.engine.weave(&["env", "--restore"])?.fails_with(1)?;
     ensure!(restore.starts_with("Nothing to restore. "), "{restore}");
+
     for (options, address) in [
         (&["-H=tcp://0.0.0.0:12375"][..], "tcp://127.0.0.1:12375"),
         (
@@ -72,6 +75,7 @@ fn check_environment(world: &World<'_>) -> Result<()> {
             "{env}"
         );
         ensure!(world.engine.weave(&["config"])?.ok()? == format!("-H={address}\n"));
+
         let mut shell = world.engine.command("sh")?;
         let printed = process::run(shell.args(["-c", SHELL, "sh"]).args(INTERFACE), LIMIT)?.ok()?;
         let expected = format!("at {address}\nexport DOCKER_HOST={address} \nback at {docker}\n");
@@ -109,6 +113,29 @@ impl Sockets {
     }
 }
 
+/// Returns a command that runs a container through the proxy at `address` and prints its interface.
+fn docker_run_command(address: &str) -> Vec<&str> {
+    let mut command = vec![
+        "docker",
+        "-H",
+        address,
+        "run",
+        "--rm",
+        "--network",
+        "none",
+        "box",
+    ];
+    command.extend(INTERFACE);
+    command
+}
+
+/// Checks that the proxy at `address` attaches a new container to the network.
+fn check_attaches(host: &Host, address: &str) -> Result<()> {
+    let shown = host.exec(&docker_run_command(address))?.ok()?;
+    ensure!(shown.contains(" inet 10.32."), "{address}: {shown}");
+    Ok(())
+}
+
 /// Checks that sockets are selected by name, and that the daemon does not remove them.
 fn check_inherited_sockets(world: &World<'_>) -> Result<()> {
     let (engine, host) = (&world.engine, world.engine.host());
@@ -118,6 +145,7 @@ fn check_inherited_sockets(world: &World<'_>) -> Result<()> {
         tcp: netns::inside(host.netns(), || Ok(TcpListener::bind("127.0.0.1:4243")?))?,
     };
     let (local, remote) = (format!("unix://{}", path.display()), "tcp://127.0.0.1:4243");
+
     let start = |options: &[&str], shown: &str| -> Result<Background> {
         let daemon = Background::start(&mut sockets.daemon_command(engine, options)?)?;
         let shown = format!("Service: proxy\n        Address: {shown}\n");
@@ -128,48 +156,20 @@ fn check_inherited_sockets(world: &World<'_>) -> Result<()> {
         })?;
         Ok(daemon)
     };
-    let command = |address: &str| {
-        [
-            &[
-                "docker",
-                "-H",
-                address,
-                "run",
-                "--rm",
-                "--network",
-                "none",
-                "box",
-            ][..],
-            &INTERFACE,
-        ]
-        .concat()
-        .into_iter()
-        .map(str::to_owned)
-        .collect::<Vec<_>>()
-    };
-    let run = |address: &str| -> Result<()> {
-        let args = command(address);
-        let shown = host
-            .exec(&args.iter().map(String::as_str).collect::<Vec<_>>())?
-            .ok()?;
-        ensure!(shown.contains(" inet 10.32."), "{address}: {shown}");
-        Ok(())
-    };
 
     // `fd://` without a name selects all inherited sockets.
     let daemon = start(&["-H=fd://"], &format!("{local}, {remote}"))?;
-    run(&local)?;
-    run(remote)?;
+    check_attaches(host, &local)?;
+    check_attaches(host, remote)?;
     engine.weave(&["stop"])?.ok()?;
     daemon.finish(LIMIT)?.ok()?;
 
     // The proxy listens on one socket only. Requests to the other wait until a daemon uses it.
     let daemon = start(&["-H=fd://remote"], remote)?;
-    run(remote)?;
+    check_attaches(host, remote)?;
     host.kill_daemon()?;
     drop(daemon);
-    let args = command(&local);
-    let waiting = host.spawn(&args.iter().map(String::as_str).collect::<Vec<_>>())?;
+    let waiting = host.spawn(&docker_run_command(&local))?;
     let daemon = start(&["-H=fd://local"], &local)?;
     let shown = waiting.finish(LIMIT)?.ok()?;
     ensure!(shown.contains(" inet 10.32."), "{shown}");
@@ -218,6 +218,7 @@ fn the_proxy_listens_on_tcp_if_docker_does() {
         let docker =
             |address: &str, args: &[&str]| host.exec(&[&["docker", "-H", address], args].concat());
         let run = [&["run", "--rm", "--network", "none", "box"], &INTERFACE[..]].concat();
+
         // Each case has the options, the address in `status` and the address in `env`. The default port is 12375.
         for (options, shown, reached) in [
             (&[][..], "tcp://127.0.0.1:12375", "tcp://127.0.0.1:12375"),
@@ -234,6 +235,7 @@ fn the_proxy_listens_on_tcp_if_docker_does() {
                 status.contains(&format!("Service: proxy\n        Address: {shown}\n")),
                 "{status}"
             );
+
             let env = engine.weave(&["env"])?.ok()?;
             ensure!(
                 env == format!(
@@ -241,16 +243,19 @@ fn the_proxy_listens_on_tcp_if_docker_does() {
                 ),
                 "{env}"
             );
+
             // The proxy listens nowhere else: neither on its Unix socket nor on the default port.
             ensure!(socket.exists() == (reached == unix), "{options:?}");
             if shown != "tcp://127.0.0.1:12375" {
                 let message = docker("tcp://127.0.0.1:12375", &["version"])?.fails_with(1)?;
                 ensure!(message.contains("Cannot connect"), "{message}");
             }
+
             let attached = docker(reached, &run)?.ok()?;
             ensure!(attached.contains(" inet 10.32."), "{attached}");
             world.stop()?;
         }
+
         ensure!(
             directory(host)?.join("docker.sock").exists(),
             "Docker's own socket was removed"

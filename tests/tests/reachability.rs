@@ -77,9 +77,9 @@ mod tests {
     #[test]
     fn the_seeds_draw_what_they_were_chosen_for() -> Result<()> {
         for Case { seed, features } in [MEMBER, SCOPED_MEMBER, PASSWORD] {
-            let wanted = BTreeSet::from_iter(features.iter().copied());
+            let wanted: BTreeSet<_> = features.iter().copied().collect();
             let drawn = reachability::coverage(seed)?;
-            let missing = Vec::from_iter(wanted.difference(&drawn));
+            let missing: Vec<_> = wanted.difference(&drawn).collect();
             ensure!(
                 missing.is_empty(),
                 "seed {seed} no longer draws {missing:?}: look for another with `reachability::coverage`"

@@ -9,31 +9,36 @@ use weave_tests::lab::{Container, Host, Lab, Plan, netns};
 use weave_tests::netkit::wait_linked;
 use weave_tests::process::{LIMIT, wait_for};
 
+/// Returns a field of an interface as JSON text, in which strings keep their quotes.
+fn json_field(link: &Value, key: &str) -> String {
+    link.get(key).map(Value::to_string).unwrap_or_default()
+}
+
+fn is_weave_interface(quoted_name: &str) -> bool {
+    ["\"weave", "\"vxlan-", "\"vethw"]
+        .iter()
+        .any(|start| quoted_name.starts_with(start))
+}
+
 /// Returns everything on the host that belongs to weave, without numbers that change when a device is created again.
 fn host_state(host: &Host) -> Result<Vec<String>> {
     let links: Value = serde_json::from_str(&host.exec(&["ip", "-j", "link"])?.ok()?)?;
-    let text = |link: &Value, key: &str| link.get(key).map(Value::to_string).unwrap_or_default();
-    // `text` returns JSON, so strings keep their quotes.
-    let ours = |name: &str| {
-        ["\"weave", "\"vxlan-", "\"vethw"]
-            .iter()
-            .any(|start| name.starts_with(start))
-    };
     let mut all: Vec<String> = links
         .as_array()
         .into_iter()
         .flatten()
-        .filter(|link| ours(&text(link, "ifname")))
+        .filter(|link| is_weave_interface(&json_field(link, "ifname")))
         .map(|link| {
-            let up = text(link, "flags").contains("\"UP\"");
+            let up = json_field(link, "flags").contains("\"UP\"");
             format!(
                 "{} {} {} {up}",
-                text(link, "ifname"),
-                text(link, "master"),
-                text(link, "mtu")
+                json_field(link, "ifname"),
+                json_field(link, "master"),
+                json_field(link, "mtu")
             )
         })
         .collect();
+
     for directory in std::fs::read_dir(host.bpf_dir())?.flatten() {
         for pin in std::fs::read_dir(directory.path())?.flatten() {
             let name = pin.file_name().to_string_lossy().into_owned();
@@ -42,6 +47,7 @@ fn host_state(host: &Host) -> Result<Vec<String>> {
         }
     }
     all.sort();
+
     for words in [
         "ip -4 -br address show dev weave",
         "ip route show dev weave",
@@ -52,14 +58,15 @@ fn host_state(host: &Host) -> Result<Vec<String>> {
         let shown = host.exec(&words)?.ok()?;
         all.push(shown.split_whitespace().collect::<Vec<_>>().join(" "));
     }
+
     Ok(all)
 }
 
 /// Host under test with its original state, a container on it, and the address of a container on another host.
 struct Pair<'a> {
     host: &'a Host,
-    one: Container,
-    two: Ipv4Addr,
+    container: Container,
+    remote_address: Ipv4Addr,
     before: Vec<String>,
 }
 
@@ -85,9 +92,17 @@ impl Pair<'_> {
                 Ok(Some(()))
             },
         )?;
-        netns::ip(&["-n", self.one.netns(), "neighbour", "flush", "dev", "ethwe"])?;
-        self.one
-            .wait_ping(self.two)
+
+        netns::ip(&[
+            "-n",
+            self.container.netns(),
+            "neighbour",
+            "flush",
+            "dev",
+            "ethwe",
+        ])?;
+        self.container
+            .wait_ping(self.remote_address)
             .with_context(|| after.to_owned())
     }
 }
@@ -98,16 +113,18 @@ fn the_daemon_repairs_changes_of_the_host() {
     Plan::mesh(2).trusted().test("upkeep", |lab: &Lab| {
         lab.launch_all(&[])?;
         let (host, other) = (lab.host(1)?, lab.host(2)?);
-        let ((one, address), (_, two)) = (host.attached("c1")?, other.attached("c2")?);
+        let ((container, address), (_, remote_address)) = (host.attached("c1")?, other.attached("c2")?);
         host.weave(&["expose"])?.ok()?;
-        one.wait_ping(two)?;
+        container.wait_ping(remote_address)?;
         host.wait_connections(1, "established unencrypted fastdp")?;
+
         // A pin `underlay-` shows that the kernel has BPF links. A new port gets its links after `attach` returns, so
         // wait for them before recording the state.
         if host_state(host)?.iter().any(|line| line == "pin underlay-") {
-            wait_linked(host, &one)?;
+            wait_linked(host, &container)?;
         }
         let before = host_state(host)?;
+
         // Name of the host end of the container's interface.
         let port = before.iter().find_map(|line| line.strip_prefix("\"vethwepl")?.split('"').next());
         let port = format!("vethwepl{}", port.context("the container has no port on the bridge")?);
@@ -115,8 +132,8 @@ fn the_daemon_repairs_changes_of_the_host() {
         let remove_pins = format!("until rm -r {}; do :; done", host.bpf_dir().display());
         let pair = Pair {
             host,
-            one,
-            two,
+            container,
+            remote_address,
             before,
         };
 
@@ -143,7 +160,8 @@ fn the_daemon_repairs_changes_of_the_host() {
             pair.sh(&script)?;
             pair.wait_repaired(&script)?;
         }
-        ensure!(host.attach(&pair.one, &[])? == [address], "the container has another address");
+
+        ensure!(host.attach(&pair.container, &[])? == [address], "the container has another address");
         let status = host.weave(&["status"])?.ok()?;
         ensure!(status.contains("Service: upkeep") && status.contains("bridge "), "{status}");
 

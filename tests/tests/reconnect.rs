@@ -40,6 +40,18 @@ fn wait_until_saved(host: &Host, address: &str) -> Result<()> {
     host.weave(&["forget", "192.0.2.1"])?.ok().map(drop)
 }
 
+/// Waits until each of the three hosts has a fast path to both others.
+fn wait_full_mesh(lab: &Lab) -> Result<()> {
+    lab.hosts()
+        .iter()
+        .try_for_each(|host| host.wait_connections(2, "established unencrypted fastdp"))
+}
+
+/// Returns what `weave dns-lookup` prints for a name.
+fn lookup(host: &Host, name: &str) -> Result<String> {
+    Ok(host.weave(&["dns-lookup", name])?.stdout.trim().to_owned())
+}
+
 #[test]
 #[ignore = "needs root"]
 fn hosts_reconnect_after_address_changes() {
@@ -51,21 +63,17 @@ fn hosts_reconnect_after_address_changes() {
         for host in [second, third] {
             host.launch(&["--ipalloc-init=consensus=3", &first.address().to_string()])?;
         }
-        let ((one, _), (_, address)) = (first.attached("c1")?, second.attached("c2")?);
-        one.wait_ping(address)?;
-        let joined = |count| -> Result<()> {
-            lab.hosts()
-                .iter()
-                .try_for_each(|host| host.wait_connections(count, "established unencrypted fastdp"))
-        };
-        joined(2)?;
+
+        let ((container, _), (_, address)) = (first.attached("c1")?, second.attached("c2")?);
+        container.wait_ping(address)?;
+        wait_full_mesh(lab)?;
 
         // The mesh recovers when two hosts get new addresses at the same time, including the one through which the
         // others joined.
         move_to(first, 101)?;
         let moved = move_to(second, 102)?;
-        joined(2)?;
-        one.wait_ping(address)?;
+        wait_full_mesh(lab)?;
+        container.wait_ping(address)?;
 
         // A host whose address changed while its daemon was down reconnects to the saved peer addresses, without any
         // peer on the command line.
@@ -74,7 +82,7 @@ fn hosts_reconnect_after_address_changes() {
         first.exec(&["ip", "link", "delete", "weave"])?.ok()?;
         move_to(first, 103)?;
         first.launch(&[])?;
-        joined(2)?;
+        wait_full_mesh(lab)?;
 
         // Forgotten peers are not dialled. The first and the second host are both stopped, so that neither can announce
         // the other to the third.
@@ -85,6 +93,7 @@ fn hosts_reconnect_after_address_changes() {
         for host in [first, second] {
             host.weave(&["stop"])?.ok()?;
         }
+
         third.wait_connections(0, "")?;
         let findings = third.weave(&["doctor"])?.findings()?;
         ensure!(!findings.contains("peers-lost"), "{findings}");
@@ -113,6 +122,7 @@ fn a_peer_whose_name_resolves_later_is_connected() {
         let hosts = first.run_dir().join("../hosts");
         fs::write(&hosts, "127.0.0.1 localhost\n")?;
         fs::write(hosts.with_file_name("resolv.conf"), "")?;
+
         first.install_key()?;
         let name = first.peer_name();
         let launch = [
@@ -134,6 +144,7 @@ fn a_peer_whose_name_resolves_later_is_connected() {
                         .contains("WARNING: cannot resolve peer \"two.test\""),
                 "{launched}"
             );
+
             let targets = first.weave(&["status", "targets"])?.ok()?;
             // Scripts read the target as it was given; `doctor` explains the problem.
             ensure!(targets == "two.test\n", "{targets}");
@@ -175,6 +186,7 @@ fn daemon_starts_before_the_host_has_its_address() {
         first
             .exec(&["ip", "address", "flush", "dev", "eth0"])?
             .ok()?;
+
         first.launch(&["--host=172.30.0.101"])?;
         let status = first.weave(&["status"])?.ok()?;
         ensure!(
@@ -201,6 +213,7 @@ fn settings_survive_a_killed_daemon() {
         host.launch(&launch)?;
         let (container, address) = host.attached("c1")?;
         let id = container.id();
+
         host.weave(&["dns-add", &id, "-h", "db.weave.local"])?
             .ok()?;
         host.weave(&["dns-add", "192.0.2.7", "-h", "extern.weave.local"])?
@@ -209,6 +222,7 @@ fn settings_survive_a_killed_daemon() {
             .ok()?;
         host.weave(&["dns-remove", &id, "-h", "gone.weave.local"])?
             .ok()?;
+
         host.weave(&["connect", "172.30.0.99"])?.ok()?;
         host.weave(&["forget", "172.30.0.98"])?.ok()?;
         let exposed = host.weave(&["expose"])?.ok()?;
@@ -217,13 +231,15 @@ fn settings_survive_a_killed_daemon() {
         // the forgotten target.
         host.kill_daemon()?;
         host.launch(&launch)?;
-        let ask = |name: &str| {
-            Ok::<_, anyhow::Error>(host.weave(&["dns-lookup", name])?.stdout.trim().to_owned())
-        };
         wait_for("the DNS names to be restored", RETRY_LIMIT, || {
-            Ok((ask("db")? == address.to_string() && ask("extern")? == "192.0.2.7").then_some(()))
+            Ok((lookup(host, "db")? == address.to_string()
+                && lookup(host, "extern")? == "192.0.2.7")
+                .then_some(()))
         })?;
-        ensure!(ask("gone")?.is_empty(), "a removed DNS name is restored");
+        ensure!(
+            lookup(host, "gone")?.is_empty(),
+            "a removed DNS name is restored"
+        );
         ensure!(host.weave(&["status", "targets"])?.ok()? == "172.30.0.99\n");
         ensure!(host.weave(&["expose"])?.ok()? == exposed);
 

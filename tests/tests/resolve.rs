@@ -41,6 +41,7 @@ impl<'a> DualStack<'a> {
             ipv4: *given.first().context("attach printed no address")?,
             ipv6: Ipv6Addr::new(0xfd01, 0, 0, 0, 0, 0, 0, number.into()),
         };
+
         end.allow(end.ipv6)?;
         end.add(end.ipv6, &["nodad"])?;
         Ok(end)
@@ -79,6 +80,7 @@ impl<'a> DualStack<'a> {
             "master",
             "weave",
         ])?;
+
         let mut lines = shown.lines();
         let line = lines.find(|line| line.contains(&format!("alias weave {mac}")));
         let (name, alias) = line
@@ -106,6 +108,17 @@ impl<'a> DualStack<'a> {
         self.inside(&["neigh", "flush", "dev", "ethwe"]).map(drop)
     }
 
+    /// Returns whether the container has configured an address from the forged router advertisement.
+    fn has_forged_prefix(&self) -> Result<bool> {
+        Ok(self.inside(&["-6", "address"])?.contains("fd77:"))
+    }
+
+    /// Returns whether the container's neighbour table maps `address` to `mac`.
+    fn resolves(&self, address: Ipv6Addr, mac: [u8; 6]) -> Result<bool> {
+        let shown = self.inside(&["neigh", "show", &address.to_string()])?;
+        Ok(shown.contains(&mac.map(|byte| format!("{byte:02x}")).join(":")))
+    }
+
     /// Sends one ping, and returns whether it was answered within ten seconds.
     fn pings(&self, target: IpAddr) -> Result<bool> {
         let output = self
@@ -123,18 +136,22 @@ impl<'a> DualStack<'a> {
 
 /// Returns the target address of an ARP request or a neighbour solicitation.
 fn requested_address(frame: &[u8]) -> Option<IpAddr> {
-    let bytes = |at| frame.get(at..);
     match frame.get(12..14)? {
         // ARP with operation 1 (request).
         [8, 6] if frame.get(21) == Some(&1) => {
-            Some(Ipv4Addr::from(*bytes(38)?.first_chunk::<4>()?).into())
+            Some(Ipv4Addr::from(*frame.get(38..)?.first_chunk::<4>()?).into())
         }
         // IPv6 with ICMPv6 type 135 (neighbour solicitation).
         [0x86, 0xdd] if frame.get(54) == Some(&135) => {
-            Some(Ipv6Addr::from(*bytes(62)?.first_chunk::<16>()?).into())
+            Some(Ipv6Addr::from(*frame.get(62..)?.first_chunk::<16>()?).into())
         }
         _ => None,
     }
+}
+
+/// Returns whether a frame has ARP operation 2 (reply) and the sender address `sender`.
+fn is_arp_reply_from(frame: &[u8], sender: Ipv4Addr) -> bool {
+    frame.get(20..22) == Some(&[0, 2]) && frame.get(28..32) == Some(&sender.octets())
 }
 
 /// Asks for the address `unknown`, and returns the addresses that `bystander` was asked for up to that request.
@@ -148,6 +165,7 @@ fn requests_up_to_marker(
     let _ping = requester
         .container
         .spawn(&["ping", "-n", &unknown.to_string()])?;
+
     let mut received = Vec::new();
     while received.last() != Some(&unknown) {
         received.extend(requested_address(&bystander.receive()?));
@@ -161,9 +179,11 @@ fn launch(lab: &Lab) -> Result<()> {
     lab.grant_all("10.2.1.0/24")?;
     lab.grant_all("fd01::/64")?;
     lab.grant_all("fe80::/64")?;
+
     let others = lab.hosts().len() - 1;
-    let mut hosts = lab.hosts().iter();
-    hosts.try_for_each(|host| host.wait_connections(others, "established unencrypted fastdp"))
+    lab.hosts()
+        .iter()
+        .try_for_each(|host| host.wait_connections(others, "established unencrypted fastdp"))
 }
 
 #[test]
@@ -178,6 +198,7 @@ fn requests_for_a_known_address_are_not_flooded() {
             let owner = DualStack::new(lab.host(2)?, "owner", 2)?;
             // The third host has no container, so it receives only requests that are flooded.
             let bystander = Sender::open(lab.host(3)?.netns(), "vxlan-6784")?;
+
             for (target, [first_marker, second_marker], [answered, to_owner]) in [
                 (
                     owner.ipv4.into(),
@@ -208,6 +229,7 @@ fn requests_for_a_known_address_are_not_flooded() {
                     read_counter(requester.host, answered)?,
                     read_counter(requester.host, to_owner)?,
                 ];
+
                 ensure!(
                     after[0] > before[0],
                     "no request for {target} was answered locally"
@@ -256,6 +278,7 @@ fn an_address_that_moved_unnoticed_is_found() {
             ] {
                 let entry = before.iter().find(|(key, _)| *key == address.octets());
                 let (key, owner) = entry.with_context(|| format!("{address} had no owner"))?;
+
                 // The check is repeated, because an announcement that uses sleeve may arrive late and correct the entry.
                 wait_for("a request to the old owner", LIMIT, || {
                     // Restore the stale entry, as if the new container's announcement had been lost.
@@ -294,12 +317,7 @@ fn duplicate_addresses_are_found_on_other_hosts() {
             let socket = Sender::open(requester.container.netns(), "ethwe")?;
             let probe = packets::arp_request(socket.mac, Ipv4Addr::UNSPECIFIED, owner.ipv4);
             socket.send(BROADCAST, &packets::tagged(&[], ARP, &probe))?;
-            // ARP operation 2 (reply), with the owner's address as the sender.
-            let is_answer = |frame: &[u8]| {
-                frame.get(20..22) == Some(&[0, 2])
-                    && frame.get(28..32) == Some(&owner.ipv4.octets())
-            };
-            while !is_answer(&socket.receive()?) {}
+            while !is_arp_reply_from(&socket.receive()?, owner.ipv4) {}
 
             // IPv6: the kernel's duplicate address detection rejects the owner's address.
             requester.allow(owner.ipv6)?;
@@ -340,6 +358,7 @@ fn forged_router_and_neighbour_advertisements_are_dropped() {
             victim.container.exec(&command)?.ok()?;
             victim.wait_pings(neighbour.ipv6.into())?;
             victim.wait_pings(forger.ipv6.into())?;
+
             let socket = Sender::open(forger.container.netns(), "ethwe")?;
             let [a, b, c, d, e, f] = socket.mac;
             // The forger's link-local address, derived from its MAC address (modified EUI-64).
@@ -374,15 +393,10 @@ fn forged_router_and_neighbour_advertisements_are_dropped() {
             claim.extend(neighbour.ipv6.octets());
             claim.extend([2, 1]);
             claim.extend(socket.mac);
+
             let send = |message: &[u8]| {
                 let packet = packets::icmpv6(local, all, message);
                 socket.send(ALL_NODES, &packets::tagged(&[], IPV6, &packet))
-            };
-            let has_prefix =
-                || Ok::<_, anyhow::Error>(victim.inside(&["-6", "address"])?.contains("fd77:"));
-            let is_poisoned = || -> Result<bool> {
-                let shown = victim.inside(&["neigh", "show", &neighbour.ipv6.to_string()])?;
-                Ok(shown.contains(&socket.mac.map(|byte| format!("{byte:02x}")).join(":")))
             };
 
             // The forger's host drops and counts both messages.
@@ -396,18 +410,18 @@ fn forged_router_and_neighbour_advertisements_are_dropped() {
             }
             // The ping is sent after the forged packets, so they would have arrived by the time it is answered.
             ensure!(forger.pings(victim.ipv6.into())?);
-            ensure!(!has_prefix()? && !is_poisoned()?);
+            ensure!(!victim.has_forged_prefix()? && !victim.resolves(neighbour.ipv6, socket.mac)?);
 
             // Clearing the alias turns source validation off. The victim then accepts both messages, so they are valid.
             let (port, _) = forger.port()?;
             forger.set_alias(&port, "")?;
             wait_for("the router advertisement to be accepted", LIMIT, || {
                 send(&router)?;
-                Ok(has_prefix()?.then_some(()))
+                Ok(victim.has_forged_prefix()?.then_some(()))
             })?;
             wait_for("the neighbour advertisement to be accepted", LIMIT, || {
                 send(&claim)?;
-                Ok(is_poisoned()?.then_some(()))
+                Ok(victim.resolves(neighbour.ipv6, socket.mac)?.then_some(()))
             })
         });
 }

@@ -44,6 +44,32 @@ fn check_stopped(host: &Host) -> Result<()> {
     Ok(())
 }
 
+/// Counts how many of the daemon's three TCP ports and its UDP port another program can bind.
+fn count_free_ports(host: &Host) -> Result<usize> {
+    netns::inside(host.netns(), || {
+        let tcp = [6782, 6783, 6784]
+            .into_iter()
+            .filter(|port| TcpListener::bind(("127.0.0.1", *port)).is_ok());
+        Ok(tcp.count() + usize::from(UdpSocket::bind("127.0.0.1:6783").is_ok()))
+    })
+}
+
+/// Binds the daemon's TCP port, so that the daemon cannot start.
+fn take_mesh_port(host: &Host) -> Result<TcpListener> {
+    netns::inside(host.netns(), || Ok(TcpListener::bind("0.0.0.0:6783")?))
+}
+
+/// Waits until the daemon responds, and checks that `target` is the only peer that it dials.
+fn check_only_target(host: &Host, target: &str, when: &str) -> Result<()> {
+    wait_for("the daemon to respond", LIMIT, || {
+        Ok(host.weave(&["status"])?.success().then_some(()))
+    })?;
+
+    let targets = host.weave(&["status", "targets"])?.ok()?;
+    ensure!(targets.trim() == target, "{when}: {targets}");
+    Ok(())
+}
+
 #[test]
 #[ignore = "needs root"]
 fn a_crashed_daemon_is_restarted_until_stop() {
@@ -58,6 +84,7 @@ fn a_crashed_daemon_is_restarted_until_stop() {
             fs::set_permissions(file, fs::Permissions::from_mode(0o600))?;
         }
         let [old, new] = passwords.map(|file| file.display().to_string());
+
         second.launch(&["--password-file", &old])?;
         let name = first.peer_name();
         let launch = [
@@ -82,16 +109,18 @@ fn a_crashed_daemon_is_restarted_until_stop() {
             launched.stdout.trim() == daemon_pid(first)?.to_string(),
             "{launched}"
         );
+
         // This peer is not on the command line. It must be known after a restart nevertheless.
         first
             .weave(&["connect", &second.address().to_string()])?
             .ok()?;
         first.wait_connections(1, "established")?;
-        let ((one, own), (_, far)) = (first.attached("c1")?, second.attached("c2")?);
+
+        let ((container, own), (_, far)) = (first.attached("c1")?, second.attached("c2")?);
         first
-            .weave(&["dns-add", &one.id(), "-h", "one.weave.local"])?
+            .weave(&["dns-add", &container.id(), "-h", "one.weave.local"])?
             .ok()?;
-        one.wait_ping(far)?;
+        container.wait_ping(far)?;
 
         // After a crash, the connection, the container's address and its DNS name are restored. The second round
         // changes the password first, so the restarted daemon must use the new one.
@@ -108,11 +137,12 @@ fn a_crashed_daemon_is_restarted_until_stop() {
                     host.weave(&["password", "finish"])?.ok()?;
                 }
             }
+
             crash_daemon(first)?;
             first.wait_connections(1, "established")?;
-            one.wait_ping(far)?;
+            container.wait_ping(far)?;
             ensure!(
-                first.attach(&one, &[])? == [own],
+                first.attach(&container, &[])? == [own],
                 "the container has another address after the crash"
             );
             let found = first.weave(&["dns-lookup", "one"])?.ok()?;
@@ -160,6 +190,7 @@ fn simultaneous_launches_that_lose_change_nothing() {
             let output = host.weave(&["launch", "--name", "::1", "--password", &password])?;
             Ok((password, output))
         })?;
+
         let mut winners = Vec::new();
         for (password, output) in launches {
             if output.success() {
@@ -169,6 +200,7 @@ fn simultaneous_launches_that_lose_change_nothing() {
                 ensure!(!message.contains("has died"), "{message}");
             }
         }
+
         let saved = fs::read_to_string(host.run_dir().join(weave_types::file_names::PASSWORD))?;
         ensure!(
             winners == [saved.trim()],
@@ -178,6 +210,7 @@ fn simultaneous_launches_that_lose_change_nothing() {
             supervisor(host).is_some(),
             "the supervisor is not on record"
         );
+
         host.weave(&["stop"])?.ok()?;
         check_stopped(host)
     });
@@ -205,6 +238,7 @@ fn sigterm_restarts_the_daemon_and_a_launch_after_stop_dials_only_its_peers() {
                 Ok((daemon_pid(first)? != before).then_some(()))
             })?;
             first.wait_connections(1, "established")?;
+
             first.weave(&["stop"])?.ok()?;
             first.weave(&["launch", "--resume"])?.ok()?;
             first.wait_connections(1, "established")?;
@@ -234,6 +268,7 @@ fn a_hung_daemon_is_replaced() {
     Plan::mesh(1).test("restart-hung", |lab: &Lab| {
         let host = lab.host(1)?;
         host.launch(&["--no-restart=false"])?;
+
         let hung = daemon_pid(host)?;
         signal(hung, libc::SIGSTOP);
         host.sh("kill -KILL $(cat $WEAVE_RUN_DIR/weave-standby.pid)")?;
@@ -262,23 +297,15 @@ fn a_hung_daemon_is_replaced() {
 fn ports_stay_reserved_between_two_daemons_and_are_free_after_stop() {
     Plan::mesh(1).test("restart-ports", |lab: &Lab| {
         let host = lab.host(1)?;
-        let free_ports = || {
-            netns::inside(host.netns(), || {
-                let tcp = [6782, 6783, 6784]
-                    .into_iter()
-                    .filter(|port| TcpListener::bind(("127.0.0.1", *port)).is_ok());
-                Ok(tcp.count() + usize::from(UdpSocket::bind("127.0.0.1:6783").is_ok()))
-            })
-        };
         host.launch(&[])?;
         host.weave(&["stop", "--keep-traffic"])?.ok()?;
-        ensure!(free_ports()? == 0);
+        ensure!(count_free_ports(host)? == 0);
 
         // A reserved port doesn't stand in the way of other options.
         host.launch(&["--status-addr=0.0.0.0:6782"])?;
         host.sh("ss -Hltn | grep 0.0.0.0:6782")?;
         host.weave(&["stop"])?.ok()?;
-        ensure!(free_ports()? == 4);
+        ensure!(count_free_ports(host)? == 4);
         Ok(())
     });
 }
@@ -290,10 +317,8 @@ fn ports_stay_reserved_between_two_daemons_and_are_free_after_stop() {
 fn a_failed_first_start_is_not_retried() {
     Plan::mesh(1).test("restart-fails", |lab: &Lab| {
         let host = lab.host(1)?;
-        let take_port = || netns::inside(host.netns(), || Ok(TcpListener::bind("0.0.0.0:6783")?));
-
         // The first start fails because the port is in use, and leaves nothing running.
-        let taken = take_port()?;
+        let taken = take_mesh_port(host)?;
         host.weave(&["launch", "--name", "::1"])?.fails_with(1)?;
         check_stopped(host)?;
         drop(taken);
@@ -309,13 +334,15 @@ fn a_failed_first_start_is_not_retried() {
         host.sh("kill -KILL $(cat $WEAVE_RUN_DIR/weave-standby.pid)")?;
         signal(daemon, libc::SIGKILL);
         let taken = wait_for_without_backoff("the port of the killed daemon", LIMIT, || {
-            Ok(take_port().ok())
+            Ok(take_mesh_port(host).ok())
         })?;
         signal(paused, libc::SIGCONT);
+
         wait_for_without_backoff("a failed restart", LIMIT, || {
             let log = host.log();
             Ok((log.matches("the daemon has ended unexpectedly").count() >= 2).then_some(()))
         })?;
+
         // Each attempt holds the daemon's lock for a moment, in which the commands report a running daemon.
         wait_for("status to report the restarts", LIMIT, || {
             let message = host.weave(&["status"])?;
@@ -365,14 +392,6 @@ fn peers_survive_restarts_and_resume() {
             second.address().to_string(),
             third.address().to_string(),
         );
-        let check_only_third = |when: &str| {
-            wait_for("the daemon to respond", LIMIT, || {
-                Ok(host.weave(&["status"])?.success().then_some(()))
-            })?;
-            let targets = host.weave(&["status", "targets"])?.ok()?;
-            ensure!(targets.trim() == three, "{when}: {targets}");
-            Ok(())
-        };
         let launch = ["launch", "--name", &name];
 
         // Launch with the second host as the target, then replace it by the third.
@@ -381,9 +400,10 @@ fn peers_survive_restarts_and_resume() {
         host.weave(&["forget", &two])?.ok()?;
         host.weave(&["stop"])?.ok()?;
         host.weave(&[&launch[..], &["--resume"]].concat())?.ok()?;
-        check_only_third("after launch --resume")?;
+        check_only_target(host, &three, "after launch --resume")?;
         crash_daemon(host)?;
-        check_only_third("after a crash")?;
+        check_only_target(host, &three, "after a crash")?;
+
         // The daemon ends without `weave stop`, as at a shutdown.
         signal(daemon_pid(host)?, libc::SIGINT);
         wait_for("the daemon to end", LIMIT, || check_stopped(host).map(Some))?;
@@ -391,7 +411,7 @@ fn peers_survive_restarts_and_resume() {
         // A service manager always uses the command line of the first launch, which names a forgotten peer.
         let service =
             host.spawn(&["weave-ctl", "launch", "--foreground", "--name", &name, &two])?;
-        check_only_third("after a start by a service manager")?;
+        check_only_target(host, &three, "after a start by a service manager")?;
         drop(service);
         Ok(())
     });
@@ -405,6 +425,7 @@ fn options_that_contradict_the_saved_addresses_are_refused() {
         host.launch(&[])?;
         let (container, address) = host.attached("c1")?;
         host.weave(&["stop"])?.ok()?;
+
         for option in ["--ipalloc-range=10.50.0.0/16", "--name=02:00:00:00:00:77"] {
             for mode in ["--no-restart", "--foreground"] {
                 let refused = host.weave(&["launch", mode, option])?;
@@ -414,8 +435,10 @@ fn options_that_contradict_the_saved_addresses_are_refused() {
                 ensure!(!refused.success() && has_reason, "{refused}");
             }
         }
+
         host.launch(&[])?;
         ensure!(host.attach(&container, &[])? == [address]);
+
         host.weave(&["stop"])?.ok()?;
         host.weave(&["reset", "--force"])?.ok()?;
         host.launch(&["--ipalloc-range=10.50.0.0/16"])

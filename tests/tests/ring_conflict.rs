@@ -24,6 +24,13 @@ fn adopt(host: &Host) -> Result<String> {
     Ok(answer)
 }
 
+/// Returns whether the host has logged that it closed a connection because of the address ring.
+fn has_closed_for_conflict(host: &Host) -> bool {
+    host.log()
+        .lines()
+        .any(|line| line.contains("connection closed") && line.contains("IP allocation"))
+}
+
 #[test]
 #[ignore = "needs root"]
 fn hosts_with_different_rings_stay_connected_and_merge() {
@@ -35,7 +42,7 @@ fn hosts_with_different_rings_stay_connected_and_merge() {
             for host in [first, second] {
                 host.launch(&["--ipalloc-init", &format!("seed={}", host.peer_name())])?;
             }
-            let ((one, _), two) = (first.attached("c1")?, second.container("c2")?);
+            let ((container, _), two) = (first.attached("c1")?, second.container("c2")?);
             // The first host has not allocated this address.
             let other: Ipv4Addr = "10.33.0.7".parse()?;
             second.attach(&two, &[&format!("{other}/12")])?;
@@ -65,12 +72,9 @@ fn hosts_with_different_rings_stay_connected_and_merge() {
 
             // The conflict closes no connection and does not affect traffic.
             first.wait_connections(1, "established fastdp")?;
-            one.wait_ping(other)?;
-            let is_close =
-                |line: &str| line.contains("connection closed") && line.contains("IP allocation");
-            let closed = |host: &Host| host.log().lines().any(is_close);
+            container.wait_ping(other)?;
             ensure!(
-                !closed(first) && !closed(second),
+                !has_closed_for_conflict(first) && !has_closed_for_conflict(second),
                 "a connection was closed because of the conflict"
             );
 
@@ -82,6 +86,7 @@ fn hosts_with_different_rings_stay_connected_and_merge() {
                 "{answer}"
             );
             ensure!(answer.contains(r#""lost":[],"waiting":[]"#), "{answer}");
+
             for host in [first, second] {
                 wait_for("a common address ring", LIMIT, || {
                     let text = page(host, "ipam")?;
@@ -92,13 +97,13 @@ fn hosts_with_different_rings_stay_connected_and_merge() {
                     Ok((lines == 2 && resolved).then_some(()))
                 })?;
             }
-            one.wait_ping(other)?;
+            container.wait_ping(other)?;
 
             // Both hosts now allocate from the common ring.
             let (three, third) = second
                 .attached("c3")
                 .context("no address was allocated from the common ring")?;
             three.wait_ping(other)?;
-            one.wait_ping(third)
+            container.wait_ping(third)
         });
 }

@@ -40,7 +40,7 @@ const MAP_IDS: &str = "
     cd /sys/fs/bpf/weave
     echo *v[0-9]*
     for pin in */[A-Z]*; do echo $pin $(bpftool map show pinned $pin | grep -o '^[0-9]*'); done | grep -v POLICY_SOURCES";
-/// Script that succeeds if a host has kept what it was given, in the eyes of the previous release's command.
+/// Script that succeeds if a host has kept its options, networks, policies, services, names and containers. It asks with the previous release's command.
 const HAS_KEPT_ALL: &str = r#"
     weave() { /root/previous/weave-ctl "$@"; }
     set -x
@@ -70,11 +70,13 @@ fn hosts_move_to_the_working_tree_and_back_under_traffic() {
         let intruders = in_parallel(&containers, |all| {
             Intruder::start(&all.job.netns, &all.job.name, upstream)
         })?;
+
         for (name, release) in MOVES {
             eprintln!("installing the package in {release} on {name}");
             let host = scene.host(name)?;
             let moved = install(host, release).and_then(|()| check_cluster(&scene));
             moved.inspect_err(|_| eprintln!("{}", host.log().unwrap_or_default()))?;
+
             // A new container gets an address, and the other hosts accept it.
             for other in &containers {
                 host.sh(&format!(
@@ -82,6 +84,7 @@ fn hosts_move_to_the_working_tree_and_back_under_traffic() {
                     other.shop.name
                 ))?;
             }
+
             traffic.check()?;
             intruders.iter().try_for_each(Intruder::wait_attempts)?;
             leaks::check_none(upstream)?;
@@ -95,6 +98,7 @@ fn create_cluster(scene: &Scene<'_>) -> Result<()> {
         scene.copy(file?.path(), PREVIOUS)?;
     }
     scene.prepare("previous-release")?;
+
     let admin = scene.host("host1")?;
     admin.sh("weave init --trusted-subnets=198.51.1.0/24,198.51.2.0/24")?;
     for (name, options) in [("host2", ""), ("worker", "--ephemeral")] {
@@ -108,17 +112,18 @@ fn create_cluster(scene: &Scene<'_>) -> Result<()> {
 fn install(host: &Systemd<'_>, release: &str) -> Result<()> {
     let before = host.sh(MAP_IDS)?;
     ensure!(before.contains("/MACS "), "{before}");
+
     let printed = host.sh(&format!("dpkg -i {release}/weave_*.deb 2>&1"))?;
     let is_running =
         "test /proc/$(systemctl show --value -p MainPID weave)/exe -ef /usr/bin/weave-ctl";
     host.sh(is_running)
         .with_context(|| format!("the installed program doesn't run:\n{printed}"))?;
+
     let after = host.sh(MAP_IDS)?;
-    let lost = Vec::from_iter(
-        before
-            .lines()
-            .filter(|map| !after.lines().any(|kept| kept == *map)),
-    );
+    let lost: Vec<_> = before
+        .lines()
+        .filter(|map| !after.lines().any(|kept| kept == *map))
+        .collect();
     ensure!(lost.is_empty(), "these maps were not adopted: {lost:#?}");
     Ok(())
 }
@@ -133,6 +138,7 @@ fn check_cluster(scene: &Scene<'_>) -> Result<()> {
             host.sh("weave doctor").map(Some)
         })?;
     }
+
     let admin = scene.host("host1")?;
     wait_for("the fast path", LIMIT, || {
         admin.sh("weave hosts | grep '^host2 .* fastdp'").map(Some)
@@ -154,6 +160,7 @@ impl Container {
         host.sh(&format!(
             "docker run -d --name={name} {options} busybox sleep 86400"
         ))?;
+
         let format = "{{.State.Pid}} {{range .NetworkSettings.Networks}}{{.IPAddress}}{{end}}";
         let found = host.sh(&format!("docker inspect -f '{format}' {name}"))?;
         let (pid, address) = found.trim().split_once(' ').context("no address")?;
@@ -161,6 +168,7 @@ impl Container {
             .file(&format!("/proc/{pid}/ns/net"))?
             .display()
             .to_string();
+
         Ok(Self {
             _server: echo::Server::start(&netns, PORT, "echo")?,
             address: address.parse()?,
@@ -185,6 +193,7 @@ struct Containers {
 impl Containers {
     fn start(host: &Systemd<'_>, host_name: &str) -> Result<Self> {
         host.sh("weave network create shop")?;
+
         let start =
             |kind, options: &str| Container::start(host, format!("{kind}-{host_name}"), options);
         let containers = Self {
@@ -196,6 +205,7 @@ impl Containers {
                 &format!("--net=weave --cap-drop=NET_RAW -l weave.egress={OUTSIDE}:{PORT}"),
             )?,
         };
+
         host.sh(&format!(
             "weave service export 8080 {}:{PORT}",
             containers.web.name
@@ -204,18 +214,22 @@ impl Containers {
     }
 }
 
+fn flow_name(from: &Container, to: &Container) -> String {
+    format!("{} -> {}", from.name, to.name)
+}
+
 fn start_traffic(hosts: &[Containers]) -> Result<Traffic> {
     let mut traffic = Traffic::default();
-    let name = |from: &Container, to: &Container| format!("{} -> {}", from.name, to.name);
     for near in hosts {
         traffic.connect(
             format!("{} -> outside", near.job.name),
             &near.job.netns,
             (OUTSIDE, PORT).into(),
         )?;
+
         for far in hosts {
             for (from, to) in [(&near.db, &far.web), (&near.shop, &far.shop)] {
-                traffic.connect(name(from, to), &from.netns, (to.address, PORT).into())?;
+                traffic.connect(flow_name(from, to), &from.netns, (to.address, PORT).into())?;
             }
             for (from, to) in [
                 (&near.web, &far.db),
@@ -223,9 +237,10 @@ fn start_traffic(hosts: &[Containers]) -> Result<Traffic> {
                 (&near.shop, &far.web),
                 (&near.job, &far.web),
             ] {
-                traffic.intrude(name(from, to), &from.netns, &to.netns, to.address)?;
+                traffic.intrude(flow_name(from, to), &from.netns, &to.netns, to.address)?;
             }
         }
     }
+
     Ok(traffic)
 }

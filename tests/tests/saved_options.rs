@@ -27,6 +27,42 @@ fn wait_doctor(host: &Host, text: &str) -> Result<()> {
     })
 }
 
+fn check_encrypted(status: String, nickname: &str) -> Result<()> {
+    ensure!(
+        status.contains("Encryption: enabled") && status.contains(nickname),
+        "{status}"
+    );
+    Ok(())
+}
+
+fn check_open(status: String) -> Result<()> {
+    ensure!(status.contains("Encryption: disabled"), "{status}");
+    Ok(())
+}
+
+/// Checks that each kind of launch fails, and that its message names `evidence` of a former password.
+fn check_launch_refused(host: &Host, evidence: &str) -> Result<()> {
+    for args in [
+        &["launch"][..],
+        &["launch", "--resume"],
+        &["launch", "--foreground"],
+    ] {
+        let refusal = host.weave(args)?.fails_with(1)?;
+        ensure!(
+            refusal.contains(evidence) && refusal.contains("--no-password"),
+            "{refusal}"
+        );
+    }
+    Ok(())
+}
+
+/// Attaches a container again with the address that it has.
+fn reattach(host: &Host, app: &App, label: &[&str]) -> Result<String> {
+    let (address, id) = (format!("{}/12", app.ip), app.container.id());
+    host.weave(&[&["attach"], label, &[&address, &id]].concat())?
+        .ok()
+}
+
 #[test]
 #[ignore = "needs root"]
 fn a_host_keeps_its_password_and_its_options() {
@@ -37,22 +73,16 @@ fn a_host_keeps_its_password_and_its_options() {
         fs::write(&file, PASSWORD)?;
         let option = format!("--password-file={}", file.display());
         host.launch(&[&option, "--nickname=first", "--allow-mcast=false"])?;
+
         for name in ["weave-password", "weave-options.json"] {
             for directory in [&data, &run] {
                 ensure!(fs::metadata(directory.join(name))?.permissions().mode() & 0o777 == 0o600);
             }
         }
-        let check = |status: String, nickname: &str| {
-            ensure!(
-                status.contains("Encryption: enabled") && status.contains(nickname),
-                "{status}"
-            );
-            Ok(())
-        };
 
         // `--resume` uses the saved options, and saves those given with it. One copy is enough.
-        check(relaunch(host, || Ok(()), &["--resume"])?, "(first)")?;
-        check(
+        check_encrypted(relaunch(host, || Ok(()), &["--resume"])?, "(first)")?;
+        check_encrypted(
             relaunch(
                 host,
                 || Ok(fs::remove_file(&file)?),
@@ -60,11 +90,11 @@ fn a_host_keeps_its_password_and_its_options() {
             )?,
             "(second)",
         )?;
-        check(
+        check_encrypted(
             relaunch(host, || Ok(fs::remove_dir_all(&run)?), &["--resume"])?,
             "(second)",
         )?;
-        check(
+        check_encrypted(
             relaunch(host, || Ok(fs::remove_dir_all(&data)?), &["--resume"])?,
             "(second)",
         )?;
@@ -77,46 +107,28 @@ fn a_host_keeps_its_password_and_its_options() {
         ensure!(!shown.contains(PASSWORD));
 
         // Any other launch keeps the options that protect the host.
-        check(relaunch(host, || Ok(()), &["--nickname=third"])?, "(third)")?;
+        check_encrypted(relaunch(host, || Ok(()), &["--nickname=third"])?, "(third)")?;
         let saved = fs::read_to_string(data.join("weave-options.json"))?;
         ensure!(
             saved.contains("allow-mcast") && !saved.contains("no-restart"),
             "{saved}"
         );
 
-        // Empty copies are evidence of a password, and so is the bridge.
-        let check_refused = |evidence: &str| {
-            for args in [
-                &["launch"][..],
-                &["launch", "--resume"],
-                &["launch", "--foreground"],
-            ] {
-                let refusal = host.weave(args)?.fails_with(1)?;
-                ensure!(
-                    refusal.contains(evidence) && refusal.contains("--no-password"),
-                    "{refusal}"
-                );
-            }
-            Ok(())
-        };
+        // An empty password file shows that the host had a password, and so does the mark on the bridge.
         host.weave(&["stop"])?.ok()?;
         for directory in [&data, &run] {
             fs::write(directory.join("weave-password"), "")?;
         }
-        check_refused("weave-password exists")?;
+        check_launch_refused(host, "weave-password exists")?;
         for directory in [&data, &run] {
             fs::remove_dir_all(directory)?;
         }
-        check_refused("the bridge weave is marked")?;
+        check_launch_refused(host, "the bridge weave is marked")?;
 
         // `--no-password` and `reset` remove the password for good.
-        let check_open = |status: String| {
-            ensure!(status.contains("Encryption: disabled"), "{status}");
-            Ok(())
-        };
         check_open(relaunch(host, || Ok(()), &["--no-password", "--name=::1"])?)?;
         check_open(relaunch(host, || Ok(()), &["--resume"])?)?;
-        check(
+        check_encrypted(
             relaunch(host, || Ok(()), &["--resume", "--password", PASSWORD])?,
             "",
         )?;
@@ -128,6 +140,7 @@ fn a_host_keeps_its_password_and_its_options() {
         for directory in [&data, &run] {
             fs::remove_file(directory.join("weave-options.json"))?;
         }
+
         host.weave(&["launch", "--resume"])?.fails_with(78)?;
         let refusal = host
             .weave(&["launch", "--resume", "--no-password"])?
@@ -148,6 +161,7 @@ fn lost_policies_and_labels_open_nothing() {
         // The other host only keeps the address ring, without which no container can be attached again.
         other.attached("c")?;
         other.weave(&["stop"])?.ok()?;
+
         let documents = only_between("client", "server", 80);
         apply(host, &documents)?;
         let listener = server.listen(80)?;
@@ -162,6 +176,7 @@ fn lost_policies_and_labels_open_nothing() {
             &["--resume"],
         )?;
         wait_doctor(host, "the saved policies are lost")?;
+
         let directory = host.run_dir().with_file_name("policies");
         fs::create_dir(&directory)?;
         fs::write(
@@ -181,20 +196,15 @@ fn lost_policies_and_labels_open_nothing() {
         apply(host, &documents)?;
         wait_doctor(host, "lost with the data directory")?;
         other.launch(&[&host.address().to_string()])?;
-        let attach = |app: &App, label: &[&str]| {
-            let (address, id) = (format!("{}/12", app.ip), app.container.id());
-            host.weave(&[&["attach"], label, &[&address, &id]].concat())?
-                .ok()
-        };
-        attach(&outsider, &["--label=app=stranger"])?;
-        attach(&server, &[])?;
+        reattach(host, &outsider, &["--label=app=stranger"])?;
+        reattach(host, &server, &[])?;
         outsider.cannot_connect(&listener)?;
-        attach(&client, &["--label=app=client"])?;
-        attach(&server, &["--label=app=server"])?;
+        reattach(host, &client, &["--label=app=client"])?;
+        reattach(host, &server, &["--label=app=server"])?;
         client.connect(&listener)?;
         outsider.cannot_connect(&listener)?;
 
-        // A missing directory withdraws nothing.
+        // If the policy directory disappears, its policies stay in force.
         fs::remove_dir_all(&directory)?;
         wait_doctor(host, "its documents stay in force")?;
         ensure!(policy::report(host)?.documents == 3);

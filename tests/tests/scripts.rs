@@ -33,6 +33,7 @@ fn commands_have_the_same_output_and_exit_status_as_weave_net() {
         .test("scripts", |lab: &Lab| {
             let host = lab.host(1)?;
             Engine::make_bridge(host)?;
+
             // These commands run before the first launch. Exit status 7 means that the daemon cannot be reached.
             check(
                 host,
@@ -70,12 +71,14 @@ fn commands_have_the_same_output_and_exit_status_as_weave_net() {
                 format!("detach {}", container.id()),
             );
             let no_interface = format!("detach 10.9.9.9/24 {}", container.id());
+
             // `weave:allids` lists all containers: here one, with an IPv4 address (…/12) and an IPv6 address (fd77:…).
             let all = host.weave(&["ps", "weave:allids"])?.ok()?;
             ensure!(
                 all.lines().count() == 1 && all.contains("/12 fd77:"),
                 "{all}"
             );
+
             check(
                 host,
                 &[
@@ -150,12 +153,14 @@ fn commands_find_the_daemon_without_options() {
             ]
             .concat(),
         )?;
+
         let (container, address) = host.attached("c")?;
         let listed = host.weave(&["ps"])?.ok()?;
         ensure!(
             listed.lines().count() == 2 && listed.contains(&format!(" {address}/")),
             "{listed}"
         );
+
         let detach = format!("detach {}", container.id());
         check(
             host,
@@ -202,6 +207,7 @@ fn attach_to_docker_bridge(host: &Host, number: u8) -> Result<(Container, Ipv4Ad
     let container = host.container("docker")?;
     let (on_host, inside) = (host.netns(), container.netns());
     let address = Ipv4Addr::new(172, 17, 1, number);
+
     for (at, line) in [
         (on_host, format!("link add {BRIDGE} type bridge")),
         (
@@ -220,6 +226,7 @@ fn attach_to_docker_bridge(host: &Host, number: u8) -> Result<(Container, Ipv4Ad
         let all: Vec<&str> = ["-n", at].into_iter().chain(line.split(' ')).collect();
         netns::ip(&all)?;
     }
+
     let rule = "iptables -t nat -A POSTROUTING -s 172.17.0.0/16 ! -o docker0 -j MASQUERADE";
     host.exec(&rule.split(' ').collect::<Vec<_>>())?.ok()?;
     Ok((container, address))
@@ -243,25 +250,29 @@ fn attach_bridge_joins_docker_bridges_of_two_hosts() {
     Plan::mesh(2).trusted().test("joined", |lab: &Lab| {
         need("iptables")?;
         let (first, second) = (lab.host(1)?, lab.host(2)?);
-        let (one, one_at) = attach_to_docker_bridge(first, 1)?;
-        let (two, two_at) = attach_to_docker_bridge(second, 2)?;
+        let (first_container, first_address) = attach_to_docker_bridge(first, 1)?;
+        let (second_container, second_address) = attach_to_docker_bridge(second, 2)?;
+
         for args in [&[][..], &["--no-fastdp"]] {
             lab.launch_all(args)?;
             lab.grant_all("172.17.0.0/16")?;
             for host in lab.hosts() {
                 host.weave(&["attach-bridge"])?.ok()?;
             }
-            one.wait_ping(two_at)?;
+            first_container.wait_ping(second_address)?;
+
             // Docker's masquerading rule must not apply to traffic between the two bridges.
-            let seen = seen_address(&two, &one, one_at)?;
+            let seen = seen_address(&second_container, &first_container, first_address)?;
             ensure!(
-                seen == two_at.to_string(),
+                seen == second_address.to_string(),
                 "the service sees the address {seen}"
             );
+
             // Containers attached by `weave attach` are in the same network.
             let third = first.container(&format!("third{}", args.len()))?;
             let third_at = first.attach(&third, &[&format!("172.17.2.{}/16", args.len() + 1)])?;
-            two.wait_ping(*third_at.first().context("attach printed no address")?)?;
+            second_container.wait_ping(*third_at.first().context("attach printed no address")?)?;
+
             for host in lab.hosts() {
                 host.weave(&["stop"])?.ok()?;
             }

@@ -16,15 +16,18 @@ fn mappings_with(pid: i32, bytes: &[u8]) -> Result<Vec<String>> {
     let memory = fs::File::open(format!("/proc/{pid}/mem"))?;
     let mut found = Vec::new();
     let mappings = fs::read_to_string(format!("/proc/{pid}/maps"))?;
+
     for line in mappings.lines() {
         let Some((range, _)) = line.split_once(" rw-p ") else {
             continue;
         };
+
         let (start, end) = range.split_once('-').context("no range")?;
         let start = u64::from_str_radix(start, 16)?;
         let mut content = vec![0; usize::try_from(u64::from_str_radix(end, 16)? - start)?];
         // A mapping may have gone meanwhile.
         let _ = memory.read_exact_at(&mut content, start);
+
         // SAFETY: both pointers are valid for their lengths.
         let at = unsafe {
             libc::memmem(
@@ -38,6 +41,7 @@ fn mappings_with(pid: i32, bytes: &[u8]) -> Result<Vec<String>> {
             found.push(line.to_owned());
         }
     }
+
     Ok(found)
 }
 
@@ -50,6 +54,7 @@ fn the_key_of_an_ended_connection_is_not_in_memory() {
         host.launch(&["--password", PASSWORD])?;
         let lock = fs::read_to_string(host.run_dir().join("weave.lock"))?;
         let pid = lock.lines().next().context("no PID")?.parse()?;
+
         let features = stranger_features()?;
         let visit = async || {
             let stream = transport::dial((host.address(), 6783).into(), None).await?;
@@ -69,12 +74,14 @@ fn the_key_of_an_ended_connection_is_not_in_memory() {
             );
             Ok(key)
         };
+
         let key = netns::inside(lab.host(2)?.netns(), || {
             tokio::runtime::Builder::new_current_thread()
                 .enable_all()
                 .build()?
                 .block_on(visit())
         })?;
+
         wait_for("the key to be wiped", LIMIT, || {
             let found = mappings_with(pid, &key)?;
             ensure!(found.is_empty(), "{found:?}");
@@ -90,11 +97,13 @@ fn members_of_the_group_weave_can_make_changes() {
         need("curl")?;
         let host = lab.host(1)?;
         host.install_key()?;
+
         // Only the daemon sees the group.
         let groups = host.run_dir().with_file_name("group");
         fs::write(&groups, "weave:x:4242:\n")?;
         let launch = "mount --bind \"$0\" /etc/group && weave-ctl launch --no-restart";
         host.exec(&["unshare", "--mount", "sh", "-c", launch, &groups.to_string_lossy()])?.ok()?;
+
         let invitation = json!({"id": "ab".repeat(16), "uses": 1, "seconds": 600, "is_admin": true});
         for (group, may_change) in [(4243, false), (4242, true)] {
             host.sh(&format!(
@@ -113,6 +122,7 @@ fn members_of_the_group_weave_can_make_changes() {
             let is_invited = listed.lines().any(|line| line.contains("abababab") && line.contains("admin"));
             ensure!(is_invited == may_change, "group {group}: {answer}\n{listed}");
         }
+
         for (request, expected) in [
             ("127.0.0.1:6784/v1/services", r#"{"services":"#),
             ("127.0.0.1:6784/v1/policies", r#"{"code":"forbidden""#),

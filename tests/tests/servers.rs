@@ -61,6 +61,7 @@ fn run(lab: &Lab, suite: &'static str) -> Result<()> {
         "{}",
         machines[0].sh("uname -r; dockerd --version; docker compose version")?
     );
+
     let mut cluster = Cluster {
         machines,
         started,
@@ -92,6 +93,7 @@ fn run(lab: &Lab, suite: &'static str) -> Result<()> {
         }
         cluster.step(&heading, &section);
     }
+
     ensure!(
         cluster.failures.is_empty(),
         "{}",
@@ -104,6 +106,7 @@ fn set_up(machine: &Machine<'_>, surroundings: &Surroundings) -> Result<()> {
     machine.sh(&format!("echo '{}' >/etc/hosts", surroundings.hosts_file))?;
     machine.upload(&prepared("1"), "*.deb", "/root")?;
     machine.upload(&prepared("2"), "*.deb", "/root/next")?;
+
     // Debian 12 has only Compose 1.
     if machine.sh("docker compose version").is_err() {
         machine.upload(
@@ -112,6 +115,7 @@ fn set_up(machine: &Machine<'_>, surroundings: &Surroundings) -> Result<()> {
             "/usr/local/lib/docker/cli-plugins",
         )?;
     }
+
     machine.sh(&script("servers")?).map(drop)
 }
 
@@ -131,6 +135,7 @@ impl Cluster<'_> {
             results.push(check_host(machine).context(machine.name));
             results.push(check_journal(machine).context(machine.name));
         }
+
         if results.iter().any(Result::is_err) {
             results.extend(self.machines.iter().map(Machine::save_journal));
         }
@@ -148,11 +153,13 @@ fn check_host(machine: &Machine<'_>) -> Result<()> {
         needs_reload == "no\n",
         "systemctl warns that units have changed"
     );
+
     if machine.sh("test ! -e /usr/bin/weave-ctl").is_ok() {
         let traces = machine.sh("traces")?;
         ensure!(traces.is_empty(), "weave has left:\n{traces}");
         return Ok(());
     }
+
     wait_for("a healthy host", LIMIT / 4, || {
         let printed = machine.sh("weave doctor 2>&1")?;
         ensure!(

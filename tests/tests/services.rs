@@ -15,6 +15,25 @@ fn weave(host: &Host, line: &str) -> Result<String> {
     host.weave(&line.split(' ').collect::<Vec<_>>())?.ok()
 }
 
+/// Checks that a `weave` command fails with a message that contains `part`.
+fn check_refused(host: &Host, line: &str, part: &str) -> Result<()> {
+    let message = host
+        .weave(&line.split(' ').collect::<Vec<_>>())?
+        .fails_with(1)?;
+    ensure!(message.contains(part), "{line}: {message}");
+    Ok(())
+}
+
+/// Opens a TCP connection from one host to a port of another.
+fn connect_tcp(from: &Host, to: &Host, port: u16) -> Result<TcpStream> {
+    netns::inside(from.netns(), || {
+        Ok(TcpStream::connect_timeout(
+            &(to.address(), port).into(),
+            LIMIT,
+        )?)
+    })
+}
+
 /// Replaces all rules of the host, as a restart of its firewall does.
 fn reload_firewall(host: &Host) -> Result<()> {
     host.exec(&["nft", "flush", "ruleset"])?.ok()?;
@@ -165,6 +184,7 @@ fn import_bind_and_route_join_networks_that_cannot_see_each_other() {
             let (client, (router, importer), database) =
                 (lab.host(1)?, launch_middle(lab)?, lab.host(4)?);
             importer.enable_forwarding()?;
+
             let mut servers = Vec::new();
             for (port, name) in [(2211, "old"), (2212, "new")] {
                 servers.push(Server::start(database.netns(), port, name)?);
@@ -244,6 +264,7 @@ fn names_outside_the_network_are_looked_up_again() {
             let hosts = tempfile::NamedTempFile::new()?;
             fs::write(&hosts, "127.0.0.1 db.example.com\n")?;
             let container = host.container("c")?;
+
             // The daemon gets a private `/etc/hosts`, in which the target's name first points to its own host.
             host.launch_with_hosts_file(hosts.path(), &[])?;
             host.attach(&container, &[])?;
@@ -252,6 +273,7 @@ fn names_outside_the_network_are_looked_up_again() {
                 Server::start(other.netns(), 22, "other")?,
             ];
             other.open_port("udp", 22)?;
+
             weave(host, "service import 3322 db.example.com:22")?;
             let imported = overlay_addresses(host, "weave:expose", 3322)?;
             reach(container.netns(), &imported, "own")?;
@@ -277,6 +299,7 @@ fn exported_ports_and_flows_follow_an_address_to_another_host() {
             let neighbour = host.attached("neighbour")?.0;
             weave(host, "service export eth0:2211 web:4422")?;
             weave(host, "service export --masquerade eth0:2212 10.40.7.7:4422")?;
+
             let exported = underlay_addresses(host, 2211)?;
             let mut open = reach(
                 neighbour.netns(),
@@ -326,21 +349,22 @@ fn mistakes_are_explained_and_forwarding_is_optional() {
                 .ok()?;
             host.launch(&[])?;
             let _ssh = Server::start(host.netns(), 22, "ssh")?;
-            let refused = |line: &str, part| {
-                let message = host
-                    .weave(&line.split(' ').collect::<Vec<_>>())?
-                    .fails_with(1)?;
-                ensure!(message.contains(part), "{line}: {message}");
-                Ok(())
-            };
 
             // Invalid commands are refused with an explanation and change nothing.
-            refused("service export eth0:22 web:22", "would lose its clients")?;
-            refused("service export eth9:80 web:80", "no address for eth9:80")?;
-            refused("service export 80 web", "invalid target")?;
-            refused("service import 80 127.0.0.1:6784", "belongs to weave")?;
-            refused("service import eth0:80 db:80", "give only the port")?;
-            refused("service bind 80 web:80", "no service 80")?;
+            check_refused(
+                host,
+                "service export eth0:22 web:22",
+                "would lose its clients",
+            )?;
+            check_refused(
+                host,
+                "service export eth9:80 web:80",
+                "no address for eth9:80",
+            )?;
+            check_refused(host, "service export 80 web", "invalid target")?;
+            check_refused(host, "service import 80 127.0.0.1:6784", "belongs to weave")?;
+            check_refused(host, "service import eth0:80 db:80", "give only the port")?;
+            check_refused(host, "service bind 80 web:80", "no service 80")?;
             ensure!(
                 !weave(host, "ps weave:expose")?.contains('/'),
                 "a refused command has exposed the host"
@@ -354,7 +378,8 @@ fn mistakes_are_explained_and_forwarding_is_optional() {
                     &format!("service export 2211 {}:4422", container.id()),
                 )?;
             }
-            refused(
+            check_refused(
+                host,
                 "service export eth0:2211/udp web:1",
                 "weave service bind *:2211",
             )?;
@@ -401,6 +426,7 @@ fn docker_containers_are_exported_by_name_and_see_their_clients() {
             host.enable_forwarding()?;
             let engine = Engine::start(host)?;
             engine.launch(&[])?;
+
             // The container's default route uses Docker's bridge, so strict rp_filter would drop outside clients'
             // packets arriving on ethwe.
             let run =
@@ -410,6 +436,7 @@ fn docker_containers_are_exported_by_name_and_see_their_clients() {
             engine
                 .weave(&["service", "export", "eth0:2211", "web:4422"])?
                 .ok()?;
+
             let url = format!("http://{}:2211/etc/hostname", host.ipv4()?);
             let fetch = ["timeout", "5", "busybox", "wget", "-qO-", &url];
             wait_for("the client's address in the server's log", LIMIT, || {
@@ -439,6 +466,7 @@ fn idle_connections_of_one_client_do_not_shut_a_relayed_service() {
             host.exec(&["sysctl", "-qw", "net.ipv4.ip_forward=0"])?
                 .ok()?;
             host.launch(&[])?;
+
             // The kernel completes connections to this listener, and nobody has to accept them.
             let (container, _server) = start_web(host, "web", &[])?;
             let sink = netns::inside(container.netns(), || Ok(TcpListener::bind("[::]:4423")?))?;
@@ -449,15 +477,11 @@ fn idle_connections_of_one_client_do_not_shut_a_relayed_service() {
             let open = reach(other.netns(), &[exported], "web")?;
 
             // The daemon relays 4096 connections at a time, and ends the oldest of the greedy client.
-            let connect = |machine: &Host| {
-                netns::inside(machine.netns(), || {
-                    Ok(TcpStream::connect_timeout(
-                        &(host.address(), 2212).into(),
-                        LIMIT,
-                    )?)
-                })
-            };
-            let (kept, first) = (connect(other)?, connect(greedy)?);
+            let (kept, first) = (
+                connect_tcp(other, host, 2212)?,
+                connect_tcp(greedy, host, 2212)?,
+            );
+
             let hoard = "import resource, signal, socket, sys\n\
             resource.setrlimit(resource.RLIMIT_NOFILE, (5000, 5000))\n\
             held = [socket.create_connection((sys.argv[1], 2212)) for _ in range(4200)]\n\
@@ -467,6 +491,7 @@ fn idle_connections_of_one_client_do_not_shut_a_relayed_service() {
             wait_for("the reset of the oldest connection", LIMIT, || {
                 Ok(first.take_error()?)
             })?;
+
             ensure!(
                 kept.take_error()?.is_none(),
                 "the other client has lost its connection"

@@ -9,7 +9,7 @@ use weave_tests::endpoints::{
     wait_all_pings, wait_answers, wait_broadcast_answers, wait_large_ping,
 };
 use weave_tests::lab::{Host, Lab, Options, Plan, netns};
-use weave_tests::process::{LIMIT, wait_for};
+use weave_tests::process::{Background, LIMIT, wait_for};
 use weave_tests::sleeve::{ENCRYPTED, OPEN, PASSWORD, UNENCRYPTED, cases, next_sender_id};
 use weave_tests::wiretap::secret_pings;
 
@@ -41,12 +41,20 @@ fn containers_reach_each_other_through_sleeve() {
                 for host in lab.hosts() {
                     host.wait_connections(1, state)?;
                 }
-                let (one, two) = first_and_last(&ends)?;
-                bulk_tcp_both_ways(one, two, TCP_BYTES)?;
-                wait_large_ping(&one.container, two.ip)?;
-                wait_large_ping(&two.container, one.ip)
+
+                let (first, second) = first_and_last(&ends)?;
+                bulk_tcp_both_ways(first, second, TCP_BYTES)?;
+                wait_large_ping(&first.container, second.ip)?;
+                wait_large_ping(&second.container, first.ip)
             });
     }
+}
+
+/// Waits until a process has printed `text`.
+fn wait_printed(process: &Background, text: &str) -> Result<()> {
+    wait_for(text, LIMIT, || {
+        Ok(process.printed()?.contains(text).then_some(()))
+    })
 }
 
 /// Captures packets on the underlay while one container sends another pings that contain [`PAYLOAD`]. Returns the
@@ -57,20 +65,23 @@ fn capture_pings(lab: &Lab, state: &str) -> Result<String> {
     wait_all_pings(&ends)?;
     lab.host(1)?.wait_connections(1, state)?;
     lab.host(2)?.wait_connections(1, state)?;
+
     #[rustfmt::skip]
     let words = ["tcpdump", "-i", "eth0", "-n", "-A", "-s", "0", "-c", "40", "udp"];
     let capture = lab.host(1)?.spawn(&words)?;
     wait_for("tcpdump to listen", LIMIT, || {
         Ok(capture.printed()?.contains("listening on").then_some(()))
     })?;
-    let (one, two) = first_and_last(&ends)?;
+
+    let (sender, receiver) = first_and_last(&ends)?;
     let pattern: String = PAYLOAD.bytes().map(|byte| format!("{byte:02x}")).collect();
-    let address = two.ip.to_string();
+    let address = receiver.ip.to_string();
     #[rustfmt::skip]
     let words = ["ping", "-n", "-i", "0.02", "-s", "200", "-p", &pattern, &address];
+
     // Ping until tcpdump has its 40 packets. A fixed number of pings might be too few, because a stalled daemon
     // combines many pings into one packet.
-    let ping = one.container.spawn(&words)?;
+    let ping = sender.container.spawn(&words)?;
     let seen = capture.finish(LIMIT)?.ok()?;
     wait_answers(&ping, 1)?;
     Ok(seen)
@@ -78,16 +89,18 @@ fn capture_pings(lab: &Lab, state: &str) -> Result<String> {
 
 /// Checks that a new session replaces the current one, and that this costs no packet.
 fn check_key_renewal(first: &Host, second: &Host) -> Result<()> {
-    let one = first.endpoint("renewal")?;
-    let two = second.endpoint("renewal")?;
-    one.container.wait_ping(two.ip)?;
-    let pings = secret_pings(&one.container, two.ip)?;
+    let sender = first.endpoint("renewal")?;
+    let receiver = second.endpoint("renewal")?;
+    sender.container.wait_ping(receiver.ip)?;
+    let pings = secret_pings(&sender.container, receiver.ip)?;
+
     for host in [first, second] {
         let old = next_sender_id(host)?;
         wait_for("a new session ID", LIMIT, || {
             Ok((next_sender_id(host)? != old).then_some(()))
         })?;
     }
+
     wait_answers(&pings, 25)?;
     check_no_loss(pings)
 }
@@ -117,12 +130,8 @@ fn only_the_control_connection_is_encrypted_in_trusted_subnets() {
                 "--immediate-mode",
                 "tcp or icmp or icmp6",
             ])?;
-            let wait_printed = |text: &str| {
-                wait_for(text, LIMIT, || {
-                    Ok(capture.printed()?.contains(text).then_some(()))
-                })
-            };
-            wait_printed("listening on")?;
+            wait_printed(&capture, "listening on")?;
+
             first
                 .weave(&[
                     "dns-add",
@@ -134,9 +143,10 @@ fn only_the_control_connection_is_encrypted_in_trusted_subnets() {
             wait_for("the name on the other host", LIMIT, || {
                 Ok(second.page("/status/dns")?.contains(PAYLOAD).then_some(()))
             })?;
+
             // Once this ping is in the capture, so is the gossip.
             first.exec(&["ping", "-c", "1", &second.address().to_string()])?;
-            wait_printed("echo request")?;
+            wait_printed(&capture, "echo request")?;
             let seen = capture.printed()?;
             ensure!(seen.contains(".6783") && !seen.contains(PAYLOAD), "{seen}");
             Ok(())
@@ -185,16 +195,17 @@ fn both_peers_report_different_passwords() {
         ),
         ("no-password", with_password(), on_sleeve()),
     ];
-    for (name, one, two) in cases {
+    for (name, first_options, second_options) in cases {
         let plan = Plan::mesh(2)
             .without_keys()
-            .host_options(1, one)
-            .host_options(2, two);
+            .host_options(1, first_options)
+            .host_options(2, second_options);
         plan.test(name, |lab: &Lab| {
             let (first, second) = (lab.host(1)?, lab.host(2)?);
             // Each host has the other as its target, because only the dialling host shows failed attempts.
             first.launch(&[&second.address().to_string()])?;
             second.launch(&[&first.address().to_string()])?;
+
             for (host, other) in [(first, second), (second, first)] {
                 let target = format!("-> {}:6783", other.address());
                 wait_for(
@@ -211,6 +222,7 @@ fn both_peers_report_different_passwords() {
                         Ok(Some(()))
                     },
                 )?;
+
                 let log = host.log();
                 ensure!(log.contains("password"), "{}'s log: {log}", host.name());
                 let page = host.weave(&["status", "connections"])?.ok()?;
@@ -232,6 +244,7 @@ fn sleeve_relays_packets_along_a_line() {
             for (number, count) in [(1, 1), (2, 2), (3, 1)] {
                 lab.host(number)?.wait_connections(count, state)?;
             }
+
             let (first, last) = first_and_last(&ends)?;
             bulk_tcp_both_ways(first, last, TCP_BYTES)?;
             wait_large_ping(&first.container, last.ip)?;
@@ -254,17 +267,19 @@ fn packets_are_relayed_between_the_fast_path_and_sleeve() {
         let ends = attach_all(lab)?;
 
         // The first packet is sent between the ends, before any host has learnt a MAC address.
-        let (one, three) = first_and_last(&ends)?;
-        one.container.wait_ping(three.ip)?;
+        let (first_end, last_end) = first_and_last(&ends)?;
+        first_end.container.wait_ping(last_end.ip)?;
+
         for container in ends.iter().map(|end| &end.container) {
             flush_neighbour_table(container)?;
         }
-        three.container.wait_ping(one.ip)?;
+        last_end.container.wait_ping(first_end.ip)?;
         wait_all_pings(&ends)?;
+
         for from in 0..ends.len() {
             wait_broadcast_answers(&ends, from)?;
         }
-        bulk_tcp_both_ways(one, three, TCP_BYTES)?;
+        bulk_tcp_both_ways(first_end, last_end, TCP_BYTES)?;
 
         // The block was effective, and both links still use the same overlays.
         ensure!(
@@ -288,6 +303,7 @@ fn one_host_without_the_fast_path_is_reached_through_sleeve() {
         for host in [first, second] {
             host.wait_connection_to(third, &[UNENCRYPTED])?;
         }
+
         let ends = attach_all(lab)?;
         // Before each ping, both containers forget the other's MAC address.
         for from in &ends {
@@ -297,15 +313,17 @@ fn one_host_without_the_fast_path_is_reached_through_sleeve() {
                 from.container.wait_ping(to.ip)?;
             }
         }
+
         for from in 0..ends.len() {
             wait_broadcast_answers(&ends, from)?;
         }
-        let [one, two, three] = ends.as_slice() else {
+
+        let [first_end, second_end, third_end] = ends.as_slice() else {
             anyhow::bail!("the lab does not have three hosts")
         };
-        bulk_tcp_both_ways(one, two, TCP_BYTES)?;
-        bulk_tcp_both_ways(one, three, TCP_BYTES)?;
-        bulk_tcp_both_ways(two, three, TCP_BYTES)
+        bulk_tcp_both_ways(first_end, second_end, TCP_BYTES)?;
+        bulk_tcp_both_ways(first_end, third_end, TCP_BYTES)?;
+        bulk_tcp_both_ways(second_end, third_end, TCP_BYTES)
     });
 }
 
@@ -323,16 +341,18 @@ fn sleeve_is_used_without_permission_for_bpf() {
         for host in lab.hosts() {
             host.wait_connections(1, UNENCRYPTED)?;
         }
-        let (one, two) = first_and_last(&ends)?;
-        bulk_tcp_both_ways(one, two, TCP_BYTES)?;
+
+        let (local, remote) = first_and_last(&ends)?;
+        bulk_tcp_both_ways(local, remote, TCP_BYTES)?;
 
         // A second container on the host without BPF has both local and remote connectivity.
         let host = lab.host(1)?;
         let (other, address) = host.attached("c2")?;
-        one.container
+        local
+            .container
             .wait_ping(address)
             .context("two containers on the host without BPF cannot reach each other")?;
-        other.wait_ping(two.ip)?;
+        other.wait_ping(remote.ip)?;
 
         // The host reports why it uses sleeve, and has pinned nothing.
         check_reason(host)?;
@@ -356,13 +376,14 @@ fn prevent_open_vswitch(host: &Host) -> Result<()> {
         .map(drop)
 }
 
+fn count_bpf_lines(text: &str) -> usize {
+    text.lines()
+        .filter(|line| line.to_lowercase().contains("bpf") && !line.contains("Problem:"))
+        .count()
+}
+
 /// Checks that one line of `status`, and one of the log, name BPF as the reason for using sleeve.
 fn check_reason(host: &Host) -> Result<()> {
-    let count_bpf_lines = |text: &str| {
-        text.lines()
-            .filter(|line| line.to_lowercase().contains("bpf") && !line.contains("Problem:"))
-            .count()
-    };
     let (status, log) = (host.weave(&["status"])?.ok()?, host.log());
     ensure!(
         count_bpf_lines(&status) == 1,
@@ -406,6 +427,7 @@ fn stop_and_reset_remove_the_tap_device_and_close_the_port() {
                     port_is_free(host).is_err(),
                     "UDP port 6783 is free while the daemon runs"
                 );
+
                 host.weave(&[command])?.ok()?;
                 ensure!(!has_tap(host)?, "{command} did not remove the TAP device");
                 port_is_free(host).with_context(|| format!("after {command}"))?;
@@ -452,6 +474,7 @@ fn the_password_appears_in_no_output_file_or_command_line() {
         first.launch(&[])?;
         second.launch(&[&target])?;
         first.wait_connection_to(second, &[ENCRYPTED])?;
+
         // The third host reads the password from a file that ends with a newline.
         let file = third.run_dir().join("../password");
         std::fs::write(&file, format!("{SECRET}\n"))?;
@@ -470,6 +493,7 @@ fn the_password_appears_in_no_output_file_or_command_line() {
                 found.retain(|file| !file.ends_with("weave-password"));
                 ensure!(found.is_empty(), "the password is in {found:?}");
             }
+
             for args in [
                 &["report"][..],
                 &["status"],
@@ -480,6 +504,7 @@ fn the_password_appears_in_no_output_file_or_command_line() {
                 ensure!(output.success(), "{output}");
                 ensure!(!output.to_string().contains(SECRET), "{}", output.command);
             }
+
             let daemons = host.daemon_pids();
             ensure!(!daemons.is_empty(), "no daemon runs");
             for pid in daemons {
@@ -489,6 +514,7 @@ fn the_password_appears_in_no_output_file_or_command_line() {
                     "the password is in the command line {line:?}"
                 );
             }
+
             let log = host.log();
             // An empty log would make the search for the password meaningless.
             ensure!(log.contains("Our name is"), "the log is empty");

@@ -22,24 +22,28 @@ fn peer_bytes(host: &Host) -> Result<Vec<u8>> {
         .collect()
 }
 
+/// Returns fewer than `limit` random bytes.
+fn random_bytes(random: &mut Random, limit: u64) -> Vec<u8> {
+    let length = random.below(limit) as usize;
+    random.bytes(length)
+}
+
+/// Returns a record between two peers, in a random direction: source peer, destination peer, claimed length of the frame, frame.
+fn record(random: &mut Random, from: &[u8], to: &[u8], claimed: u64, body: &[u8]) -> Vec<u8> {
+    let (source, target) = if random.chance(50) {
+        (from, to)
+    } else {
+        (to, from)
+    };
+
+    let mut bytes = [source, target].concat();
+    bytes.extend((claimed as u16).to_be_bytes());
+    bytes.extend(body);
+    bytes
+}
+
 /// Returns a random packet. Most results begin like a valid packet from the peer `from` to the peer `to`.
 fn random_packet(random: &mut Random, from: &[u8], to: &[u8]) -> Vec<u8> {
-    let random_bytes = |random: &mut Random, most: u64| {
-        let length = random.below(most) as usize;
-        random.bytes(length)
-    };
-    // A record is: source peer, destination peer, claimed length of the frame, frame.
-    let record = |random: &mut Random, claimed: u64, body: &[u8]| {
-        let (source, target) = if random.chance(50) {
-            (from, to)
-        } else {
-            (to, from)
-        };
-        let mut bytes = [source, target].concat();
-        bytes.extend((claimed as u16).to_be_bytes());
-        bytes.extend(body);
-        bytes
-    };
     let mut packet = from.to_vec();
     match random.below(8) {
         0 => return random_bytes(random, 16),
@@ -55,17 +59,17 @@ fn random_packet(random: &mut Random, from: &[u8], to: &[u8]) -> Vec<u8> {
                 .get(random.below(6) as usize)
                 .copied();
             let body = vec![0; length.unwrap_or(22)];
-            packet.extend(record(random, body.len() as u64, &body));
+            packet.extend(record(random, from, to, body.len() as u64, &body));
         }
         // A length field that does not match the content.
         5 => {
             let (claimed, body) = (random.below(65_536), random_bytes(random, 100));
-            packet.extend(record(random, claimed, &body));
+            packet.extend(record(random, from, to, claimed, &body));
         }
         // A packet that is truncated at a random position.
         6 => {
             let body = random.bytes(60);
-            packet.extend(record(random, 60, &body));
+            packet.extend(record(random, from, to, 60, &body));
             packet.truncate(random.below(80) as usize);
         }
         // Many records, the last of which is truncated.
@@ -73,7 +77,7 @@ fn random_packet(random: &mut Random, from: &[u8], to: &[u8]) -> Vec<u8> {
             for _ in 0..random.below(40) {
                 let length = random.below(13);
                 let body = random.bytes(length as usize);
-                packet.extend(record(random, length, &body));
+                packet.extend(record(random, from, to, length, &body));
             }
             packet.extend(random_bytes(random, 13));
         }
@@ -103,9 +107,11 @@ fn sleeve_survives_random_packets() {
                 let (first, second, attacker) = (lab.host(1)?, lab.host(2)?, lab.host(3)?);
                 first.launch(&["--ipalloc-init=consensus=2"])?;
                 second.launch(&["--ipalloc-init=consensus=2", &first.address().to_string()])?;
-                let ((one, _), (two, address)) = (first.attached("c1")?, second.attached("c2")?);
-                one.wait_ping(address)?;
+                let ((client, _), (server, address)) =
+                    (first.attached("c1")?, second.attached("c2")?);
+                client.wait_ping(address)?;
                 first.wait_connection_to(second, &[state])?;
+
                 let connection = connection_address(first, second)?;
                 let daemons = (first.daemon_pids(), second.daemon_pids());
                 let to = peer_bytes(first)?;
@@ -113,7 +119,7 @@ fn sleeve_survives_random_packets() {
 
                 // Container traffic continues while both hosts send random packets.
                 let stop = AtomicBool::new(false);
-                let stream = Stream::start(one.netns(), two.netns(), address)?;
+                let stream = Stream::start(client.netns(), server.netns(), address)?;
                 let from = next_sender_id(first)?;
                 let sent = std::thread::scope(|scope| {
                     let attacks = [attacker, second].map(|host| {
@@ -132,11 +138,13 @@ fn sleeve_survives_random_packets() {
                             Ok::<_, anyhow::Error>(sent)
                         })
                     });
+
                     let traffic = stream
                         .wait_more(300)
-                        .and_then(|()| bulk_tcp(one.netns(), two.netns(), address, 4 << 20))
+                        .and_then(|()| bulk_tcp(client.netns(), server.netns(), address, 4 << 20))
                         .and_then(|()| stream.wait_more(300));
                     stop.store(true, Ordering::SeqCst);
+
                     let mut sent = 0;
                     for attack in attacks {
                         sent += attack
@@ -146,20 +154,23 @@ fn sleeve_survives_random_packets() {
                     traffic.map(|()| sent)
                 })
                 .context("traffic stopped during the attack")?;
+
                 ensure!(sent > 1000, "only {sent} packets were sent");
                 stream.finish()?;
 
                 // The daemons and their connection have survived, and the log has stayed below 1 MiB.
-                one.wait_ping(address)?;
+                client.wait_ping(address)?;
                 ensure!(
                     daemons == (first.daemon_pids(), second.daemon_pids()),
                     "a daemon has restarted"
                 );
+
                 let now = connection_address(first, second)?;
                 ensure!(
                     now == connection,
                     "the connection was replaced: {connection} before, {now} after"
                 );
+
                 let log = first.log();
                 ensure!(!log.contains("panicked"), "{log}");
                 ensure!(
@@ -187,6 +198,7 @@ fn forged_packet(
     ip.extend([0, 1, 0, 0, 64, 17, 0, 0]);
     ip.extend([10, 47, 0, 1]);
     ip.extend(to.ip.octets());
+
     let words = ip.chunks(2).map(|pair| match pair {
         [high, low] => u32::from(u16::from_be_bytes([*high, *low])),
         _ => 0,
@@ -224,26 +236,30 @@ fn forged_packets_do_not_reach_containers() {
                 let (first, second, outsider) = (lab.host(1)?, lab.host(2)?, lab.host(3)?);
                 first.launch(&["--ipalloc-init=consensus=2"])?;
                 second.launch(&["--ipalloc-init=consensus=2", &first.address().to_string()])?;
-                let (one, two) = (first.endpoint("c1")?, second.endpoint("c2")?);
-                one.container.wait_ping(two.ip)?;
+                let (victim, neighbour) = (first.endpoint("c1")?, second.endpoint("c2")?);
+                victim.container.wait_ping(neighbour.ip)?;
                 first.wait_connection_to(second, &[state])?;
-                let receiver = netns::inside(one.container.netns(), || {
+
+                let receiver = netns::inside(victim.container.netns(), || {
                     Ok(UdpSocket::bind(("0.0.0.0", PORT))?)
                 })?;
                 receiver.set_read_timeout(Some(Duration::from_millis(100)))?;
-                let sender =
-                    netns::inside(two.container.netns(), || Ok(UdpSocket::bind("0.0.0.0:0")?))?;
+                let sender = netns::inside(neighbour.container.netns(), || {
+                    Ok(UdpSocket::bind("0.0.0.0:0")?)
+                })?;
+
                 let mut packet = forged_packet(
                     &peer_bytes(second)?,
                     &peer_bytes(first)?,
-                    &one,
+                    &victim,
                     PORT,
                     b"forged",
                 );
                 // An eavesdropper knows the session ID.
-                let _pings = secret_pings(&two.container, one.ip)?;
+                let _pings = secret_pings(&neighbour.container, victim.ip)?;
                 packet.splice(..6, next_sender_id(first)?);
                 let target = SocketAddr::from((first.address(), SLEEVE_PORT));
+
                 let forge_on = |host: &Host| {
                     let socket = netns::inside(host.netns(), || Ok(UdpSocket::bind("0.0.0.0:0")?))?;
                     socket.send_to(&packet, target)?;
@@ -259,12 +275,14 @@ fn forged_packets_do_not_reach_containers() {
                 } else {
                     vec![outsider]
                 };
+
                 // The genuine packets show that the receiver works. The result is false as soon as a forged one arrives.
                 wait_for("20 packets from the other container", LIMIT, || {
                     for host in &attackers {
                         forge_on(host)?;
                     }
-                    sender.send_to(b"genuine", (one.ip, PORT))?;
+
+                    sender.send_to(b"genuine", (victim.ip, PORT))?;
                     while let Ok(length) = receiver.recv(&mut buffer) {
                         let text = buffer.get(..length).unwrap_or_default();
                         if text == b"forged" {
@@ -276,6 +294,7 @@ fn forged_packets_do_not_reach_containers() {
                 })?
                 .then_some(())
                 .context("a forged packet reached the container")?;
+
                 if !is_encrypted {
                     // From the neighbour's address, the same packet is accepted. This shows that the forged packet is
                     // valid.

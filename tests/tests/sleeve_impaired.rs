@@ -38,11 +38,12 @@ fn traffic_passes_if_packets_over_700_bytes_are_dropped() {
         plan.test(name, |lab: &Lab| {
             let block = lab.drop_longer_than(700)?;
             let ends = launch_and_attach(lab, state)?;
-            let (one, two) = first_and_last(&ends)?;
-            wait_large_ping(&one.container, two.ip)?;
-            wait_large_ping(&two.container, one.ip)?;
+
+            let (near, far) = first_and_last(&ends)?;
+            wait_large_ping(&near.container, far.ip)?;
+            wait_large_ping(&far.container, near.ip)?;
             ensure!(block.dropped()? > 0, "the firewall dropped no packets");
-            bulk_tcp_both_ways(one, two, 1 << 20)
+            bulk_tcp_both_ways(near, far, 1 << 20)
         });
     }
 }
@@ -54,16 +55,16 @@ fn sleeve_adapts_to_a_smaller_path_mtu_without_notification() {
         plan.test(&name, |lab: &Lab| {
             lab.disable_offloads()?;
             let ends = launch_and_attach(lab, state)?;
-            let (one, two) = first_and_last(&ends)?;
-            bulk_tcp_both_ways(one, two, 1 << 20)?;
+            let (near, far) = first_and_last(&ends)?;
+            bulk_tcp_both_ways(near, far, 1 << 20)?;
 
             // Halfway through a transfer, the path starts to drop long packets without sending ICMP errors.
             let mut block = None;
-            bulk_tcp_between(one, two, 16 << 20, || {
+            bulk_tcp_between(near, far, 16 << 20, || {
                 block = Some(lab.drop_longer_than(1300)?);
                 Ok(())
             })?;
-            wait_large_ping(&one.container, two.ip)?;
+            wait_large_ping(&near.container, far.ip)?;
             let dropped = block
                 .context("the firewall rule was not added")?
                 .dropped()?;
@@ -79,18 +80,18 @@ fn sleeve_adapts_to_a_smaller_mtu_of_the_interface() {
     for (name, plan, state) in cases("shrink-link", Plan::mesh(2)) {
         plan.test(&name, |lab: &Lab| {
             let ends = launch_and_attach(lab, state)?;
-            let (one, two) = first_and_last(&ends)?;
-            bulk_tcp_both_ways(one, two, 1 << 20)?;
+            let (near, far) = first_and_last(&ends)?;
+            bulk_tcp_both_ways(near, far, 1 << 20)?;
 
             // Halfway through a transfer, the MTU of both underlay interfaces shrinks.
-            bulk_tcp_between(one, two, 16 << 20, || {
+            bulk_tcp_between(near, far, 16 << 20, || {
                 for host in lab.hosts() {
                     netns::ip(&["-n", host.netns(), "link", "set", "eth0", "mtu", "1300"])?;
                 }
                 Ok(())
             })?;
-            wait_large_ping(&one.container, two.ip)?;
-            bulk_tcp_both_ways(one, two, 1 << 20)
+            wait_large_ping(&near.container, far.ip)?;
+            bulk_tcp_both_ways(near, far, 1 << 20)
         });
     }
 }
@@ -102,10 +103,12 @@ fn sleeve_works_if_fragments_are_dropped() {
         plan.test(&name, |lab: &Lab| {
             let block = lab.drop_fragments()?;
             let ends = launch_and_attach(lab, state)?;
-            let (one, two) = first_and_last(&ends)?;
-            wait_large_ping(&one.container, two.ip)?;
-            wait_large_ping(&two.container, one.ip)?;
-            bulk_tcp_both_ways(one, two, 4 << 20)?;
+
+            let (near, far) = first_and_last(&ends)?;
+            wait_large_ping(&near.container, far.ip)?;
+            wait_large_ping(&far.container, near.ip)?;
+            bulk_tcp_both_ways(near, far, 4 << 20)?;
+
             // Sleeve need not send any fragment, so a ping between the hosts shows that the rule works.
             let other = lab.host(2)?.address().to_string();
             lab.host(1)?
@@ -123,6 +126,7 @@ fn sleeve_continues_after_an_underlay_address_changed() {
         plan.test(&name, |lab: &Lab| {
             let ends = launch_and_attach(lab, state)?;
             let (first, second) = (lab.host(1)?, lab.host(2)?);
+
             netns::ip(&["-n", second.netns(), "addr", "flush", "dev", "eth0"])?;
             netns::ip(&[
                 "-n",
@@ -133,10 +137,11 @@ fn sleeve_continues_after_an_underlay_address_changed() {
                 "dev",
                 "eth0",
             ])?;
+
             first.wait_connection_to(second, &["172.30.0.102:", state])?;
             wait_all_pings(&ends)?;
-            let (one, two) = first_and_last(&ends)?;
-            bulk_tcp_both_ways(one, two, 1 << 20)
+            let (near, far) = first_and_last(&ends)?;
+            bulk_tcp_both_ways(near, far, 1 << 20)
         });
     }
 }
@@ -157,19 +162,23 @@ fn sleeve_works_with_lost_reordered_and_duplicated_packets() {
             let ends = launch_and_attach(lab, state)?;
             let (first, second) = (lab.host(1)?, lab.host(2)?);
             let connection = connection_address(first, second)?;
-            let (one, two) = first_and_last(&ends)?;
-            bulk_tcp_both_ways(one, two, 4 << 20)?;
-            wait_large_ping(&one.container, two.ip)?;
+
+            let (near, far) = first_and_last(&ends)?;
+            bulk_tcp_both_ways(near, far, 4 << 20)?;
+            wait_large_ping(&near.container, far.ip)?;
+
             let now = connection_address(first, second)?;
             ensure!(
                 now == connection,
                 "the connection was replaced: {connection} before, {now} after"
             );
+
             let counts = relay.counts();
             ensure!(
                 counts.lost > 0 && counts.reordered > 0 && counts.duplicated > 0,
                 "the network was not impaired: {counts:?}"
             );
+
             for host in lab.hosts() {
                 // Late and duplicated packets must not be taken for forged or malformed ones.
                 let counters = host.report()?.sleeve.unwrap().counters;

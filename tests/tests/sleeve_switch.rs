@@ -34,6 +34,7 @@ fn check_switch(
     let pairs = [(first, second), (second, first)];
     // The packets of the first host are blocked, so it must switch in every case.
     let switching = if both_switch { &pairs[..] } else { &pairs[..1] };
+
     let ends = attach_all(lab)?;
     wait_all_pings(&ends)?;
     for (host, other) in pairs {
@@ -43,14 +44,16 @@ fn check_switch(
             "the fast path is shown with a reason: {line}"
         );
     }
+
     let connection = connection_address(first, second)?;
-    let (one, two) = first_and_last(&ends)?;
+    let (near, far) = first_and_last(&ends)?;
     let interval = PING_INTERVAL.as_secs_f64().to_string();
-    let ping = one
+    let ping = near
         .container
-        .spawn(&["ping", "-n", "-i", &interval, &two.ip.to_string()])?;
-    let stream = Stream::start(one.container.netns(), two.container.netns(), two.ip)?;
+        .spawn(&["ping", "-n", "-i", &interval, &far.ip.to_string()])?;
+    let stream = Stream::start(near.container.netns(), far.container.netns(), far.ip)?;
     stream.wait_more(100)?;
+
     // Reading the gap resets it, so that the next reading covers only the switch.
     let _gap_before = stream.longest_gap();
     let logged: Vec<usize> = switching.iter().map(|(host, _)| host.log().len()).collect();
@@ -83,6 +86,7 @@ fn check_switch(
         .wait_more(200)
         .context("traffic stopped after the return to the fast path")?;
     let gap_to_fastdp = stream.longest_gap();
+
     stream.finish()?;
     let ping = ping.interrupt(LIMIT)?;
     let silence = PING_INTERVAL * longest_ping_gap(&ping.stdout);
@@ -178,12 +182,12 @@ fn a_tcp_transfer_survives_the_change_of_the_overlay() {
         wait_all_pings(&ends)?;
         first.wait_connection_to(second, &[FAST])?;
         second.wait_connection_to(first, &[FAST])?;
-        let (one, two) = first_and_last(&ends)?;
-        let _traffic = keep_busy(one, two)?;
+        let (near, far) = first_and_last(&ends)?;
+        let _traffic = keep_busy(near, far)?;
 
         // VXLAN is blocked halfway through the first transfer.
         let mut block = None;
-        bulk_tcp_between(one, two, 64 << 20, || {
+        bulk_tcp_between(near, far, 64 << 20, || {
             block = Some(lab.block_vxlan(first, second)?);
             Ok(())
         })
@@ -192,7 +196,7 @@ fn a_tcp_transfer_survives_the_change_of_the_overlay() {
 
         // The block is lifted halfway through the second transfer.
         let mut lifted = Ok(());
-        bulk_tcp_between(one, two, 64 << 20, || {
+        bulk_tcp_between(near, far, 64 << 20, || {
             lifted = block.take().map_or(Ok(()), Block::unblock);
             Ok(())
         })
@@ -203,6 +207,12 @@ fn a_tcp_transfer_survives_the_change_of_the_overlay() {
     });
 }
 
+fn signal_daemons(host: &Host, signal: i32) {
+    for pid in host.daemon_pids() {
+        process::signal(pid, signal);
+    }
+}
+
 #[test]
 #[ignore = "needs root"]
 fn the_daemon_still_receives_heartbeats_after_a_burst() {
@@ -210,14 +220,9 @@ fn the_daemon_still_receives_heartbeats_after_a_burst() {
         lab.launch_all(&[])?;
         let (first, second) = (lab.host(1)?, lab.host(2)?);
         second.wait_connection_to(first, &[FAST])?;
+
         // Heartbeats accumulate in the socket while the daemon is stopped by a signal.
-        let signal = |number| {
-            second
-                .daemon_pids()
-                .iter()
-                .for_each(|pid| process::signal(*pid, number))
-        };
-        signal(libc::SIGSTOP);
+        signal_daemons(second, libc::SIGSTOP);
         let to = (second.address(), VXLAN_PORT);
         let sent = netns::inside(first.netns(), || {
             let socket = UdpSocket::bind("0.0.0.0:0")?;
@@ -227,12 +232,12 @@ fn the_daemon_still_receives_heartbeats_after_a_burst() {
             }
             Ok(())
         });
-        signal(libc::SIGCONT);
+        signal_daemons(second, libc::SIGCONT);
         sent?;
 
-        let one = first.endpoint("c")?;
-        let two = second.endpoint("c")?;
-        let _traffic = keep_busy(&one, &two)?;
+        let near = first.endpoint("c")?;
+        let far = second.endpoint("c")?;
+        let _traffic = keep_busy(&near, &far)?;
         // Returning to the fast path after a block requires heartbeats, so it shows that the daemon still reads them.
         let block = lab.block_vxlan(first, second)?;
         second.wait_connection_to(first, &[SLEEVE])?;
@@ -249,13 +254,15 @@ fn the_connection_recovers_after_both_overlays_were_blocked() {
         let (first, second) = (lab.host(1)?, lab.host(2)?);
         let ends = attach_all(lab)?;
         wait_all_pings(&ends)?;
-        let (one, two) = first_and_last(&ends)?;
-        let _traffic = keep_busy(one, two)?;
+        let (near, far) = first_and_last(&ends)?;
+        let _traffic = keep_busy(near, far)?;
+
         let blocks = [
             lab.block_vxlan(first, second)?,
             lab.block_sleeve(first, second)?,
         ];
-        one.container.no_ping(two.ip)?;
+        near.container.no_ping(far.ip)?;
+
         for block in blocks {
             block.unblock()?;
         }

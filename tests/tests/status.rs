@@ -28,6 +28,7 @@ fn get(netns: &str, address: impl Into<IpAddr>, port: u16, path: &str) -> Result
             stream,
             "GET {path} HTTP/1.1\r\nHost: {to}\r\nConnection: close\r\n\r\n"
         )?;
+
         let mut answer = String::new();
         stream.read_to_string(&mut answer)?;
         response(&answer)
@@ -43,6 +44,24 @@ fn sample(host: &Host, parts: &[&str]) -> Result<Option<f64>> {
         .find(|line| parts.iter().all(|part| line.contains(part)));
     let value = line.and_then(|line| line.rsplit_once(' ')?.1.parse().ok());
     Ok(value)
+}
+
+/// Returns the number of packets that the fast path has encapsulated.
+fn encapsulated_packets(host: &Host) -> Result<f64> {
+    sample(host, &["weave_fastdp_packets_total{verdict=\"encap\"}"])?
+        .context("the metric does not exist")
+}
+
+/// Returns the number of packets that sleeve has carried in one direction between this host and the second.
+fn sleeve_packets(host: &Host, direction: &str) -> Result<Option<f64>> {
+    let direction = format!("direction=\"{direction}\"");
+    let parts = [
+        "weave_peer_packets_total{",
+        &direction,
+        "nickname=\"h2\"",
+        "overlay=\"sleeve\"",
+    ];
+    sample(host, &parts)
 }
 
 /// Returns a status page as JSON.
@@ -61,6 +80,7 @@ fn status_pages_json_metrics_and_watch() {
             let [first, second] = lab.hosts() else {
                 anyhow::bail!("the lab does not have two hosts")
             };
+
             let socket = first.run_dir().join("control.sock");
             let socket = socket
                 .to_str()
@@ -80,16 +100,19 @@ fn status_pages_json_metrics_and_watch() {
                 summary["Router"]["Connections"]["established"] == 1,
                 "{summary}"
             );
+
             let peers = json(first, &["peers"])?;
             ensure!(
                 peers.as_array().is_some_and(|peers| peers.len() == 2),
                 "{peers}"
             );
+
             let connections = json(first, &["connections"])?;
             ensure!(
                 connections[0]["Remote"]["Name"] == second.peer_name(),
                 "{connections}"
             );
+
             let paths = json(first, &["paths", "h2"])?;
             let rows = paths["hosts"][0]["paths"].as_array().context("no paths")?;
             ensure!(
@@ -98,11 +121,13 @@ fn status_pages_json_metrics_and_watch() {
             );
             first.weave(&["status", "paths", "nobody"])?.fails_with(1)?;
             ensure!(json(second, &["targets"])? == Value::from(vec![address]));
+
             let mut command = first.command("weave-ctl")?;
             command.env("WEAVE_HTTP_ADDR", socket);
             let page = run(command.args(["status", "ipam", "-o", "json"]), LIMIT)?.ok()?;
             let page: Value = serde_json::from_str(&page)?;
             ensure!(page["Owners"].is_array(), "{page}");
+
             // Only the owner and the group may use the socket.
             let mode = std::fs::metadata(socket)?.permissions().mode();
             ensure!(mode & 0o777 == 0o660, "{mode:o}");
@@ -110,33 +135,20 @@ fn status_pages_json_metrics_and_watch() {
             // Packets on both overlays are counted. On sleeve, probes are sent even without traffic.
             let (here, _) = first.attached("here")?;
             let (there_container, there) = second.attached("there")?;
-            let encap = || {
-                let sent = sample(first, &["weave_fastdp_packets_total{verdict=\"encap\"}"])?;
-                sent.context("the metric does not exist")
-            };
             here.wait_ping(there)?;
             // The check is repeated, because some packets use sleeve after a late heartbeat.
             wait_for("five pings in the metrics", LIMIT, || {
-                let before = encap()?;
+                let before = encapsulated_packets(first)?;
                 here.exec(&["ping", "-c", "5", "-i", "0.2", &there.to_string()])?
                     .ok()?;
-                let after = encap()?;
+                let after = encapsulated_packets(first)?;
                 ensure!(after >= before + 5.0, "{before} {after}");
                 Ok(Some(()))
             })?;
+
             check_traffic_metrics([first, second], [&here, &there_container], there)?;
             wait_for("packets of sleeve in the metrics", LIMIT, || {
-                let count = |direction: &str| {
-                    let direction = format!("direction=\"{direction}\"");
-                    let parts = [
-                        "weave_peer_packets_total{",
-                        &direction,
-                        "nickname=\"h2\"",
-                        "overlay=\"sleeve\"",
-                    ];
-                    sample(first, &parts)
-                };
-                let both = [count("in")?, count("out")?];
+                let both = [sleeve_packets(first, "in")?, sleeve_packets(first, "out")?];
                 Ok(both
                     .iter()
                     .all(|n| n.is_some_and(|n| n > 0.0))
@@ -159,6 +171,7 @@ fn status_pages_json_metrics_and_watch() {
                 let pages = watch.printed()?.matches(" established ").count();
                 Ok((pages >= 3).then_some(()))
             })?;
+
             let watched = watch.interrupt(LIMIT)?;
             ensure!(
                 watched.success() && !watched.stdout.contains('\x1b'),
@@ -187,6 +200,11 @@ fn fastdp_traffic(host: &Host) -> Result<[f64; 4]> {
     Ok(numbers)
 }
 
+fn fits_five_pings(packets: f64, bytes: f64) -> bool {
+    // 5210 = 5 frames of 1042 bytes: 1000 of payload, 8 of ICMP, 20 of IPv4 and 14 of Ethernet.
+    packets >= 5.0 && (5210.0..9000.0).contains(&bytes)
+}
+
 /// Checks that the metrics of the fast path grow by the size of pings and of a TCP transfer to `address`.
 fn check_traffic_metrics(
     hosts: [&Host; 2],
@@ -204,9 +222,10 @@ fn check_traffic_metrics(
             .ok()?;
         let after = fastdp_traffic(first)?;
         let grown = [0, 1, 2, 3].map(|i| after[i] - before[i]);
-        // 5210 = 5 frames of 1042 bytes: 1000 of payload, 8 of ICMP, 20 of IPv4 and 14 of Ethernet.
-        let fits = |packets: f64, bytes: f64| packets >= 5.0 && (5210.0..9000.0).contains(&bytes);
-        Ok((fits(grown[0], grown[1]) && fits(grown[2], grown[3])).then_some(()))
+        Ok(
+            (fits_five_pings(grown[0], grown[1]) && fits_five_pings(grown[2], grown[3]))
+                .then_some(()),
+        )
     })?;
 
     // The bytes sent exceed the TCP payload by less than 20%.
@@ -251,6 +270,7 @@ fn check_text_against_report(first: &Host, second: &Host) -> Result<()> {
         ensure!(text.contains("(with 2 established connections)"), "{text}");
         Ok(Some(text))
     })?;
+
     for (label, format, after) in [
         ("Name", "{{.Router.Name}}({{.Router.NickName}})", "\n"),
         ("Targets", "{{len .Router.Targets}}", "\n"),
@@ -292,10 +312,12 @@ fn check_text_against_report(first: &Host, second: &Host) -> Result<()> {
         ensure!(peers.contains(&known), "{known} is missing in {peers}");
     }
     ensure!(page("dns")?.starts_with("db "), "{}", page("dns")?);
+
     let connections = second.weave(&["status", "connections"])?.ok()?;
     let remote = connections.split_whitespace().nth(1);
     let expected = SocketAddr::new(first.address(), 6783).to_string();
     ensure!(remote == Some(expected.as_str()), "{connections}");
+
     wait_for(
         "the admin's addresses and the member's reserve",
         LIMIT,
@@ -333,17 +355,18 @@ fn containers_cannot_use_the_http_api_over_ipv6() {
     check_api_access(Underlay::Ipv6, "[::]", addresses);
 }
 
+/// Runs `ip` with space-separated arguments in a network namespace.
+fn ip(namespace: &str, args: String) -> Result<String> {
+    let words: Vec<_> = ["-n", namespace]
+        .into_iter()
+        .chain(args.split(' '))
+        .collect();
+    netns::ip(&words)
+}
+
 /// Checks who may use the HTTP API if it listens on the wildcard address `any`. `exposed` is the bridge's address,
 /// `foreign` is outside the range of containers, and `near1` and `near2` are underlay addresses within that range.
 fn check_api_access(underlay: Underlay, any: &str, [exposed, foreign, near1, near2]: [&str; 4]) {
-    let ip = |netns: &str, args: String| {
-        netns::ip(
-            &["-n", netns]
-                .into_iter()
-                .chain(args.split(' '))
-                .collect::<Vec<_>>(),
-        )
-    };
     let address_of = |cidr: &str| weave_types::address::parse(cidr).map(|cidr| cidr.ip());
     Plan::mesh(2)
         .trusted()
@@ -354,6 +377,7 @@ fn check_api_access(underlay: Underlay, any: &str, [exposed, foreign, near1, nea
             let [first, second] = lab.hosts() else {
                 anyhow::bail!("the lab does not have two hosts")
             };
+
             let all = |port: u16| format!("{any}:{port}");
             let (control, status, metrics) = (all(CONTROL), all(STATUS), all(METRICS));
             first.launch(&[
@@ -367,6 +391,7 @@ fn check_api_access(underlay: Underlay, any: &str, [exposed, foreign, near1, nea
                 "--no-spoof-check",
             ])?;
             let (container, _) = first.attached("inside")?;
+
             // The host has an address on the bridge, and is the container's default gateway.
             let (bridge, host) = (address_of(exposed)?, first.address());
             // The IPv6 address follows from the IPv4 address.
@@ -375,6 +400,7 @@ fn check_api_access(underlay: Underlay, any: &str, [exposed, foreign, near1, nea
                 container.netns(),
                 format!("route replace default via {bridge}"),
             )?;
+
             // The container also uses an address outside the range, to which the host has a route.
             ip(
                 container.netns(),
@@ -397,6 +423,7 @@ fn check_api_access(underlay: Underlay, any: &str, [exposed, foreign, near1, nea
                 }
                 let (status, _) = get(container.netns(), address, METRICS, "/metrics")?;
                 ensure!(status == 200, "metrics through {target}: {status}");
+
                 for port in [CONTROL, STATUS] {
                     let (status, body) = get(first.netns(), address, port, "/status")?;
                     ensure!(
@@ -422,6 +449,7 @@ fn check_api_access(underlay: Underlay, any: &str, [exposed, foreign, near1, nea
                 container.netns(),
                 format!("route add {neighbour} via {bridge}"),
             )?;
+
             let (status, body) = get(second.netns(), neighbour, STATUS, "/status")?;
             ensure!(
                 status == 200,
@@ -465,6 +493,7 @@ fn the_http_api_answers_only_the_host_by_default() {
                         .starts_with("Unknown weave command 'stauts'\nDid you mean 'status'?\n"),
                 "{wrong}"
             );
+
             let page = first.weave(&["status", "conections"])?;
             let text =
                 "Invalid 'weave status' sub-command: conections\nDid you mean 'connections'?\n";

@@ -26,14 +26,14 @@ fn killed_daemons_lose_no_packets_and_are_replaced() {
     Plan::mesh(2).trusted().test("killed", |lab: &Lab| {
         lab.launch_all(&[])?;
         let (first, second) = (lab.host(1)?, lab.host(2)?);
-        let ((one, _), (two, address)) = (first.attached("c1")?, second.attached("c2")?);
-        one.wait_ping(address)?;
+        let ((client, _), (server, address)) = (first.attached("c1")?, second.attached("c2")?);
+        client.wait_ping(address)?;
         first.wait_connections(1, "established unencrypted fastdp")?;
         second.wait_connections(1, "established unencrypted fastdp")?;
 
         // Pings and a TCP stream continue while both daemons are dead.
-        let ping = start_ping(&one, address)?;
-        let stream = Stream::start(one.netns(), two.netns(), address)?;
+        let ping = start_ping(&client, address)?;
+        let stream = Stream::start(client.netns(), server.netns(), address)?;
         wait_answers(&ping, 10)?;
         first.kill_daemon()?;
         second.kill_daemon()?;
@@ -62,7 +62,7 @@ fn killed_daemons_lose_no_packets_and_are_replaced() {
         );
         let (_, fresh) = second.attached("c3")?;
         ensure!(fresh != address, "{address} was allocated twice");
-        one.wait_ping(fresh)
+        client.wait_ping(fresh)
     });
 }
 
@@ -74,14 +74,15 @@ fn packets_are_relayed_by_a_host_whose_daemon_was_killed() {
         .without_keys()
         .test("killed-relay", |lab: &Lab| {
             lab.launch_all(&[])?;
-            let (one, _) = lab.host(1)?.attached("c1")?;
+            let (client, _) = lab.host(1)?.attached("c1")?;
             let (_, address) = lab.host(3)?.attached("c3")?;
-            one.wait_ping(address)?;
+            client.wait_ping(address)?;
             for (number, count) in [(1, 1), (2, 2), (3, 1)] {
                 lab.host(number)?
                     .wait_connections(count, "established fastdp")?;
             }
-            let ping = start_ping(&one, address)?;
+
+            let ping = start_ping(&client, address)?;
             wait_answers(&ping, 10)?;
             lab.host(2)?.kill_daemon()?;
             wait_answers(&ping, 20)?;
@@ -107,8 +108,8 @@ fn stop_and_launch_keep_name_addresses_and_containers() {
     Plan::mesh(2).trusted().test("stop", |lab: &Lab| {
         lab.launch_all(&[])?;
         let (first, second) = (lab.host(1)?, lab.host(2)?);
-        let ((one, own), (_, address)) = (first.attached("c1")?, second.attached("c2")?);
-        one.wait_ping(address)?;
+        let ((client, own), (_, address)) = (first.attached("c1")?, second.attached("c2")?);
+        client.wait_ping(address)?;
         first.wait_connections(1, "established unencrypted fastdp")?;
         let before = name_line(first)?;
 
@@ -128,9 +129,9 @@ fn stop_and_launch_keep_name_addresses_and_containers() {
         );
 
         // The existing container keeps its connectivity and its address, which is not allocated again.
-        one.wait_ping(address)?;
+        client.wait_ping(address)?;
         ensure!(
-            first.attach(&one, &[])? == [own],
+            first.attach(&client, &[])? == [own],
             "the container got another address"
         );
         let (_, fresh) = first.attached("c3")?;
@@ -142,34 +143,34 @@ fn stop_and_launch_keep_name_addresses_and_containers() {
     });
 }
 
+/// Returns the host's links, firewall rules, routes and qdiscs.
+fn network_snapshot(host: &Host) -> Result<Vec<String>> {
+    // Only the names of links are compared, because the state of some may change without weave.
+    let links = host.exec(&["ip", "-br", "link"])?.ok()?;
+    let names: Vec<_> = links
+        .lines()
+        .filter_map(|line| line.split([' ', '@']).next())
+        .collect();
+
+    Ok(vec![
+        names.join(" "),
+        host.exec(&["nft", "--stateless", "list", "ruleset"])?
+            .ok()?,
+        host.exec(&["ip", "route"])?.ok()?,
+        host.exec(&["tc", "qdisc"])?.ok()?,
+    ])
+}
+
 #[test]
 #[ignore = "needs root"]
 fn reset_restores_the_state_of_the_host() {
     Plan::mesh(2).trusted().test("reset", |lab: &Lab| {
         let host = lab.host(1)?;
-        let links = ["ip", "-br", "link"];
-        let rules = ["nft", "--stateless", "list", "ruleset"];
-        let routes = ["ip", "route"];
-        let qdiscs = ["tc", "qdisc"];
-        let snapshot = || -> Result<Vec<String>> {
-            // Only the names of links are compared, because the state of some may change without weave.
-            let names = |text: String| {
-                text.lines()
-                    .filter_map(|l| Some(l.split([' ', '@']).next()?.to_owned()))
-                    .collect::<Vec<_>>()
-                    .join(" ")
-            };
-            Ok(vec![
-                names(host.exec(&links)?.ok()?),
-                host.exec(&rules)?.ok()?,
-                host.exec(&routes)?.ok()?,
-                host.exec(&qdiscs)?.ok()?,
-            ])
-        };
-        let before = snapshot()?;
+        let before = network_snapshot(host)?;
+
         lab.launch_all(&[])?;
-        let ((one, _), (_, address)) = (host.attached("c1")?, lab.host(2)?.attached("c2")?);
-        one.wait_ping(address)?;
+        let ((client, _), (_, address)) = (host.attached("c1")?, lab.host(2)?.attached("c2")?);
+        client.wait_ping(address)?;
         ensure!(
             host.bpf_dir().exists(),
             "no BPF objects are pinned in {}",
@@ -178,13 +179,14 @@ fn reset_restores_the_state_of_the_host() {
 
         // `reset` restores links, rules, routes and qdiscs, and leaves no process or file behind.
         host.weave(&["reset"])?.ok()?;
-        let after = snapshot()?;
+        let after = network_snapshot(host)?;
         ensure!(before == after, "before: {before:#?}\nafter: {after:#?}");
         ensure!(host.daemon_pids().is_empty(), "the daemon still runs");
         ensure!(
-            !one.exec(&["ip", "link", "show", "ethwe"])?.success(),
+            !client.exec(&["ip", "link", "show", "ethwe"])?.success(),
             "the container still has its interface"
         );
+
         let mut left = Vec::new();
         for directory in [host.bpf_dir(), &host.run_dir(), &host.data_dir()] {
             for entry in std::fs::read_dir(directory).into_iter().flatten().flatten() {
@@ -239,6 +241,7 @@ fn foreground_mode_notifies_systemd_and_ends_on_sigterm() {
         let path = host.run_dir().join("../notify");
         let socket = UnixDatagram::bind(&path)?;
         socket.set_read_timeout(Some(LIMIT))?;
+
         let mut command = host.command("weave-ctl")?;
         command
             .args([
@@ -251,6 +254,7 @@ fn foreground_mode_notifies_systemd_and_ends_on_sigterm() {
             ])
             .env("NOTIFY_SOCKET", &path);
         let daemon = Background::start(&mut command)?;
+
         let mut message = [0; 4096];
         let length = socket
             .recv(&mut message)
@@ -282,13 +286,14 @@ fn the_fast_path_works_without_tcx() {
             let address = first.address().to_string();
             first.launch(&[])?;
             second.launch(&[&address])?;
-            let ((one, _), (_, target)) = (first.attached("c1")?, second.attached("c2")?);
-            one.wait_ping(target)?;
+            let ((client, _), (_, target)) = (first.attached("c1")?, second.attached("c2")?);
+            client.wait_ping(target)?;
+
             let status = first.weave(&["status"])?.ok()?;
             ensure!(status.contains("Attach: clsact"), "{status}");
 
             // The filters outlive the daemon, and a new daemon replaces them without losing a packet.
-            let ping = start_ping(&one, target)?;
+            let ping = start_ping(&client, target)?;
             wait_answers(&ping, 5)?;
             wait_fast_path(first, second)?;
             first.kill_daemon()?;
@@ -327,10 +332,11 @@ fn an_upgrade_loses_no_packets() {
     Plan::mesh(2).trusted().test("upgrade", |lab: &Lab| {
         lab.launch_all(&[])?;
         let (first, second) = (lab.host(1)?, lab.host(2)?);
-        let ((one, _), (_, target)) = (first.attached("c1")?, second.attached("c2")?);
-        one.wait_ping(target)?;
-        let ping = start_ping(&one, target)?;
+        let ((client, _), (_, target)) = (first.attached("c1")?, second.attached("c2")?);
+        client.wait_ping(target)?;
+        let ping = start_ping(&client, target)?;
         wait_answers(&ping, 5)?;
+
         for host in [first, second] {
             wait_fast_path(first, second)?;
             host.weave(&["stop", "--keep-traffic"])?.ok()?;
@@ -339,6 +345,7 @@ fn an_upgrade_loses_no_packets() {
             wait_answers(&ping, 10)
                 .context("traffic stopped after the BPF programs were replaced")?;
         }
+
         first.wait_connections(1, "established unencrypted fastdp")?;
         check_no_loss(ping)
     });

@@ -25,8 +25,7 @@ fn configure(systemd: &Systemd<'_>) -> Result<()> {
 }
 
 fn service_state(systemd: &Systemd<'_>) -> Result<String> {
-    let shown = systemd.property("weave", "ActiveState")?;
-    Ok(shown)
+    systemd.property("weave", "ActiveState")
 }
 
 /// Waits until `target` answers a ping from a container.
@@ -80,6 +79,7 @@ fn check_features(systemd: &Systemd<'_>) -> Result<()> {
     docker(systemd, &[&held[..], &SLEEP].concat())?.ok()?;
     let plain = ["run", "--detach", "--network", "none", "--name", "plain"];
     docker(systemd, &[&plain[..], &SLEEP].concat())?.ok()?;
+
     wait_network(systemd)?;
     let networked = [
         "run",
@@ -90,6 +90,7 @@ fn check_features(systemd: &Systemd<'_>) -> Result<()> {
         "networked",
     ];
     docker(systemd, &[&networked[..], &SLEEP].concat())?.ok()?;
+
     let address = systemd
         .weave(&["attach", "--rewrite-hosts", "plain"])?
         .ok()?;
@@ -142,6 +143,22 @@ fn check_features(systemd: &Systemd<'_>) -> Result<()> {
     Ok(())
 }
 
+/// Returns whether the service is active with another main process than `old_pid`.
+fn has_restarted(systemd: &Systemd<'_>, old_pid: &str) -> Result<bool> {
+    let pid = systemd.property("weave", "MainPID")?;
+    Ok(pid != "0" && pid != old_pid && service_state(systemd)? == "active")
+}
+
+/// Returns the addresses of `held` in the output of `weave ps`, whose columns are short ID, MAC address, addresses.
+fn addresses_of_held(systemd: &Systemd<'_>, summary: &str) -> Result<Vec<String>> {
+    let id = docker(systemd, &["inspect", "--format", "{{.Id}}", "held"])?.ok()?;
+    let line = summary
+        .lines()
+        .find(|line| id.starts_with(line.split(' ').next().unwrap_or("-")))
+        .with_context(|| format!("the container held is missing in {summary}"))?;
+    Ok(line.split(' ').skip(2).map(str::to_owned).collect())
+}
+
 /// Checks that a killed or hung daemon is restarted, and that containers keep their addresses.
 fn check_restart(systemd: &Systemd<'_>) -> Result<()> {
     let before = systemd.weave(&["ps"])?.ok()?;
@@ -149,8 +166,7 @@ fn check_restart(systemd: &Systemd<'_>) -> Result<()> {
         let pid = systemd.property("weave", "MainPID")?;
         systemd.run(&["kill", signal, &pid])?.ok()?;
         wait_for("the daemon to be restarted", LIMIT, || {
-            let now = systemd.property("weave", "MainPID")?;
-            Ok((now != "0" && now != pid && service_state(systemd)? == "active").then_some(()))
+            Ok(has_restarted(systemd, &pid)?.then_some(()))
         })?;
     }
 
@@ -160,8 +176,7 @@ fn check_restart(systemd: &Systemd<'_>) -> Result<()> {
     let pid = systemd.property("weave", "MainPID")?;
     systemd.sh("kill -KILL $(cat /run/weave/weave.lock /run/weave/weave-standby.pid)")?;
     wait_for("both processes to be restarted", LIMIT, || {
-        let now = systemd.property("weave", "MainPID")?;
-        Ok((now != "0" && now != pid && service_state(systemd)? == "active").then_some(()))
+        Ok(has_restarted(systemd, &pid)?.then_some(()))
     })?;
     ensure!(inode()? == socket, "the control port was closed");
     let after = systemd.weave(&["ps"])?.ok()?;
@@ -169,18 +184,9 @@ fn check_restart(systemd: &Systemd<'_>) -> Result<()> {
 
     // The new daemon attaches a restarted container with the same addresses.
     docker(systemd, &["restart", "--time", "0", "held"])?.ok()?;
-    // Returns the addresses of `held` in the output of `weave ps`, whose columns are short ID, MAC address, addresses.
-    let line = |summary: &str| -> Result<Vec<String>> {
-        let id = docker(systemd, &["inspect", "--format", "{{.Id}}", "held"])?.ok()?;
-        let line = summary
-            .lines()
-            .find(|line| id.starts_with(line.split(' ').next().unwrap_or("-")));
-        let line = line.with_context(|| format!("the container held is missing in {summary}"))?;
-        Ok(line.split(' ').skip(2).map(str::to_owned).collect())
-    };
-    let had = line(&before)?;
+    let had = addresses_of_held(systemd, &before)?;
     wait_for("the container held to be attached again", LIMIT, || {
-        Ok((line(&systemd.weave(&["ps"])?.ok()?)? == had).then_some(()))
+        Ok((addresses_of_held(systemd, &systemd.weave(&["ps"])?.ok()?)? == had).then_some(()))
     })
 }
 
@@ -205,14 +211,17 @@ fn check_standby_restart(systemd: &Systemd<'_>) -> Result<()> {
 
     let listening = systemd.sh("ss -Hlnp --tcp --udp --unix")?;
     let of_daemon = format!("pid={daemon},fd=");
-    let is_shared = |line: &&str| line.contains(&of_daemon) && line.contains("weave-standby");
-    let shared = Vec::from_iter(listening.lines().filter(is_shared));
+    let shared: Vec<_> = listening
+        .lines()
+        .filter(|line| line.contains(&of_daemon) && line.contains("weave-standby"))
+        .collect();
     ensure!(
         shared
             .iter()
             .any(|line| line.contains("plugins/weave.sock")),
         "the plugin's socket is not shared: {listening}"
     );
+
     for line in shared {
         let (_, rest) = line.split_once(&of_daemon).unwrap_or_default();
         let descriptor = rest.split(')').next().unwrap_or_default();
@@ -225,6 +234,7 @@ fn check_standby_restart(systemd: &Systemd<'_>) -> Result<()> {
             "a shared socket blocks: {line}"
         );
     }
+
     systemd.sh("docker run --rm --network weave box true")?;
     ensure!(
         systemd.property("weave", "MainPID")? == daemon,
@@ -287,6 +297,7 @@ fn check_stop(systemd: &Systemd<'_>) -> Result<()> {
     for ours in [": weave:", ": vethwe", ": vxlan-6784:"] {
         ensure!(!links.contains(ours), "reset leaves {links}");
     }
+
     systemd.systemctl(&["start", "weave"])?;
     wait_network(systemd)?;
     let networked = [
@@ -313,9 +324,11 @@ fn the_systemd_service_starts_restarts_and_stops() {
         let systemd = Systemd::boot(lab.host(1)?)?;
         systemd.start_docker()?;
         configure(&systemd)?;
+
         // Unlike after a boot, Docker runs before the service and its sockets are started.
         systemd.systemctl(&["start", "weave-plugin.socket"])?;
         systemd.systemctl(&["start", "weave"])?;
+
         // All services are available as soon as systemd reports that the unit has started.
         let status = systemd.weave(&["status"])?.ok()?;
         if !status.contains("Service: proxy") {
@@ -330,6 +343,7 @@ fn the_systemd_service_starts_restarts_and_stops() {
                 Ok(Some(()))
             })?;
         }
+
         check_features(&systemd)?;
         check_restart(&systemd)?;
         check_standby_restart(&systemd)?;
@@ -345,6 +359,7 @@ fn docker_starts_although_weave_cannot() {
         systemd.start_docker()?;
         systemd.weave(&["init"])?.ok()?;
         wait_network(&systemd)?;
+
         for network in ["bridge", "weave"] {
             let run = [
                 "run",
@@ -362,6 +377,7 @@ fn docker_starts_although_weave_cannot() {
         for name in ["kept", "stopped", "retried"] {
             systemd.sh(&format!("docker run -d --restart=unless-stopped --stop-signal=KILL --net=weave --name={name} box sleep 100000"))?;
         }
+
         systemd.sh("docker stop stopped retried")?;
         let running = || systemd.sh("docker ps --format '{{.Names}}' | sort | xargs");
 
@@ -370,6 +386,7 @@ fn docker_starts_although_weave_cannot() {
         systemd.sh("cd /var/lib/weave; cp weave.redb backup; truncate -s 1000 weave.redb; test -e weave-networks.json; echo damaged >weave-networks.json")?;
         systemd.sh("systemctl start --no-block weave; systemctl start docker")?;
         ensure!(running()? == "bridge\n", "{}", running()?);
+
         // A refused start undoes `docker stop` for Docker 28, but not for 20.10. weave follows the engine.
         ensure!(!docker(&systemd, &["start", "retried"])?.success());
         let record = systemd.sh("cat /var/lib/docker/containers/$(docker inspect --format '{{.Id}}' retried)/config.v2.json")?;
@@ -397,6 +414,17 @@ fn docker_starts_although_weave_cannot() {
     });
 }
 
+/// Returns what must survive a restart: targets, name, encryption and containers.
+fn summary(systemd: &Systemd<'_>) -> Result<String> {
+    let targets = systemd.weave(&["status", "targets"])?.ok()?;
+    let status = systemd.weave(&["status"])?.ok()?;
+    let name = status.lines().find(|line| line.contains("Name:"));
+    let encryption = status.lines().find(|line| line.contains("Encryption:"));
+    let containers = systemd.weave(&["ps"])?.ok()?;
+
+    Ok(format!("{targets}{name:?}{encryption:?}{containers}"))
+}
+
 /// Checks that `weave launch` on a host with systemd starts the service with the given options.
 fn check_launch_command(systemd: &Systemd<'_>, container: &str) -> Result<()> {
     let secret = "correct horse battery staple";
@@ -408,6 +436,7 @@ fn check_launch_command(systemd: &Systemd<'_>, container: &str) -> Result<()> {
         &["--nickname", "100% $HOME", "--password", secret],
     ]
     .concat();
+
     let launched = systemd.weave(&[&launch[..], &["192.0.2.7"]].concat())?;
     ensure!(
         launched.success() && launched.stderr.is_empty(),
@@ -446,16 +475,6 @@ fn check_launch_command(systemd: &Systemd<'_>, container: &str) -> Result<()> {
         .weave(&["attach", &format!("netns:{container}")])?
         .ok()?;
     systemd.weave(&["connect", "192.0.2.8"])?.ok()?;
-    let summary = |systemd: &Systemd<'_>| -> Result<String> {
-        let targets = systemd.weave(&["status", "targets"])?.ok()?;
-        let status = systemd.weave(&["status"])?.ok()?;
-        let name = status.lines().find(|line| line.contains("Name:"));
-        let encryption = status.lines().find(|line| line.contains("Encryption:"));
-        Ok(format!(
-            "{targets}{name:?}{encryption:?}{}",
-            systemd.weave(&["ps"])?.ok()?
-        ))
-    };
     let before = summary(systemd)?;
     ensure!(
         before.contains("(100% $HOME)")
@@ -463,10 +482,10 @@ fn check_launch_command(systemd: &Systemd<'_>, container: &str) -> Result<()> {
             && before.contains("192.0.2.8"),
         "{before}"
     );
+
     systemd.run(&["kill", "-KILL", &pid])?.ok()?;
     wait_for("the daemon to be restarted", LIMIT, || {
-        let now = systemd.property("weave", "MainPID")?;
-        Ok((now != "0" && now != pid && service_state(systemd)? == "active").then_some(()))
+        Ok(has_restarted(systemd, &pid)?.then_some(()))
     })?;
     ensure!(
         summary(systemd)? == before,
@@ -598,8 +617,9 @@ fn probe_unit() -> Result<String> {
     )?;
     let restrictions = unit
         .lines()
-        .skip_while(|line| !line.starts_with("CapabilityBoundingSet="));
-    let restrictions = restrictions.take_while(|line| *line != "[Install]");
+        .skip_while(|line| !line.starts_with("CapabilityBoundingSet="))
+        .take_while(|line| *line != "[Install]");
+
     let mut text = "[Service]\nType=oneshot\n".to_owned();
     for program in PROGRAMS {
         text += &format!("ExecStart={program}\n");

@@ -38,18 +38,47 @@ fn is_complete(status: &Status, peers: usize, connections: usize) -> bool {
     status.peers.len() == peers && whole.count() == peers
 }
 
+fn range_start_and_owner(entry: &serde_json::Value) -> Option<(String, String)> {
+    let start = entry.get("Token")?.as_str()?;
+    let owner = entry.get("Peer")?.as_str()?;
+    Some((start.to_owned(), owner.to_owned()))
+}
+
+/// Returns whether the topology has at least three peers, each with an established connection.
+fn all_connected(status: &Status) -> bool {
+    status.peers.len() >= 3 && status.peers.iter().all(|peer| established(peer) > 0)
+}
+
+fn has_refused_connection(status: &Status) -> bool {
+    let attempts = status.connections.as_deref().unwrap_or_default();
+    attempts
+        .iter()
+        .any(|attempt| ["failed", "retrying"].contains(&attempt.state.as_str()))
+}
+
+/// Checks that `peer` has received exactly one message of the kind `how`, with this source and text.
+fn check_received(how: &str, peer: &MeshPeer, source: &MeshPeer, text: &str) -> Result<()> {
+    let messages = peer.received("test", how);
+    let [message] = messages.as_slice() else {
+        anyhow::bail!("{how}: {messages:?}")
+    };
+    ensure!(
+        message.source == source.name() && message.text() == text,
+        "{message:?}"
+    );
+    Ok(())
+}
+
 /// Returns the daemon's address ring: first address and owner of each range.
 fn ring_of(host: &Host) -> Result<BTreeSet<(String, String)>> {
     let report: serde_json::Value = serde_json::from_str(&host.weave(&["report"])?.ok()?)?;
     let entries = report
         .pointer("/IPAM/Entries")
         .and_then(serde_json::Value::as_array);
-    let text = |entry: &serde_json::Value, key| Some(entry.get(key)?.as_str()?.to_owned());
-    let entry = |entry| Some((text(entry, "Token")?, text(entry, "Peer")?));
     let ring: Option<_> = entries
         .context("the report contains no address ring")?
         .iter()
-        .map(entry)
+        .map(range_start_and_owner)
         .collect();
     ring.context("the address ring contains an invalid entry")
 }
@@ -70,6 +99,7 @@ fn check_common_mesh(lab: &Lab, is_encrypted: bool) -> Result<()> {
     let [first, second, third] = lab.hosts() else {
         anyhow::bail!("the lab does not have three hosts")
     };
+
     let address = first.address().to_string();
     // `-listen` makes the guest record the gossip of this channel.
     let mut args = vec!["-listen", "IPallocation"];
@@ -91,6 +121,7 @@ fn check_common_mesh(lab: &Lab, is_encrypted: bool) -> Result<()> {
             "sleeve"
         };
         host.wait_connection_to(third, &["established", overlay, guest.name()])?;
+
         let page = host.weave(&["status", "peers"])?.ok()?;
         let titles: Vec<&str> = page.lines().filter(|line| !line.starts_with(' ')).collect();
         ensure!(
@@ -130,6 +161,7 @@ fn check_common_mesh(lab: &Lab, is_encrypted: bool) -> Result<()> {
         );
         Ok(Some(()))
     })?;
+
     // The guest can decode all messages, otherwise it would have closed its connections.
     let status = guest.status()?;
     ensure!(is_complete(&status, 3, 2), "{status:?}");
@@ -172,6 +204,7 @@ fn mesh_library_peer_without_the_right_password_is_refused() {
         let [host, wrong, none] = lab.hosts() else {
             anyhow::bail!("the lab does not have three hosts")
         };
+
         host.launch(&[])?;
         let address = host.address().to_string();
         for (guest_host, password, reason) in [
@@ -193,14 +226,9 @@ fn mesh_library_peer_without_the_right_password_is_refused() {
             })?;
 
             // The guest dials the daemon and is refused.
+
             guest.send_command(&format!("connect {address}"))?;
-            let refused = |s: &Status| {
-                let attempts = s.connections.as_deref().unwrap_or_default();
-                attempts
-                    .iter()
-                    .any(|a| ["failed", "retrying"].contains(&a.state.as_str()))
-            };
-            let status = guest.wait("a refused connection", refused)?;
+            let status = guest.wait("a refused connection", has_refused_connection)?;
             ensure!(status.peers.len() == 1, "{status:?}");
             let status = daemon_status(host)?;
             ensure!(status.peer(&name).is_none(), "{status:?}");
@@ -221,6 +249,7 @@ fn mesh_library_peer_may_use_the_previous_password_during_a_change() {
         let file = host.run_dir().join("../new-password");
         std::fs::write(&file, "correct horse battery staple")?;
         host.launch(&[])?;
+
         let change = [
             "password",
             "change",
@@ -228,6 +257,7 @@ fn mesh_library_peer_may_use_the_previous_password_during_a_change() {
             &file.to_string_lossy(),
         ];
         host.weave(&change)?.ok()?;
+
         let address = host.address().to_string();
         for dials in [
             vec!["-password", "wombat", &address],
@@ -243,9 +273,11 @@ fn mesh_library_peer_may_use_the_previous_password_during_a_change() {
                 other,
                 &["established", "password=\"previous\"", guest.name()],
             )?;
+
             // The change cannot be finished while a peer uses the previous password.
             let refused = host.weave(&["password", "finish"])?.fails_with(1)?;
             ensure!(refused.contains(guest.name()), "{refused}");
+
             let name = guest.name().to_owned();
             guest.quit()?;
             wait_daemon(host, "the stopped peer to be forgotten", |s| {
@@ -274,11 +306,13 @@ fn a_mesh_library_peer_is_undisturbed_by_ipv6_addresses() {
         first.launch(&["--ipalloc-init=consensus=2"])?;
         // IPv6 address of the first host.
         second.launch(&["--ipalloc-init=consensus=2", "2001:db8::1"])?;
+
         wait_for("the connection over IPv6", LIMIT, || {
             let page = second.weave(&["status", "connections"])?.ok()?;
             ensure!(page.contains("-> [2001:db8::"), "{page}");
             Ok(Some(()))
         })?;
+
         // The guest needs IPv4, so the second host finds it by discovery.
         let status = guest.wait("three peers in a full mesh", |s| is_complete(s, 3, 2))?;
         let attempts = status.connections.unwrap_or_default();
@@ -288,8 +322,9 @@ fn a_mesh_library_peer_is_undisturbed_by_ipv6_addresses() {
                 .all(|attempt| attempt.state == "established"),
             "the guest has dialled an IPv6 address: {attempts:?}"
         );
-        let ((one, _), (_, two)) = (first.attached("c1")?, second.attached("c2")?);
-        one.wait_ping(two)?;
+
+        let ((container, _), (_, address)) = (first.attached("c1")?, second.attached("c2")?);
+        container.wait_ping(address)?;
         guest
             .wait("the mesh to remain complete", |s| is_complete(s, 3, 2))
             .map(drop)
@@ -308,6 +343,7 @@ fn a_restarted_mesh_library_peer_replaces_its_topology_entry() {
         second.launch(&[&address])?;
         let mut guest = MeshPeer::start(third, &[&address])?;
         guest.wait("three peers in a full mesh", |s| is_complete(s, 3, 2))?;
+
         let name = guest.name().to_owned();
         let uid = |s: &Status| s.peer(&name).map(|p| p.uid);
         let before = wait_daemon(second, "a full mesh with the guest", |s| {
@@ -323,6 +359,7 @@ fn a_restarted_mesh_library_peer_replaces_its_topology_entry() {
         let now = uid(&guest.status()?);
         ensure!(now != before, "the restarted guest has the same UID");
         guest.wait("a full mesh after the restart", |s| is_complete(s, 3, 2))?;
+
         for host in [first, second] {
             wait_daemon(host, "the restarted guest", |s| {
                 uid(s) == now && is_complete(s, 3, 2)
@@ -337,29 +374,37 @@ fn a_restarted_mesh_library_peer_replaces_its_topology_entry() {
 fn the_daemon_relays_unknown_gossip_channels() {
     // Guests are at both ends of the line, and two daemons between them.
     Plan::line(4).without_keys().test("third-relay", |lab| {
-        let [one, two, three, four] = lab.hosts() else {
+        let [first, second, third, fourth] = lab.hosts() else {
             anyhow::bail!("the lab does not have four hosts")
         };
-        two.launch(&[])?;
-        three.launch(&[&two.address_towards(three)?.to_string()])?;
+        second.launch(&[])?;
+        third.launch(&[&second.address_towards(third)?.to_string()])?;
         let mut right = MeshPeer::start(
-            four,
-            &["-words", "right", &three.address_towards(four)?.to_string()],
+            fourth,
+            &[
+                "-words",
+                "right",
+                &third.address_towards(fourth)?.to_string(),
+            ],
         )?;
-        let all_connected =
-            |s: &Status| s.peers.len() >= 3 && s.peers.iter().all(|p| established(p) > 0);
         right.wait("both daemons", all_connected)?;
+
         // A guest gossips the value of `-words` on the channel `test`, unknown to the daemons, when a neighbour
         // connects.
         let mut left = MeshPeer::start(
-            one,
-            &["-words", "left", &two.address_towards(one)?.to_string()],
+            first,
+            &[
+                "-words",
+                "left",
+                &second.address_towards(first)?.to_string(),
+            ],
         )?;
-        for (peer, from) in [(&mut left, four), (&mut right, one)] {
+        for (peer, from) in [(&mut left, fourth), (&mut right, first)] {
             peer.wait("all four peers", |s| {
                 s.peers.len() == 4 && all_connected(s) && s.peer(&from.peer_name()).is_some()
             })?;
         }
+
         wait_for("gossip that both daemons relayed", LIMIT, || {
             let observed = right.received("test", "gossip");
             Ok(observed.iter().any(|e| e.text() == "left").then_some(()))
@@ -370,17 +415,6 @@ fn the_daemon_relays_unknown_gossip_channels() {
         left.send_command("broadcast to all")?;
         right.send_command(&format!("unicast {} and back", left.name()))?;
         wait_for("messages that both daemons relayed", LIMIT, || {
-            let check_received = |how, peer: &MeshPeer, source: &MeshPeer, text| {
-                let messages = peer.received("test", how);
-                let [message] = messages.as_slice() else {
-                    anyhow::bail!("{how}: {messages:?}")
-                };
-                ensure!(
-                    message.source == source.name() && message.text() == text,
-                    "{message:?}"
-                );
-                Ok(())
-            };
             check_received("unicast", &right, &left, "to you")?;
             check_received("broadcast", &right, &left, "to all")?;
             check_received("unicast", &left, &right, "and back")?;
@@ -403,17 +437,23 @@ fn a_mesh_library_peer_relays_address_allocation() {
             host.launch(&[mode, &middle.address_towards(host)?.to_string()])?;
         }
         // The vote on the address ring, the ring itself, and requests for addresses must all be relayed.
-        let (_, one) = left.attached("c1")?;
-        let (_, two) = right.attached("c2")?;
-        ensure!(one != two, "both containers got the address {one}");
+        let (_, left_address) = left.attached("c1")?;
+        let (_, right_address) = right.attached("c2")?;
+        ensure!(
+            left_address != right_address,
+            "both containers got the address {left_address}"
+        );
         wait_for(
             "the same address ring on both sides",
             Duration::from_secs(90),
             || {
-                let (one, two) = (ring_of(left)?, ring_of(right)?);
-                ensure!(one == two, "the address rings differ: {one:?} and {two:?}");
-                let owners: BTreeSet<_> = one.iter().map(|(_, owner)| owner).collect();
-                ensure!(owners.len() == 2, "{one:?}");
+                let (left_ring, right_ring) = (ring_of(left)?, ring_of(right)?);
+                ensure!(
+                    left_ring == right_ring,
+                    "the address rings differ: {left_ring:?} and {right_ring:?}"
+                );
+                let owners: BTreeSet<_> = left_ring.iter().map(|(_, owner)| owner).collect();
+                ensure!(owners.len() == 2, "{left_ring:?}");
                 Ok(Some(()))
             },
         )

@@ -18,12 +18,12 @@ const BROKEN: &str = "no overlay works";
 fn launch(lab: &Lab) -> Result<(Endpoint, Endpoint, Background)> {
     lab.launch_all(&[])?;
     let ends = attach_all(lab)?;
-    let (one, two) = first_and_last(&ends)?;
-    one.container.wait_ping(two.ip)?;
+    let (near, far) = first_and_last(&ends)?;
+    near.container.wait_ping(far.ip)?;
     Ok((
-        one.clone(),
-        two.clone(),
-        secret_pings(&one.container, two.ip)?,
+        near.clone(),
+        far.clone(),
+        secret_pings(&near.container, far.ip)?,
     ))
 }
 
@@ -36,7 +36,7 @@ fn wait_transport(host: &Host, transport: &str) -> Result<()> {
             let connections = host.report()?.router.connections;
             let mut transports = connections
                 .iter()
-                .filter_map(|one| one.attrs.as_ref()?.get("transport"));
+                .filter_map(|connection| connection.attrs.as_ref()?.get("transport"));
             ensure!(
                 transports.any(|found| found == transport),
                 "{connections:?}"
@@ -49,7 +49,11 @@ fn wait_transport(host: &Host, transport: &str) -> Result<()> {
 fn wait_doctor(host: &Host, part: &str) -> Result<()> {
     wait_for(part, LIMIT, || {
         let doctor = host.weave(&["doctor"])?;
-        let text = Vec::from_iter(doctor.stdout.split_whitespace()).join(" ");
+        let text = doctor
+            .stdout
+            .split_whitespace()
+            .collect::<Vec<_>>()
+            .join(" ");
         ensure!(text.contains(part), "{doctor}");
         Ok(Some(()))
     })
@@ -61,10 +65,12 @@ fn the_firewall_of_either_host_is_obeyed() {
     Plan::mesh(2).trusted().test("own-firewall", |lab: &Lab| {
         let (first, second) = (lab.host(1)?, lab.host(2)?);
         let incoming = second.drop_incoming("udp dport 6784")?;
-        let (_one, _two, pings) = launch(lab)?;
+        let (_near, _far, pings) = launch(lab)?;
         first.wait_connection_to(second, &["established unencrypted sleeve"])?;
+
         incoming.unblock()?;
         wait_transport(first, "bypass")?;
+
         let _outgoing = first.drop_outgoing("udp dport 6784")?;
         second.wait_connection_to(first, &["established unencrypted sleeve"])?;
         wait_answers(&pings, 5)?;
@@ -85,7 +91,7 @@ fn rules_for_the_source_address_select_the_uplink() {
     Plan::mesh(2).trusted().test("uplinks", |lab: &Lab| {
         let (first, second) = (lab.host(1)?, lab.host(2)?);
         let _site = lab.site(&[first], Wiring::default().two_uplinks())?;
-        let (_one, _two, pings) = launch(lab)?;
+        let (_near, _far, pings) = launch(lab)?;
         wait_transport(first, "bypass")?;
         wait_answers(&pings, 5)?;
 
@@ -97,6 +103,7 @@ fn rules_for_the_source_address_select_the_uplink() {
             second,
             &["established unencrypted fastdp", "fwmark 0x3 by eth2"],
         )?;
+
         first.sh(
             "ip rule del pref 8; ip rule del pref 7; ip rule add pref 8 tos 0x10 lookup main",
         )?;
@@ -104,12 +111,14 @@ fn rules_for_the_source_address_select_the_uplink() {
             second,
             &["established unencrypted fastdp", "tos 0x10 by eth2"],
         )?;
+
         first.sh("ip rule del pref 8; ip rule add pref 9 fwmark 7 lookup main")?;
         first.wait_connection_to(
             second,
             &["established unencrypted fastdp", "fwmark 0x7 by eth2"],
         )?;
         wait_answers(&pings, 5)?;
+
         first.sh(&format!(
             "ip rule del pref 9; ip rule add pref 9 from {local} fwmark 7 lookup 2"
         ))?;
@@ -122,14 +131,16 @@ fn rules_for_the_source_address_select_the_uplink() {
 fn the_stack_is_used_if_only_its_packets_arrive() {
     Plan::mesh(2).trusted().dual_stack().test("translated", |lab: &Lab| {
         let (first, second) = (lab.host(1)?, lab.host(2)?);
-        let (_one, _two, pings) = launch(lab)?;
+        let (_near, _far, pings) = launch(lab)?;
         wait_transport(first, "bypass")?;
+
         // The network admits only packets that the first host's firewall has marked.
         let (ip, address) = (if first.address().is_ipv4() { "ip" } else { "ip6" }, first.address());
         first.sh(&format!(
             "nft 'table inet own {{ chain out {{ type filter hook output priority 0; udp dport 6784 {ip} dscp set cs1; }}; }}'"
         ))?;
         wait_doctor(first, "skip the firewall's chain 'inet own out'")?;
+
         second.sh(&format!(
             "nft 'table netdev net {{ chain in {{ type filter hook ingress device eth0 priority 0;
                  {ip} saddr {address} udp dport 6784 {ip} dscp != cs1 drop; }}; }}'"
@@ -137,8 +148,10 @@ fn the_stack_is_used_if_only_its_packets_arrive() {
         first.wait_connection_to(second, &["established unencrypted fastdp", "do not reach the peer"])?;
         wait_answers(&pings, 5)?;
         wait_transport(second, "bypass")?;
+
         second.sh("nft delete table netdev net")?;
         wait_transport(first, "bypass")?;
+
         first.weave(&["options", "set", "--no-stack-bypass"])?.ok()?;
         first.wait_connection_to(second, &["established unencrypted fastdp", "--no-stack-bypass"])?;
         wait_answers(&pings, 5)
@@ -156,35 +169,39 @@ fn policies(host: &Host, other: &Host, packets: &str) -> String {
     policy(own, other, "out") + &policy(other, own, "in")
 }
 
-/// Without a state the kernel drops what a policy covers, so this test needs no ESP.
+/// Returns the number of frames that the host's BPF program has decapsulated.
+fn decapsulated_frames(host: &Host) -> Result<u64> {
+    let counters = host
+        .report()?
+        .fast_datapath
+        .context("no fast path")?
+        .counters;
+    counters
+        .get("decap")
+        .copied()
+        .context("no counter of received frames")
+}
+
+/// Without a security association, the kernel drops all packets that an IPsec policy covers, so this test needs no ESP.
 #[test]
 #[ignore = "needs root"]
 fn packets_that_an_ipsec_policy_covers_never_skip_the_stack() {
     Plan::mesh(2).trusted().test("policy", |lab: &Lab| {
         let (first, second) = (lab.host(1)?, lab.host(2)?);
-        let (_one, _two, pings) = launch(lab)?;
+        let (_near, _far, pings) = launch(lab)?;
         second.sh(&policies(second, first, "proto udp dport 53"))?;
         wait_transport(first, "bypass")?;
         wait_transport(second, "bypass")?;
+
         // A policy for marked packets may or may not apply.
         second.sh(&policies(second, first, "mark 9"))?;
         second.wait_connection_to(first, &["established unencrypted fastdp", "IPsec policy"])?;
-        let decapsulated = || {
-            let counters = second
-                .report()?
-                .fast_datapath
-                .context("no fast path")?
-                .counters;
-            counters
-                .get("decap")
-                .copied()
-                .context("no counter of received frames")
-        };
         wait_for("frames to arrive only through the stack", LIMIT, || {
-            let before = decapsulated()?;
+            let before = decapsulated_frames(second)?;
             wait_answers(&pings, 5)?;
-            Ok((decapsulated()? == before).then_some(()))
+            Ok((decapsulated_frames(second)? == before).then_some(()))
         })?;
+
         second.sh(&policies(second, first, "proto udp dport 6784"))?;
         first.wait_connection_to(second, &["established unencrypted sleeve"])?;
         second.sh("ip xfrm policy flush")?;
@@ -204,8 +221,9 @@ fn the_ipsec_of_the_hosts_protects_containers() {
             }
             host.sh(&policies(host, other, ""))?;
         }
+
         let wiretap = Wiretap::start(lab, second)?;
-        let (_one, _two, pings) = launch(lab)?;
+        let (_near, _far, pings) = launch(lab)?;
         for (host, other) in [(first, second), (second, first)] {
             host.wait_connection_to(other, &["established unencrypted fastdp", "IPsec policy"])?;
         }
@@ -222,7 +240,8 @@ fn a_host_without_the_fast_path_notices_that_sleeve_fails() {
         .options(Options::new().no_fastdp())
         .test("no-path", |lab: &Lab| {
             let (first, second) = (lab.host(1)?, lab.host(2)?);
-            let (_one, _two, pings) = launch(lab)?;
+            let (_near, _far, pings) = launch(lab)?;
+
             let (_streams, block) = (
                 lab.block_streams()?,
                 lab.block_one_way(first, second, 6783)?,
@@ -230,6 +249,7 @@ fn a_host_without_the_fast_path_notices_that_sleeve_fails() {
             first.wait_connection_to(second, &["pending", BROKEN])?;
             second
                 .wait_connection_to(first, &["pending", BROKEN, "probes get through on no path"])?;
+
             block.unblock()?;
             second.wait_connection_to(first, &["established unencrypted sleeve"])?;
             first.wait_connection_to(second, &["established unencrypted sleeve"])?;
@@ -250,16 +270,15 @@ fn reaches(from: &Endpoint, to: &Endpoint) -> Result<bool> {
     Ok(from.container.exec(&["sh", "-c", &script])?.success())
 }
 
+fn number_from_env(name: &str) -> Option<u64> {
+    std::env::var(name).ok()?.parse().ok()
+}
+
 /// Returns the seed, which `WEAVE_UNDERLAY_SEED` selects, and the time for a step. On a quiet machine,
 /// `WEAVE_UNDERLAY_SECONDS=3` holds each step to that time.
 fn seed_and_limit() -> (u64, Duration) {
-    let number = |name: &str| {
-        std::env::var(name)
-            .ok()
-            .and_then(|text| text.parse::<u64>().ok())
-    };
-    let limit = number("WEAVE_UNDERLAY_SECONDS").map_or(LIMIT, Duration::from_secs);
-    (number("WEAVE_UNDERLAY_SEED").unwrap_or(35), limit)
+    let limit = number_from_env("WEAVE_UNDERLAY_SECONDS").map_or(LIMIT, Duration::from_secs);
+    (number_from_env("WEAVE_UNDERLAY_SEED").unwrap_or(35), limit)
 }
 
 fn answer_multicast(ends: [&Endpoint; 2]) -> Result<()> {
@@ -268,10 +287,10 @@ fn answer_multicast(ends: [&Endpoint; 2]) -> Result<()> {
         .try_for_each(|end| end.container.exec(&command)?.ok().map(drop))
 }
 
-fn wait_reached(what: &str, limit: Duration, one: &Endpoint, two: &Endpoint) -> Result<()> {
+fn wait_reached(what: &str, limit: Duration, near: &Endpoint, far: &Endpoint) -> Result<()> {
     let start = Instant::now();
     wait_for(what, limit, || {
-        Ok((reaches(one, two)? && reaches(two, one)?).then_some(()))
+        Ok((reaches(near, far)? && reaches(far, near)?).then_some(()))
     })?;
     println!("{what}: reached after {:.1?}", start.elapsed());
     Ok(())
@@ -285,8 +304,9 @@ fn containers_reach_each_other_on_every_underlay() {
         let (outside, inside) = (lab.host(1)?, lab.host(2)?);
         let mut rng = StdRng::seed_from_u64(seed);
         let mut site = lab.site(&[inside], Wiring::default())?;
-        let (one, two, _pings) = launch(lab)?;
-        answer_multicast([&one, &two])?;
+        let (near, far, _pings) = launch(lab)?;
+        answer_multicast([&near, &far])?;
+
         for step in 0..8 {
             let mtu_limit = [
                 None,
@@ -313,17 +333,19 @@ fn containers_reach_each_other_on_every_underlay() {
             } else {
                 Host::drop_outgoing
             };
+
             site.rewire(wiring)?;
             let block = drop(host, &format!("udp dport {ports}"))?;
             let what = format!(
                 "seed {seed}, step {step}: {wiring:?}, {} drops {ports}, incoming {is_incoming}",
                 host.name()
             );
-            wait_reached(&what, limit, &one, &two)?;
+            wait_reached(&what, limit, &near, &far)?;
             block.unblock()?;
         }
+
         site.remove()?;
-        one.container.wait_ping(two.ip)
+        near.container.wait_ping(far.ip)
     });
 }
 
@@ -343,11 +365,13 @@ fn containers_reach_each_other_on_every_underlay_with_nat() {
         ];
         let internet = lab.internet(&places)?;
         internet.launch_all(&[])?;
-        let (one, two) = (lab.host(2)?.endpoint("c")?, lab.host(3)?.endpoint("c")?);
-        answer_multicast([&one, &two])?;
-        let _pings = secret_pings(&one.container, two.ip)?;
+
+        let (near, far) = (lab.host(2)?.endpoint("c")?, lab.host(3)?.endpoint("c")?);
+        answer_multicast([&near, &far])?;
+        let _pings = secret_pings(&near.container, far.ip)?;
         lab.host(2)?
             .wait_connection_to(lab.host(3)?, &["path=direct"])?;
+
         let mut kinds = [Filtering, Bare, PortChanging, NoUdp];
         kinds.shuffle(&mut rng);
         for (step, kind) in (0..).zip(kinds) {
@@ -356,11 +380,12 @@ fn containers_reach_each_other_on_every_underlay_with_nat() {
             places[number - 1] = kind;
             internet.replace_router(host, kind)?;
             internet.renumber(host, 3 + step)?;
+
             let what = format!(
                 "seed {seed}, step {step}: {places:?}, a new address for {}",
                 host.name()
             );
-            wait_reached(&what, limit, &one, &two)?;
+            wait_reached(&what, limit, &near, &far)?;
         }
         Ok(())
     });

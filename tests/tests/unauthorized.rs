@@ -35,9 +35,10 @@ fn connect_from_all(from: &Host, to: Ipv4Addr, each: usize) -> Result<Vec<TcpStr
             &source,
         ])?
         .ok()?;
-        let connect = || TcpStream::connect((to, 6783)).context("cannot connect to the daemon");
         connections.extend(netns::inside(from.netns(), || {
-            (0..each).map(|_| connect()).collect::<Result<Vec<_>>>()
+            (0..each)
+                .map(|_| TcpStream::connect((to, 6783)).context("cannot connect to the daemon"))
+                .collect::<Result<Vec<_>>>()
         })?);
     }
     Ok(connections)
@@ -55,6 +56,7 @@ fn handshake_bytes(number: u64) -> Result<Vec<u8>> {
         overlays: Some(vec!["fastdp".to_owned(), "sleeve".to_owned()]),
         extra: BTreeMap::new(),
     };
+
     let features = features.encode();
     let length = u32::try_from(features.len())?.to_be_bytes();
     Ok([HEADER.as_slice(), &[FLAG_PLAIN], &length, &features].concat())
@@ -67,6 +69,7 @@ fn memory(host: &Host) -> Result<usize> {
         .first()
         .copied()
         .context("no daemon runs")?;
+
     let status = fs::read_to_string(format!("/proc/{pid}/status"))?;
     let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"));
     let kib: usize = line
@@ -89,6 +92,12 @@ fn peers_with_a_password_can_connect_during_an_attack_from_another_machine() {
     check_attack(Options::new().password("correct horse battery staple"));
 }
 
+/// Returns the remote address and port of the connection to `peer`. A new connection would have another port.
+fn remote_address(host: &Host, peer: &Host) -> Result<Option<String>> {
+    let line = host.wait_connection_to(peer, &["established"])?;
+    Ok(line.split(' ').nth(1).map(str::to_owned))
+}
+
 fn check_attack(options: Options) {
     Plan::mesh(4)
         .without_keys()
@@ -103,14 +112,10 @@ fn check_attack(options: Options) {
                     .exec(&["ip", "address", "add", &address, "dev", "eth0"])?
                     .ok()?;
             }
+
             first.launch(&["--conn-limit", "30"])?;
             second.launch(&[&to.to_string()])?;
-            // The second word is the remote address with its port, which another connection would not have.
-            let connection = || -> Result<Option<String>> {
-                let line = first.wait_connection_to(second, &["established"])?;
-                Ok(line.split(' ').nth(1).map(str::to_owned))
-            };
-            let known = connection()?;
+            let known = remote_address(first, second)?;
             let before = memory(first)?;
 
             // Memory stays bounded when the attacker opens more connections than the limit for peers, and sends an
@@ -126,6 +131,7 @@ fn check_attack(options: Options) {
                     .and_then(|()| stream.write_all(&MESSAGE.to_be_bytes()))
                     .and_then(|()| stream.write_all(&message));
             }
+
             let more = memory(first)?.saturating_sub(before) >> 20;
             ensure!(
                 more < 200,
@@ -146,6 +152,7 @@ fn check_attack(options: Options) {
                             let bytes = if number % 8 == 0 { &whole[..] } else { &HEADER };
                             let _refused = stream.write_all(bytes);
                         }
+
                         // Keep the connections of the last 20 rounds open.
                         last.push(next);
                         if last.len() > 20 {
@@ -157,11 +164,12 @@ fn check_attack(options: Options) {
                     }
                     Ok(())
                 });
+
                 let connect_peers = || -> Result<()> {
                     third.launch(&[&to.to_string()])?;
                     first.wait_connection_to(third, &["established"])?;
                     ensure!(
-                        connection()? == known,
+                        remote_address(first, second)? == known,
                         "the attack has disconnected a known peer"
                     );
                     second.weave(&["stop"])?.ok()?;
@@ -189,6 +197,13 @@ fn request_as(host: &Host, user: &str, request: &str) -> Result<String> {
     let as_user = ["setpriv", &user, "--regid=65534", "--clear-groups"];
     host.exec(&[&as_user[..], &["bash", "-c", &script]].concat())?
         .ok()
+}
+
+/// Connects to the HTTP API and sends only the first line of a request.
+fn begin_request() -> Result<TcpStream> {
+    let mut stream = TcpStream::connect("127.0.0.1:6784")?;
+    stream.write_all(b"GET /status HTTP/1.1\r\n")?;
+    Ok(stream)
 }
 
 #[test]
@@ -225,12 +240,9 @@ fn unprivileged_users_can_only_read_the_status() {
 
         // The API still responds while more connections than its limit are open with incomplete requests.
         let idle = netns::inside(host.netns(), || {
-            let connect = |_| -> Result<TcpStream> {
-                let mut stream = TcpStream::connect("127.0.0.1:6784")?;
-                stream.write_all(b"GET /status HTTP/1.1\r\n")?;
-                Ok(stream)
-            };
-            (0..1100).map(connect).collect::<Result<Vec<_>>>()
+            (0..1100)
+                .map(|_| begin_request())
+                .collect::<Result<Vec<_>>>()
         })?;
         host.weave(&["status"])?.ok()?;
         let response = request_as(host, "65534", "GET /status")?;
@@ -273,6 +285,7 @@ fn a_local_user_neither_poses_as_the_daemon_nor_keeps_it_from_starting() {
             ensure!(printed.trim() == "ready", "{printed}");
             Ok(Some(()))
         })?;
+
         let refusal = host.weave(&["status"])?.fails_with(1)?;
         ensure!(refusal.contains("user 65534"), "{refusal}");
         for command in ["env", "config", "dns-args", "invite", "doctor", "lock"] {
@@ -313,6 +326,7 @@ fn secrets_are_not_sent_over_tcp() {
         .test("secret-tcp", |lab: &Lab| {
             let host = lab.host(1)?;
             host.launch(&["--password=correct horse battery staple"])?;
+
             // Root owns the port, and other commands use it.
             let weave = "WEAVE_HTTP_ADDR=localhost:6784 weave-ctl";
             host.sh(&format!("{weave} status"))?;

@@ -34,6 +34,7 @@ fn hosts_connect_by_link_local_addresses() {
                 host.exec(&["ip", "address", "add", address, "dev", device, "nodad"])?
                     .ok()?;
             }
+
             let init = "--ipalloc-init=consensus=3";
             first.launch(&[init])?;
             last.launch(&[init])?;
@@ -44,9 +45,9 @@ fn hosts_connect_by_link_local_addresses() {
             // Containers at both ends of the line reach each other through the second host.
             let ends = attach_all(lab)?;
             wait_all_pings(&ends)?;
-            let (one, three) = first_and_last(&ends)?;
-            bulk_tcp_both_ways(one, three, 1 << 20)?;
-            wait_large_ping(&one.container, three.ip)
+            let (first_end, last_end) = first_and_last(&ends)?;
+            bulk_tcp_both_ways(first_end, last_end, 1 << 20)?;
+            wait_large_ping(&first_end.container, last_end.ip)
         });
 }
 
@@ -65,6 +66,7 @@ fn hosts_with_ipv4_and_hosts_with_ipv6_are_joined() {
         let ends = attach_all(lab)?;
         wait_all_pings(&ends)?;
         lab.host(2)?.wait_connections(2, FAST)?;
+
         let (first, last) = first_and_last(&ends)?;
         bulk_tcp_both_ways(first, last, BULK)?;
         bulk_tcp_both_ways(last, first, BULK)?;
@@ -81,6 +83,7 @@ fn hosts_with_ipv4_and_hosts_with_ipv6_are_joined() {
             let direct = page.lines().filter(|line| !line.contains("relayed"));
             ensure!(direct.count() == 1, "{page}");
         }
+
         let add = ["ip", "address", "add", "172.30.0.3/24", "dev", "eth0"];
         lab.host(3)?.exec(&add)?.ok()?;
         lab.host(3)?.wait_connections(2, FAST)
@@ -103,6 +106,7 @@ fn a_dual_stack_peer_name_falls_back_from_ipv6_to_ipv4() {
             &hosts,
             format!("{ipv6} second.weave.test\n{ipv4} second.weave.test\n"),
         )?;
+
         second.launch(&[])?;
         first.launch_with_hosts_file(&hosts, &["second.weave.test"])?;
         // IPv6 is preferred, and no second connection is opened over IPv4.
@@ -154,16 +158,17 @@ fn the_fast_path_adapts_to_a_smaller_path_mtu_over_ipv6() {
             lab.launch_all(&[])?;
             let ends = attach_all(lab)?;
             wait_all_pings(&ends)?;
+
             // 1412 = 1500 - 50 (VXLAN over IPv4) - 34 (ESP), the default overlay MTU.
             first.wait_connection_to(second, &[FAST, "mtu=1392"])?;
 
             // Both hosts detect a smaller path MTU and stay on the fast path: 1330 = 1400 - 70 (VXLAN over IPv6).
-            let (one, two) = first_and_last(&ends)?;
-            let _traffic = keep_busy(one, two)?;
+            let (near, far) = first_and_last(&ends)?;
+            let _traffic = keep_busy(near, far)?;
             let _block = lab.drop_longer_than(1400)?;
             let mtu_limit = [FAST, "mtu=1330", "mtu-limited=\"the path's MTU is 1400\""];
             first.wait_connection_to(second, &mtu_limit)?;
             second.wait_connection_to(first, &mtu_limit)?;
-            wait_large_ping(&one.container, two.ip)
+            wait_large_ping(&near.container, far.ip)
         });
 }

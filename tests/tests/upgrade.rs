@@ -28,6 +28,7 @@ fn the_data_of_a_development_build_are_refused_and_kept() {
         host.sh(&format!("tar -xzf {archive} -C $WEAVE_DATA_DIR"))?;
         let files = || host.sh("find $WEAVE_DATA_DIR -type f | sort");
         let before = files()?;
+
         for command in [
             &["launch", "--resume"][..],
             &["launch"],
@@ -41,6 +42,7 @@ fn the_data_of_a_development_build_are_refused_and_kept() {
             );
             ensure!(files()? == before);
         }
+
         host.sh("weave-ctl reset --force && weave-ctl init")
             .map(drop)
     });
@@ -52,6 +54,7 @@ fn a_peer_of_another_dialect_is_refused() {
     Plan::mesh(2).without_keys().test("dialect", |lab: &Lab| {
         let (host, other) = (lab.host(1)?, lab.host(2)?);
         host.launch(&[])?;
+
         let gets_gossip = async |dialect: &str| {
             let extra = [("Implementation", "weave-ctl"), (DIALECT.0, dialect)];
             let features = Features {
@@ -75,6 +78,7 @@ fn a_peer_of_another_dialect_is_refused() {
                 },
             )
         };
+
         netns::inside(other.netns(), || {
             let runtime = tokio::runtime::Builder::new_current_thread()
                 .enable_all()
@@ -83,6 +87,7 @@ fn a_peer_of_another_dialect_is_refused() {
             ensure!(runtime.block_on(gets_gossip(DIALECT.1))?);
             Ok(())
         })?;
+
         wait_for("the reason in the log", LIMIT, || {
             Ok(host
                 .sh("weave-ctl logs")?
@@ -121,22 +126,31 @@ fn check_sample(host: &Host) -> Result<()> {
     })
 }
 
+/// Returns whether a part of a key belongs to a name or an ID. The colons of a peer name split it into bytes.
+fn is_name_part(part: &str) -> bool {
+    let is_byte = part.len() == 2 && u8::from_str_radix(part, 16).is_ok();
+    is_byte || (part.len() >= 8 && part.contains(char::is_numeric))
+}
+
+/// Returns up to two leading parts of a key, without any name or ID.
+fn key_prefix(key: &str) -> String {
+    let parts: Vec<_> = key
+        .split([':', '/'])
+        .take(2)
+        .take_while(|part| !is_name_part(part))
+        .collect();
+    parts.join(":")
+}
+
 /// Returns the path and type of each value. Keys with digits are names of things, of which only the prefix counts.
 fn shape(path: &str, value: &Value) -> BTreeSet<String> {
-    let field = |(key, inner): (&String, &Value)| {
-        // The colons of a peer name split it into bytes.
-        let is_byte = |part: &str| part.len() == 2 && u8::from_str_radix(part, 16).is_ok();
-        let is_name =
-            |part: &&str| is_byte(part) || part.len() >= 8 && part.contains(char::is_numeric);
-        let prefix = Vec::from_iter(
-            key.split([':', '/'])
-                .take(2)
-                .take_while(|part| !is_name(part)),
-        );
-        shape(&format!("{path}/{}", prefix.join(":")), inner)
-    };
     let kind = match value {
-        Value::Object(fields) => return fields.iter().flat_map(field).collect(),
+        Value::Object(fields) => {
+            return fields
+                .iter()
+                .flat_map(|(key, inner)| shape(&format!("{path}/{}", key_prefix(key)), inner))
+                .collect();
+        }
         Value::Array(items) => {
             return items
                 .iter()
@@ -159,6 +173,7 @@ fn the_recorded_samples_of_this_data_version_are_read_and_still_written() {
         let sample = format!("{}/data/data-{VERSION}", env!("CARGO_MANIFEST_DIR"));
         let backup = format!("{sample}.backup");
         set_up_sample(today)?;
+
         if !fs::exists(&backup)? {
             ensure!(
                 std::env::var_os("RECORD_SAMPLES").is_some(),
@@ -168,6 +183,7 @@ fn the_recorded_samples_of_this_data_version_are_read_and_still_written() {
                 "weave-ctl backup - >{backup}; cd $WEAVE_DATA_DIR; tar -czf {sample}.tar.gz weave*"
             ))?;
         }
+
         let restoring =
             restored.spawn(&["weave-ctl", "restore", &backup, "--confirm", "--force"])?;
 
@@ -184,6 +200,7 @@ fn the_recorded_samples_of_this_data_version_are_read_and_still_written() {
         check_sample(upgraded)?;
         restoring.finish(LIMIT)?.ok()?;
         check_sample(restored)?;
+
         upgraded.sh(&format!(
             "weave-ctl version --verbose | grep 'protocol {}, data {VERSION}, API 1'",
             DIALECT.1

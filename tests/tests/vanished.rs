@@ -32,12 +32,15 @@ fn addresses_and_names_of_vanished_containers_are_released() {
     Plan::mesh(1).test("vanished", |lab: &Lab| {
         let host = lab.host(1)?;
         host.launch(&["--ipalloc-range", "10.77.0.0/28"])?;
+
         // This address is allocated through the API for an ID that names no container, and must never be released.
         netns::inside(host.netns(), || {
             load::request(CONTROL.parse()?, "POST", "/ip/by-hand", LIMIT)
         })?;
+
         let (away, _) = host.attached("away")?;
         let (stays, _) = host.attached("stays")?;
+
         // This network namespace loses its name, but a process keeps the namespace and its interface.
         let (hidden, _) = host.attached("hidden")?;
         let sleeper = hidden.spawn(&["sleep", "600"])?;
@@ -77,6 +80,7 @@ fn addresses_and_names_of_vanished_containers_are_released() {
                 Ok((name == "sleep\n").then_some(()))
             },
         )?;
+
         let address = host.weave(&["attach", &id])?.ok()?;
         drop(process);
         let detached = host.weave(&["detach", &id])?.ok()?;

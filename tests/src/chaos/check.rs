@@ -41,6 +41,7 @@ fn agree(lab: &Lab, reports: &[Report]) -> Result<()> {
     let ring = &first
         .context("the report contains no address allocation")?
         .entries;
+
     for (host, report) in lab.hosts().iter().zip(reports) {
         let others: BTreeSet<&str> = names
             .iter()
@@ -60,11 +61,12 @@ fn check_report(
     others: &BTreeSet<&str>,
 ) -> Result<()> {
     let router = &report.router;
-    let up = |state: &State| *state == State::Established;
     let fast: Vec<&str> = router
         .connections
         .iter()
-        .filter(|connection| up(&connection.state) && connection.info.contains("fastdp"))
+        .filter(|connection| {
+            connection.state == State::Established && connection.info.contains("fastdp")
+        })
         .map(|connection| connection.info.as_str())
         .collect();
     ensure!(
@@ -74,6 +76,7 @@ fn check_report(
         others.len(),
         router.connections
     );
+
     let known: BTreeSet<&str> = router.peers.iter().map(|peer| peer.name.as_str()).collect();
     ensure!(
         known == names.iter().map(String::as_str).collect(),
@@ -88,6 +91,7 @@ fn check_report(
             peer.name
         );
     }
+
     let routes: BTreeSet<&str> = router
         .unicast_routes
         .iter()
@@ -96,6 +100,7 @@ fn check_report(
         .filter(|dest| others.contains(dest))
         .collect();
     ensure!(routes == *others, "direct routes: {routes:?}");
+
     let fastdp = report
         .fast_datapath
         .as_ref()
@@ -106,26 +111,24 @@ fn check_report(
         .map(|hop| hop.peer.as_str())
         .collect();
     ensure!(hops == *others, "next hops: {hops:?}");
+
     let ipam = report
         .ipam
         .as_ref()
         .context("the report contains no address allocation")?;
-    let plain = |ring: &[weave_api_types::RingEntry]| -> Vec<(String, u64, String, u64)> {
-        ring.iter()
-            .map(|e| (e.token.clone(), e.size, e.peer.clone(), e.version))
-            .collect()
-    };
     ensure!(
-        plain(&ipam.entries) == plain(ring),
+        comparable_entries(&ipam.entries) == comparable_entries(ring),
         "the address rings differ: {:#?}\nand {ring:#?}",
         ipam.entries
     );
+
     let size: u64 = ipam.entries.iter().map(|entry| entry.size).sum();
     ensure!(
         size == ipam.range_num_ips,
         "only {size} of {} addresses have an owner",
         ipam.range_num_ips
     );
+
     let unknown = ipam
         .entries
         .iter()
@@ -143,6 +146,20 @@ fn check_report(
     Ok(())
 }
 
+/// Returns the fields of a ring's entries that must be equal on all hosts.
+fn comparable_entries(ring: &[weave_api_types::RingEntry]) -> Vec<(String, u64, String, u64)> {
+    ring.iter()
+        .map(|entry| {
+            (
+                entry.token.clone(),
+                entry.size,
+                entry.peer.clone(),
+                entry.version,
+            )
+        })
+        .collect()
+}
+
 /// Checks that no address has two owners, and that all containers and clients still have their addresses.
 ///
 /// # Errors
@@ -157,6 +174,7 @@ pub fn addresses(lab: &Lab, world: &World<'_>) -> Result<()> {
             }
         }
     }
+
     for Member { host, address, .. } in &world.members {
         let name = lab.host(host + 1)?.name();
         let owner = owners.get(address);
@@ -165,6 +183,7 @@ pub fn addresses(lab: &Lab, world: &World<'_>) -> Result<()> {
             "{address} was attached on {name}, but is owned by {owner:?}"
         );
     }
+
     for ((host, id), address) in &world.allocations {
         let wanted = format!("{id} on {}", lab.host(host + 1)?.name());
         let owner = owners.get(address);
@@ -173,6 +192,7 @@ pub fn addresses(lab: &Lab, world: &World<'_>) -> Result<()> {
             "{address} was allocated to {wanted}, but is owned by {owner:?}"
         );
     }
+
     Ok(())
 }
 
@@ -203,6 +223,7 @@ pub(crate) fn reachability(lab: &Lab, members: &[Member]) -> Result<usize> {
                 .map_err(|_| anyhow!("a pinging thread panicked"))?
         })
     })?;
+
     Ok(members.len() * members.len().saturating_sub(1))
 }
 
@@ -226,10 +247,13 @@ pub struct HostUsage {
 /// # Errors
 /// If a daemon does not run.
 pub fn measure(lab: &Lab, members: &[Member]) -> Result<Vec<HostUsage>> {
-    let on = |index: usize| members.iter().filter(|member| member.host == index).count();
-    let hosts = lab.hosts().iter().enumerate();
-    hosts
-        .map(|(index, host)| host_usage(host, on(index)))
+    lab.hosts()
+        .iter()
+        .enumerate()
+        .map(|(index, host)| {
+            let containers = members.iter().filter(|member| member.host == index).count();
+            host_usage(host, containers)
+        })
         .collect()
 }
 
@@ -238,6 +262,7 @@ fn host_usage(host: &Host, containers: usize) -> Result<HostUsage> {
     let [pid] = pids.as_slice() else {
         return Err(anyhow!("{} daemons run on {}", pids.len(), host.name()));
     };
+
     let bridge_ports = host
         .exec(&["ip", "-o", "link", "show", "master", "weave"])?
         .ok()?;
@@ -245,6 +270,7 @@ fn host_usage(host: &Host, containers: usize) -> Result<HostUsage> {
     let rules = host
         .exec(&["nft", "--stateless", "list", "ruleset"])?
         .ok()?;
+
     // The pinned BPF links of ports are counted instead of assuming one for each container: older kernels have no such
     // links, and a new port has none in its first seconds.
     let mut pins = files(host.bpf_dir())?.0;
@@ -252,14 +278,17 @@ fn host_usage(host: &Host, containers: usize) -> Result<HostUsage> {
         let links = fs::read_dir(host.bpf_dir().join("links"))
             .into_iter()
             .flatten();
-        let is_port = |link: &fs::DirEntry| link.file_name().to_string_lossy().starts_with(prefix);
-        let ports = links.flatten().filter(is_port).count();
+        let ports = links
+            .flatten()
+            .filter(|link| link.file_name().to_string_lossy().starts_with(prefix))
+            .count();
         ensure!(
             ports <= containers,
             "links of {ports} ports for {containers} containers"
         );
         pins = pins.wrapping_sub(ports);
     }
+
     Ok(HostUsage {
         usage: sample(*pid)?,
         pins,
@@ -280,11 +309,13 @@ fn files(dir: &Path) -> Result<(usize, u64)> {
             bytes += more;
             continue;
         }
+
         count += 1;
         if entry.path().extension().is_some_and(|ext| ext == "redb") {
             bytes += entry.metadata()?.len();
         }
     }
+
     Ok((count, bytes))
 }
 

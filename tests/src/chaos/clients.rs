@@ -14,7 +14,7 @@ use crate::process::{LIMIT, wait_for};
 const PAUSE: Duration = Duration::from_millis(100);
 /// Time after which an answer counts as missing.
 const TIMEOUT: Duration = Duration::from_secs(2);
-/// The same where none may be missing, even on a busy machine.
+/// Timeout for requests that must always be answered, even on a busy machine.
 const LONG_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Outcome of a request that has not got a wrong answer.
@@ -45,6 +45,7 @@ impl Client {
     fn start(name: String, mut request: impl FnMut() -> Result<Answer> + Send + 'static) -> Self {
         let tally = Arc::default();
         let shared = Arc::downgrade(&tally);
+
         std::thread::spawn(move || {
             while let Some(tally) = shared.upgrade() {
                 let start = Instant::now();
@@ -58,6 +59,7 @@ impl Client {
                 std::thread::sleep(PAUSE);
             }
         });
+
         Self { name, tally }
     }
 
@@ -83,14 +85,16 @@ impl Client {
 
     /// Increments a counter in Redis over one connection, which must not break.
     pub(super) fn of_database(namespace: &str, server: Ipv4Addr) -> Result<Self> {
-        let connect = || {
-            Ok(Some(TcpStream::connect_timeout(
-                &(server, 6379).into(),
-                TIMEOUT,
-            )?))
-        };
-        let stream = wait_for("Redis", LIMIT, || netns::inside(namespace, connect))?;
+        let stream = wait_for("Redis", LIMIT, || {
+            netns::inside(namespace, || {
+                Ok(Some(TcpStream::connect_timeout(
+                    &(server, 6379).into(),
+                    TIMEOUT,
+                )?))
+            })
+        })?;
         stream.set_read_timeout(Some(2 * LIMIT))?;
+
         let mut stream = BufReader::new(stream);
         let mut count = 0;
         Ok(Self::start(
@@ -98,6 +102,7 @@ impl Client {
             move || {
                 stream.get_mut().write_all(b"INCR requests\r\n")?;
                 count += 1;
+
                 let mut line = String::new();
                 stream.read_line(&mut line)?;
                 ensure!(
@@ -112,9 +117,11 @@ impl Client {
     /// Asks the container's nameserver for a name without dots, always from the same UDP socket.
     pub(super) fn of_nameserver(namespace: &str, name: &str, expected: Ipv4Addr) -> Result<Self> {
         const SERVER_FAILURE: u8 = 2;
+
         let socket = netns::inside(namespace, || Ok(UdpSocket::bind("0.0.0.0:0")?))?;
         socket.connect("127.0.0.11:53")?;
         socket.set_read_timeout(Some(TIMEOUT))?;
+
         let header = [0, 0, 1, 0, 0, 1, 0, 0, 0, 0, 0, 0, name.len().try_into()?];
         let mut query = [&header, name.as_bytes(), &[0, 0, 1, 0, 1]].concat();
         let mut id = 0_u16;
@@ -126,6 +133,7 @@ impl Client {
                 if socket.send(&query).is_err() {
                     return Ok(Answer::Missing);
                 }
+
                 // Late answers to earlier queries must be right too.
                 let mut response = [0; 512];
                 loop {
@@ -134,6 +142,7 @@ impl Client {
                         Err(error) if error.kind() == ErrorKind::Interrupted => continue,
                         Err(_) => return Ok(Answer::Missing),
                     };
+
                     let answer = match response[3] & 15 {
                         0 if response[..length].ends_with(&expected.octets()) => Answer::Right,
                         SERVER_FAILURE => Answer::Missing,
@@ -173,6 +182,7 @@ fn get_page(namespace: &str, server: SocketAddr, timeout: Duration) -> Result<()
     })?;
     stream.set_read_timeout(Some(timeout))?;
     stream.write_all(b"GET / HTTP/1.0\r\n\r\n")?;
+
     let mut response = String::new();
     stream.read_to_string(&mut response)?;
     ensure!(response.starts_with("HTTP/1.1 200"), "{response:?}");

@@ -38,6 +38,7 @@ pub fn owned(host: &Host) -> Result<Vec<(String, Ipv4Addr)>> {
     let text = request(host, "GET", "/ip", Duration::from_secs(20))?;
     let page: serde_json::Value = serde_json::from_str(&text)?;
     let owners = page.get("owned").and_then(|owned| owned.as_array());
+
     let mut found = Vec::new();
     for owner in owners.into_iter().flatten() {
         let id = owner
@@ -52,6 +53,7 @@ pub fn owned(host: &Host) -> Result<Vec<(String, Ipv4Addr)>> {
             ));
         }
     }
+
     Ok(found)
 }
 

@@ -60,20 +60,23 @@ pub(super) fn daemon(host: &Systemd<'_>) -> Result<u32> {
 pub(super) fn install_both(lab: &Lab) -> Result<[Systemd<'_>; 2]> {
     need("nginx")?;
     need("redis-server")?;
-    let (one, two) = (lab.host(1)?, lab.host(2)?);
-    let release = Release::make(one, "deb", 1)?;
+
+    let (first_host, second_host) = (lab.host(1)?, lab.host(2)?);
+    let release = Release::make(first_host, "deb", 1)?;
     let package = release.file(".deb")?;
     let hosts = [
-        Systemd::boot_without_weave(one)?,
-        Systemd::boot_without_weave(two)?,
+        Systemd::boot_without_weave(first_host)?,
+        Systemd::boot_without_weave(second_host)?,
     ];
+
     std::thread::scope(|scope| {
-        let second = scope.spawn(|| install(&hosts[1], &package, one));
-        install(&hosts[0], &package, two)?;
+        let second = scope.spawn(|| install(&hosts[1], &package, first_host));
+        install(&hosts[0], &package, second_host)?;
         second
             .join()
             .map_err(|_| anyhow!("the installation panicked"))?
     })?;
+
     Ok(hosts)
 }
 
@@ -86,13 +89,14 @@ fn install(host: &Systemd<'_>, package: &Path, other: &Host) -> Result<()> {
     host.sh(&format!("dpkg --install {PACKAGE}")).map(drop)
 }
 
-pub(super) fn start_cluster([one, two]: &[Systemd<'_>; 2]) -> Result<()> {
-    one.sh("weave init")?;
-    two.sh(&format!(
+pub(super) fn start_cluster([first, second]: &[Systemd<'_>; 2]) -> Result<()> {
+    first.sh("weave init")?;
+    second.sh(&format!(
         "weave join {}",
-        one.sh("weave invite --token-only")?
+        first.sh("weave invite --token-only")?
     ))?;
-    for host in [one, two] {
+
+    for host in [first, second] {
         wait_for("Docker's network", LIMIT, || {
             host.sh("docker network inspect weave").map(Some)
         })?;
@@ -102,6 +106,7 @@ pub(super) fn start_cluster([one, two]: &[Systemd<'_>; 2]) -> Result<()> {
              docker run --detach --net=weave --name=db-{name} servers redis-server --protected-mode no --save ''"
         ))?;
     }
+
     Ok(())
 }
 
@@ -113,17 +118,19 @@ pub(super) struct Clients {
 }
 
 impl Clients {
-    pub(super) fn start([one, two]: &[Systemd<'_>; 2]) -> Result<Self> {
+    pub(super) fn start([first, second]: &[Systemd<'_>; 2]) -> Result<Self> {
         let mut clients = Self::default();
-        for (near, far) in [(one, two), (two, one)] {
+        for (near, far) in [(first, second), (second, first)] {
             let pid = inspect(near, &format!("web-{}", near.host().name()), "State.Pid")?;
             let namespace = near
                 .file(&format!("/proc/{pid}/ns/net"))?
                 .display()
                 .to_string();
+
             let [web, db] = ["web", "db"].map(|kind| format!("{kind}-{}", far.host().name()));
             let address: Ipv4Addr =
                 inspect(far, &db, "NetworkSettings.Networks.weave.IPAddress")?.parse()?;
+
             clients
                 .resolvers
                 .push(Client::of_nameserver(&namespace, &db, address)?);
@@ -136,6 +143,7 @@ impl Clients {
                 )?,
             ]);
         }
+
         clients.wait_answers()?;
         // New names need a moment to reach the other host.
         clients.excuse_names();

@@ -83,9 +83,7 @@ impl fmt::Display for Summary {
             ..
         } = self;
         let (launch, end) = self.converged;
-        let most = |uses: &[HostUsage], pick: fn(&Usage) -> f64| {
-            uses.iter().map(|one| pick(&one.usage)).fold(0.0, f64::max)
-        };
+
         writeln!(f, "chaos, seed {seed}: {actions} actions on {hosts} hosts")?;
         writeln!(
             f,
@@ -108,15 +106,23 @@ impl fmt::Display for Summary {
             most(&self.after, |u| u.descriptors as f64),
             most(&self.before, |u| u.threads as f64),
             most(&self.after, |u| u.threads as f64),
-            self.before
-                .iter()
-                .map(|one| one.database)
-                .max()
-                .unwrap_or(0)
-                >> 10,
-            self.after.iter().map(|one| one.database).max().unwrap_or(0) >> 10,
+            largest_database(&self.before) >> 10,
+            largest_database(&self.after) >> 10,
         )
     }
+}
+
+/// Returns the highest value that `pick` finds for any daemon.
+fn most(hosts: &[HostUsage], pick: fn(&Usage) -> f64) -> f64 {
+    hosts
+        .iter()
+        .map(|host| pick(&host.usage))
+        .fold(0.0, f64::max)
+}
+
+/// Returns the size of the largest database, in bytes.
+fn largest_database(hosts: &[HostUsage]) -> u64 {
+    hosts.iter().map(|host| host.database).max().unwrap_or(0)
 }
 
 impl Chaos {
@@ -136,6 +142,7 @@ impl Chaos {
         lab.host(1)?.weave(&["prime"])?.ok()?;
         check::converged(lab).context("before the first fault")?;
         let launched = start.elapsed();
+
         let mut world = World::new(lab)?;
         let result = self.run_plan(lab, &mut world, launched);
         result.with_context(|| {
@@ -150,6 +157,7 @@ impl Chaos {
         check::reachability(lab, &world.members)?;
         let before = check::measure(lab, &world.members)?;
         world.start_pings()?;
+
         let steps = (self.time.as_millis() / STEP.as_millis()).max(2) as usize;
         let mut actions = 0;
         for step in plan::plan(self.seed, self.hosts.into(), steps) {
@@ -160,10 +168,12 @@ impl Chaos {
             actions += step.len();
             std::thread::sleep(STEP.saturating_sub(start.elapsed()));
         }
+
         let recovery_time = check::converged(lab)?;
         world.restore_containers_and_pings()?;
         check::addresses(lab, world)?;
         let pairs = check::reachability(lab, &world.members)?;
+
         world.end_pings(|_| true)?;
         world.free_all()?;
         let after = wait_for("the hosts to release what they have used", LIMIT, || {
@@ -171,8 +181,10 @@ impl Chaos {
             check::leaks(lab, &before, &after)?;
             Ok(Some(after))
         })?;
+
         check::logs(lab)?;
         let unexplained = check_pings(&world.ping_results, &world.known_faults)?;
+
         Ok(Summary {
             seed: self.seed,
             hosts: self.hosts,
@@ -215,5 +227,6 @@ fn check_pings(ping_results: &[PingResult], known_faults: &KnownFaults) -> Resul
         );
         total += unexplained.len();
     }
+
     Ok(total)
 }

@@ -76,15 +76,18 @@ impl PackagedChaos {
         let clients = Clients::start(hosts)?;
         let mut random = Random::new(self.seed);
         let end = Instant::now() + self.time;
+
         loop {
             let mut round = Vec::from(Fault::ALL);
             while !round.is_empty() {
                 let fault = round.swap_remove(random.below(round.len() as u64) as usize);
                 let host = &hosts[random.below(2) as usize];
                 write!(events, "{fault:?} on {}: ", host.host().name())?;
+
                 let start = Instant::now();
                 self.inflict(fault, host)?;
                 clients.wait_answers()?;
+
                 // The names of a host that was stopped on purpose do not exist (docs/reference/dns.md).
                 if fault == Fault::StopAndResume {
                     clients.excuse_names();
@@ -92,10 +95,12 @@ impl PackagedChaos {
                 clients.take_wrong_answers()?;
                 writeln!(events, "{:.1} s", start.elapsed().as_secs_f64())?;
             }
+
             // Docker's plugin has survived too.
             for host in hosts {
                 host.sh("docker run --rm --net=weave servers busybox ping -c 1 -W 60 db-h1")?;
             }
+
             if Instant::now() >= end {
                 return Ok(());
             }
@@ -107,6 +112,7 @@ impl PackagedChaos {
         let old = daemon(host)?;
         let start = Instant::now();
         let use_docker = "docker run --rm servers busybox true";
+
         match fault {
             Fault::Restart => host.sh("weave restart")?,
             // dpkg runs the same scripts for any version.
@@ -122,6 +128,7 @@ impl PackagedChaos {
                 let before = failures()?;
                 let each_copy =
                     format!("for file in $(find /run/weave /var/lib/weave -name {KEY_FILE}); do");
+
                 host.sh(&format!(
                     "kill -STOP {old}; {each_copy} cp -p $file $file.good; : > $file; done; kill -KILL {old}"
                 ))?;
@@ -133,15 +140,18 @@ impl PackagedChaos {
                 ))?
             }
         };
+
         let process = host.file(&format!("/proc/{old}"))?;
         wait_for("the end of the daemon", LIMIT, || {
             Ok((!process.exists()).then_some(()))
         })?;
         wait_for("the next daemon", LIMIT, || daemon(host).map(Some))?;
+
         if self.strict && fault == Fault::Freeze {
             let time = start.elapsed();
             ensure!(time <= WATCHDOG_LIMIT, "the watchdog has needed {time:?}");
         }
+
         Ok(())
     }
 }

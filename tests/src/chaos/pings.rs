@@ -78,15 +78,18 @@ fn transmitted(printed: &str) -> u32 {
         .unwrap_or(0)
 }
 
+/// Returns the sequence number and the timestamp of a line that reports a reply.
+fn timed_answer(line: &str) -> Option<(u32, f64)> {
+    let at = line.strip_prefix('[')?.split(']').next()?.parse().ok()?;
+    Some((*answered(line).first()?, at))
+}
+
 fn lost(printed: &str, start: f64) -> Vec<f64> {
     let mut answers = answered(printed);
     answers.sort_unstable();
-    let time = |line: &str| -> Option<(u32, f64)> {
-        let at = line.strip_prefix('[')?.split(']').next()?.parse().ok()?;
-        Some((*answered(line).first()?, at))
-    };
-    let times: Vec<(u32, f64)> = printed.lines().filter_map(time).collect();
+    let times: Vec<(u32, f64)> = printed.lines().filter_map(timed_answer).collect();
     let sent = transmitted(printed);
+
     let mut lost = Vec::new();
     let (mut number, mut at) = (0, start);
     // Between two responses, times are calculated from the interval, which ping keeps on average.
@@ -100,6 +103,7 @@ fn lost(printed: &str, start: f64) -> Vec<f64> {
             Err(_) => lost.push(at + f64::from(next - number) * INTERVAL),
         }
     }
+
     lost
 }
 
@@ -196,23 +200,25 @@ impl KnownFaults {
 
     /// Returns whether a known fault explains the loss of a ping that was sent at `at`, in seconds since 1970.
     pub fn explain(&self, pair: (usize, usize), at: f64) -> bool {
-        let mut relevant = self.faults.iter().filter(|one| one.scope.affects(pair));
-        relevant.any(|one| {
-            let to = one.to.unwrap_or(f64::INFINITY);
-            let mut end = to + one.margin;
-            let mut whole = !one.has_fallback_path;
+        let mut relevant = self.faults.iter().filter(|fault| fault.scope.affects(pair));
+        relevant.any(|fault| {
+            let to = fault.to.unwrap_or(f64::INFINITY);
+            let mut end = to + fault.margin;
+            let mut whole = !fault.has_fallback_path;
+
             // A daemon that was stopped during or shortly before the fault adapts only after it runs again.
             for (host, from, back) in &self.stopped_daemons {
                 let back = back.unwrap_or(f64::INFINITY);
                 let concerns = *host == pair.0 || *host == pair.1;
-                if concerns && *from <= end && back + RECONNECT_SECONDS >= one.from {
+                if concerns && *from <= end && back + RECONNECT_SECONDS >= fault.from {
                     whole = true;
                     end = end.max(back + RECONNECT_SECONDS);
                 }
             }
-            let inside = at >= one.from - CLOCK_TOLERANCE && at <= end + CLOCK_TOLERANCE;
+
+            let inside = at >= fault.from - CLOCK_TOLERANCE && at <= end + CLOCK_TOLERANCE;
             let switching =
-                at <= one.from + one.margin + CLOCK_TOLERANCE || at >= to - CLOCK_TOLERANCE;
+                at <= fault.from + fault.margin + CLOCK_TOLERANCE || at >= to - CLOCK_TOLERANCE;
             inside && (whole || switching)
         })
     }

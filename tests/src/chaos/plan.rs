@@ -91,6 +91,7 @@ pub enum Action {
 impl fmt::Display for Action {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let h = |host: &usize| format!("h{}", host + 1);
+
         match self {
             Self::Kill(host) => write!(f, "kill -9 on {}", h(host)),
             Self::Stop { host, keep: false } => write!(f, "stop on {}", h(host)),
@@ -106,9 +107,9 @@ impl fmt::Display for Action {
             Self::Join(host) => write!(f, "{} joins again", h(host)),
             Self::Disconnect(host) => write!(f, "link of {} down", h(host)),
             Self::Reconnect(host) => write!(f, "link of {} up", h(host)),
-            Self::Partition(one) => {
-                let side: Vec<String> = (0..one.len())
-                    .filter(|i| one.get(*i) == Some(&true))
+            Self::Partition(sides) => {
+                let side: Vec<String> = (0..sides.len())
+                    .filter(|i| sides.get(*i) == Some(&true))
                     .map(|i| h(&i))
                     .collect();
                 write!(f, "partition: {} | all others", side.join(" "))
@@ -143,7 +144,7 @@ impl fmt::Display for Action {
     }
 }
 
-/// Index of the admin. It has all faults but those that would lose its key.
+/// Index of the admin. It can suffer every fault except those that would destroy its key.
 const ADMIN: usize = 0;
 
 /// Actions of each step.
@@ -182,6 +183,7 @@ pub fn plan(seed: u64, hosts: usize, steps: usize) -> Steps {
         partitioned_until: 0,
         membership_change_until: 0,
     };
+
     (0..steps).map(|step| planner.step(step)).collect()
 }
 
@@ -194,11 +196,13 @@ impl Planner {
                 self.blocked.remove(&(*a, *b));
             }
         }
+
         let new_actions = if self.random.chance(30) { 2 } else { 1 };
         for _ in 0..new_actions {
             // A randomly chosen action may be impossible at this moment, so there are several attempts.
             actions.extend((0..4).find_map(|_| self.next_action()));
         }
+
         actions
     }
 
@@ -227,11 +231,13 @@ impl Planner {
         if self.step >= self.last {
             return None;
         }
+
         let kind = self.random.below(100);
         let faulty_hosts = (0..self.hosts).filter(|host| !self.is_free(*host)).count();
         let can_start_fault = self.is_free(host)
             && self.membership_change_until < self.step
             && faulty_hosts * 2 < self.hosts;
+
         match kind {
             0..15 if can_start_fault => {
                 let resume = self.random.chance(50);
@@ -271,14 +277,15 @@ impl Planner {
                 Some(Action::Disconnect(host))
             }
             41..48 if can_start_fault && self.partitioned_until < self.step => {
-                let mut one: Vec<bool> = (0..self.hosts).map(|_| self.random.chance(50)).collect();
+                let mut sides: Vec<bool> =
+                    (0..self.hosts).map(|_| self.random.chance(50)).collect();
                 // Each group must have at least one host.
-                if let [first, .., last] = one.as_mut_slice() {
+                if let [first, .., last] = sides.as_mut_slice() {
                     *first = true;
                     *last = false;
                 }
                 self.partitioned_until = self.schedule(10, Action::Heal);
-                Some(Action::Partition(one))
+                Some(Action::Partition(sides))
             }
             48..60 => {
                 let other = self.host();
@@ -286,6 +293,7 @@ impl Planner {
                 if host == other || !self.blocked.insert(pair) {
                     return None;
                 }
+
                 let (a, b) = pair;
                 self.schedule(8, Action::Unblock { a, b });
                 let one_way = self.random.chance(40);
@@ -307,11 +315,13 @@ impl Planner {
                     };
                     self.ends.entry(self.step + 3).or_default().push(remove);
                 }
+
                 self.ends.entry(back).or_default().push(Action::Join(host));
                 self.busy.insert(host, back);
                 // No other host may leave or be disconnected at the same time.
                 self.membership_change_until = back + 2;
                 self.partitioned_until = back + 2;
+
                 Some(if leaves {
                     Action::Reset(host)
                 } else {

@@ -83,10 +83,12 @@ fn run_rounds(hosts: &[Systemd<'_>; 2], time: Duration) -> Result<()> {
     start_cluster(hosts)?;
     let clients = Clients::start(hosts)?;
     let mut histories = [History::new(&hosts[0])?, History::new(&hosts[1])?];
+
     println!(
         "minute  round  host  {}",
         GAUGES.map(|(name, _)| name).join("  ")
     );
+
     let start = Instant::now();
     let mut printed = None;
     for round in (0..usize::MAX).take_while(|round| *round < MIN_ROUNDS || start.elapsed() < time) {
@@ -95,6 +97,7 @@ fn run_rounds(hosts: &[Systemd<'_>; 2], time: Duration) -> Result<()> {
         clients.wait_answers()?;
         clients.take_wrong_answers()?;
         std::thread::sleep(ROUND.saturating_sub(round_start.elapsed()));
+
         let minute = start.elapsed().as_secs() / 60;
         let is_due = printed.replace(minute) != Some(minute);
         for history in &mut histories {
@@ -104,15 +107,18 @@ fn run_rounds(hosts: &[Systemd<'_>; 2], time: Duration) -> Result<()> {
             }
         }
     }
+
     println!("Medians:");
     for history in &histories {
         let (early, late) = levels(&history.samples);
         println!("after warm-up {}", history.row(early));
         println!("   at the end {}", history.row(late));
     }
+
     for history in &histories {
         check_flat(&history.samples).with_context(|| history.host.host().name())?;
     }
+
     println!("Memory, descriptors, threads and files are flat.");
     Ok(())
 }
@@ -122,6 +128,7 @@ fn churn(hosts: &[Systemd<'_>; 2], round: usize) -> Result<()> {
     let far = hosts[1 - round % 2].host().name();
     let script = |work: &str| format!("{RETRY}; n={round}; far={far}; {work}");
     let turn = round % IN_TURN.len();
+
     near.sh(&script(EVERY_ROUND))?;
     near.sh(&script(IN_TURN[turn]))?;
     if turn == 0 {
@@ -154,6 +161,7 @@ impl<'a> History<'a> {
             .process(self.standby)
             .context("the standby process has ended")?;
         let files = [self.size("/var/lib/weave")?, self.size("/run/weave")?];
+
         let sample = [&daemon[..], &standby, &files].concat()[..].try_into()?;
         self.samples.push(sample);
         Ok(sample)

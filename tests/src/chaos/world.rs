@@ -1,4 +1,7 @@
 //! Executes the plan of a chaos test in a lab, and records the expected state.
+//!
+//! `World` applies each `Action` to the lab. It keeps track of the containers and addresses that must exist afterwards, and
+//! of the faults that may explain lost pings.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -74,6 +77,7 @@ impl<'a> World<'a> {
             disconnected: Vec::new(),
             last_id: 0,
         };
+
         for host in 0..lab.hosts().len() {
             world.attach(host, true, LIMIT)?;
         }
@@ -96,6 +100,7 @@ impl<'a> World<'a> {
             .filter(|member| member.first)
             .map(|member| (member.host, member.clone()))
             .collect();
+
         for (from, member) in &firsts {
             for step in [1, 1 + count / 2] {
                 let to = (from + step) % count;
@@ -109,6 +114,7 @@ impl<'a> World<'a> {
                 }
             }
         }
+
         Ok(())
     }
 
@@ -117,9 +123,10 @@ impl<'a> World<'a> {
     /// # Errors
     /// If a ping does not end.
     pub(crate) fn end_pings(&mut self, which: impl Fn((usize, usize)) -> bool) -> Result<()> {
-        let (end, stay) = self.pings.drain(..).partition(|ping| which(ping.pair));
+        let (end, stay): (Vec<Ping>, Vec<Ping>) =
+            self.pings.drain(..).partition(|ping| which(ping.pair));
         self.pings = stay;
-        let end: Vec<Ping> = end;
+
         for ping in end {
             self.ping_results.push(ping.finish()?);
         }
@@ -240,22 +247,7 @@ impl<'a> World<'a> {
                     deleted.ok().map(drop)
                 })
             }
-            Action::WaitForInterfaces(host) => {
-                let on = self.host(*host)?;
-                wait_for("the bridge and all its ports", LIMIT, || {
-                    let links = on.exec(&["ip", "-o", "link"])?.ok()?;
-                    let ours = links.lines().filter(|line| line.contains(": v"));
-                    let is_attached = |line: &str| line.contains("master weave");
-                    ensure!(
-                        links.contains(": weave:") && ours.clone().count() > 2,
-                        "{links}"
-                    );
-                    ensure!(ours.clone().all(is_attached), "{links}");
-                    Ok(Some(()))
-                })?;
-                self.end_interruption(*host);
-                Ok(())
-            }
+            Action::WaitForInterfaces(host) => self.wait_for_interfaces(*host),
             Action::Move(host) => {
                 self.known_faults.start_outage(Scope::Host(*host));
                 self.change_address(*host, true)
@@ -278,6 +270,27 @@ impl<'a> World<'a> {
         }
     }
 
+    /// Waits until the daemon has created the bridge again, with all its ports.
+    fn wait_for_interfaces(&mut self, host: usize) -> Result<()> {
+        let on = self.host(host)?;
+        wait_for("the bridge and all its ports", LIMIT, || {
+            let links = on.exec(&["ip", "-o", "link"])?.ok()?;
+            let ours = links.lines().filter(|line| line.contains(": v"));
+            ensure!(
+                links.contains(": weave:") && ours.clone().count() > 2,
+                "{links}"
+            );
+            ensure!(
+                ours.clone().all(|line| line.contains("master weave")),
+                "{links}"
+            );
+            Ok(Some(()))
+        })?;
+
+        self.end_interruption(host);
+        Ok(())
+    }
+
     fn end_interruption(&mut self, host: usize) {
         if !self.disconnected.contains(&host) {
             self.known_faults.end(&Scope::Host(host));
@@ -294,6 +307,7 @@ impl<'a> World<'a> {
                 args.push(self.host((host + step) % count)?.address().to_string());
             }
         }
+
         let args: Vec<&str> = args.iter().map(String::as_str).collect();
         self.host(host)?.launch(&args)
     }
@@ -312,6 +326,7 @@ impl<'a> World<'a> {
             .ok()?;
             http::address_of(&printed).map(Some)
         };
+
         let attached = std::thread::scope(|scope| {
             let attaching = scope.spawn(|| wait_for("an address", REQUEST_LIMIT, attempt));
             self.launch(host, resume)?;
@@ -319,6 +334,7 @@ impl<'a> World<'a> {
                 .join()
                 .map_err(|_| anyhow::anyhow!("the attaching thread panicked"))
         })?;
+
         match attached {
             Ok(address) => self.members.push(Member {
                 host,
@@ -332,6 +348,7 @@ impl<'a> World<'a> {
                 self.record_failure(&error);
             }
         }
+
         Ok(())
     }
 
@@ -348,11 +365,13 @@ impl<'a> World<'a> {
         } else {
             (second, first)
         };
+
         for (change, address) in [("del", old), ("add", new)] {
             let address = format!("{address}/24");
             on.exec(&["ip", "addr", change, &address, "dev", "eth0"])?
                 .ok()?;
         }
+
         Ok(())
     }
 
@@ -369,15 +388,16 @@ impl<'a> World<'a> {
         self.known_faults.start_outage(Scope::Host(host));
         self.end_pings(|(a, b)| a == host || b == host)?;
         self.allocations.retain(|(holder, _), _| *holder != host);
-        let (gone, stay) = self
+
+        let (gone, stay): (Vec<Member>, Vec<Member>) = self
             .members
             .drain(..)
             .partition(|member| member.host == host);
         self.members = stay;
-        let gone: Vec<Member> = gone;
         for member in gone {
             netns::destroy(member.container.netns())?;
         }
+
         Ok(())
     }
 
@@ -399,6 +419,7 @@ impl<'a> World<'a> {
         let attached = process::run(on.command("weave-ctl")?.args(["attach", &id]), limit)
             .and_then(process::Output::ok)
             .and_then(|line| http::address_of(&line));
+
         match attached {
             Ok(address) => {
                 self.members.push(Member {
@@ -435,10 +456,11 @@ impl<'a> World<'a> {
         let Some(at) = self
             .members
             .iter()
-            .rposition(|m| m.host == host && !m.first)
+            .rposition(|member| member.host == host && !member.first)
         else {
             return Ok(());
         };
+
         let member = self.members.remove(at);
         let addresses = self.host(host)?.detach(&member.container, &[])?;
         ensure!(
@@ -471,6 +493,7 @@ impl<'a> World<'a> {
             .filter(|(on, _)| *on == host)
             .cloned()
             .collect();
+
         for key in mine {
             http::request(self.host(host)?, "DELETE", &format!("/ip/{}", key.1), LIMIT)?;
             self.allocations.remove(&key);

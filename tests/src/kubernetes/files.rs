@@ -24,8 +24,8 @@ const AGNHOST: &str = "k8s.gcr.io/e2e-test-images/agnhost:2.21";
 /// If there is none.
 pub fn programs() -> Result<PathBuf> {
     let link = crate::lab::target_dir().join("kubernetes");
-    let missing = |_| anyhow::anyhow!("needs Kubernetes: cargo xtask setup --kubernetes");
-    link.canonicalize().map_err(missing)
+    link.canonicalize()
+        .map_err(|_| anyhow::anyhow!("needs Kubernetes: cargo xtask setup --kubernetes"))
 }
 
 /// Returns the path of a file in `contrib/kubernetes`.
@@ -47,22 +47,25 @@ pub(super) fn write(lab: &Lab, directory: &Path, programs: &Path) -> Result<()> 
     ] {
         need(program)?;
     }
+
     fs::create_dir(directory)?;
     symlink(programs, directory.join("bin"))?;
     fs::write(directory.join("runtime"), RUNTIME)?;
     fs::set_permissions(directory.join("runtime"), fs::Permissions::from_mode(0o755))?;
+
     let server = format!("https://{}:6443", lab.host(1)?.ipv4()?);
-    let node = |host: &Host| {
+    let nodes = lab.hosts().iter().map(|host| {
         (
             host.name(),
             format!("system:node:{}", host.name()),
             "system:nodes",
         )
-    };
+    });
     let admin = ("admin".to_owned(), "admin".to_owned(), "system:masters");
+
     let mut tokens = String::new();
     // The token of a user is simply its name, which is safe because only root can enter the lab's network.
-    for (name, user, group) in lab.hosts().iter().map(node).chain([admin]) {
+    for (name, user, group) in nodes.chain([admin]) {
         tokens += &format!("{name},{user},{user},{group}\n");
         let cluster =
             json!({"server": server, "certificate-authority": directory.join("pki/apiserver.crt")});
@@ -74,6 +77,7 @@ pub(super) fn write(lab: &Lab, directory: &Path, programs: &Path) -> Result<()> 
         });
         fs::write(directory.join(format!("{name}.conf")), config.to_string())?;
     }
+
     Ok(fs::write(directory.join("tokens.csv"), tokens)?)
 }
 
@@ -88,6 +92,7 @@ pub(super) fn images(host: &Host, directory: &Path) -> Result<()> {
         &image::weave_container(),
         &directory.join("weave.tar"),
     )?;
+
     let script = r#"mkdir -p "$1/bin" "$1/tmp" && cp "$(command -v busybox)" "$1/bin" &&
         chroot "$1" /bin/busybox --install -s /bin"#;
     host.exec(&["sh", "-c", script, "sh", &busybox.display().to_string()])?
@@ -101,6 +106,7 @@ pub(super) fn images(host: &Host, directory: &Path) -> Result<()> {
         &sleep,
         &directory.join("busybox.tar"),
     )?;
+
     let agnhost = directory.join("bin/agnhost");
     if agnhost.exists() {
         fs::copy(agnhost, busybox.join("agnhost"))?;
@@ -113,5 +119,6 @@ pub(super) fn images(host: &Host, directory: &Path) -> Result<()> {
             &directory.join("agnhost.tar"),
         )?;
     }
+
     Ok(fs::remove_dir_all(directory.join("images"))?)
 }

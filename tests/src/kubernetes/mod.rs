@@ -71,6 +71,7 @@ impl<'a> Cluster<'a> {
         let (cluster, first) = (Self::from_lab(lab)?, lab.host(1)?);
         files::write(lab, &cluster.directory, programs)?;
         fs::write(cluster.directory.join("proxy-mode"), mode.name())?;
+
         netns::ip(&[
             "-n",
             &lab.underlay(),
@@ -89,9 +90,11 @@ impl<'a> Cluster<'a> {
             host.exec(&["ip", "route", "add", "unreachable", "169.254.0.0/16"])?
                 .ok()?;
         }
+
         cluster.spawn(first, &cluster.directory, include_str!("control-plane.sh"))?;
         files::images(first, &cluster.directory)?;
         lab.hosts().iter().try_for_each(|host| cluster.boot(host))?;
+
         let names: Vec<String> = lab
             .hosts()
             .iter()
@@ -150,6 +153,7 @@ impl<'a> Cluster<'a> {
     fn spawn(&self, host: &Host, directory: &Path, script: &str) -> Result<()> {
         fs::create_dir_all(directory)?;
         let log = File::create(directory.join("script.log"))?;
+
         let mut command = self.command(host, "sh")?;
         command
             .args(["-ec", &[SUPERVISOR_FUNCTION, script].concat()])
@@ -165,6 +169,7 @@ impl<'a> Cluster<'a> {
                 [SUPERVISOR_FUNCTION, include_str!("node.sh")].concat(),
             ),
         ]);
+
         let mut child = command
             .stdin(Stdio::null())
             .stdout(log.try_clone()?)
@@ -190,12 +195,14 @@ impl<'a> Cluster<'a> {
     pub fn power_off(&self, host: &Host) -> Result<()> {
         let pid = init_pid(host)?;
         process::signal(pid, libc::SIGKILL);
+
         eventually("the end of the node and its pods", || {
             let status = fs::read_to_string(format!("/proc/{pid}/status"));
             ensure!(
                 status.ok().is_none_or(|status| status.contains("zombie")),
                 "it runs"
             );
+
             for line in host.exec(&["ip", "-brief", "link"])?.ok()?.lines() {
                 let name = line.split([' ', '@']).next().unwrap_or_default();
                 if !["lo", "eth0"].contains(&name) {
@@ -289,12 +296,15 @@ impl<'a> Cluster<'a> {
         if self.has_admission_policies()? {
             return Ok(contrib("weave.yaml"));
         }
+
         let text = fs::read_to_string(contrib("weave.yaml"))?;
-        let known = text
+        let known: Vec<_> = text
             .split("---\n")
-            .filter(|object| !object.contains(ADMISSION_POLICY));
+            .filter(|object| !object.contains(ADMISSION_POLICY))
+            .collect();
+
         let file = self.directory.join("weave.yaml");
-        fs::write(&file, Vec::from_iter(known).join("---\n"))?;
+        fs::write(&file, known.join("---\n"))?;
         Ok(file)
     }
 
@@ -318,6 +328,7 @@ impl<'a> Cluster<'a> {
                 "wait nodes --all --timeout=1h --for=condition={condition}"
             ))?;
         }
+
         let hosts = self.lab.hosts();
         hosts
             .iter()
@@ -333,6 +344,7 @@ impl<'a> Cluster<'a> {
                 tail -n 5 \"$directory\"/*.log
                 tail -v -n 30 \"$directory\"/disk/var/log/pods/*weave-net*/weave/*.log
             done 2>/dev/null | cut -c -300";
+
         let output = self.client("sh").and_then(|mut command| {
             command.args(["-c", script, "sh"]).arg(&self.directory);
             process::run(command.args(self.lab.hosts().iter().map(disk)), TIMEOUT)
@@ -359,6 +371,9 @@ fn init_pid(host: &Host) -> Result<i32> {
 /// # Errors
 /// With the last error, after [`TIMEOUT`].
 pub fn eventually<T>(what: &str, mut attempt: impl FnMut() -> Result<T>) -> Result<T> {
-    let pause = |_: &anyhow::Error| std::thread::sleep(Duration::from_millis(500));
-    wait_for(what, TIMEOUT, || attempt().inspect_err(pause).map(Some))
+    wait_for(what, TIMEOUT, || {
+        attempt()
+            .inspect_err(|_| std::thread::sleep(Duration::from_millis(500)))
+            .map(Some)
+    })
 }

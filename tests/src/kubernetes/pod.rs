@@ -84,6 +84,7 @@ impl Cluster<'_> {
         eventually(&format!("the pod {name}"), || {
             let pod = self.get(&format!("--namespace={namespace} pod/{name}"))?;
             ensure!(pod["status"]["phase"] == "Running", "{}", pod["status"]);
+
             let ip = pod["status"]["podIP"]
                 .as_str()
                 .unwrap_or_default()
@@ -91,14 +92,12 @@ impl Cluster<'_> {
             let host = self
                 .lab
                 .host_named(pod["spec"]["nodeName"].as_str().unwrap_or_default())?;
+
             let all = fs::read_dir(format!("/proc/{}/root/run/netns", init_pid(host)?))?.flatten();
-            let has_address = |path: &String| {
-                // In a namespace without addresses, `bind` may succeed for any address, but `connect` fails.
-                netns::inside(path, || Ok(UdpSocket::bind((ip, 0))?.connect((ip, PORT))?)).is_ok()
-            };
             let netns = all
                 .map(|entry| entry.path().display().to_string())
-                .find(has_address);
+                .find(|path| has_address(path, ip));
+
             Ok(Pod {
                 name: name.to_owned(),
                 ip,
@@ -106,6 +105,12 @@ impl Cluster<'_> {
             })
         })
     }
+}
+
+/// Returns whether the network namespace at `path` has this address.
+fn has_address(path: &str, ip: IpAddr) -> bool {
+    // In a namespace without addresses, `bind` may succeed for any address, but `connect` fails.
+    netns::inside(path, || Ok(UdpSocket::bind((ip, 0))?.connect((ip, PORT))?)).is_ok()
 }
 
 impl Pod {
@@ -139,22 +144,24 @@ impl Pod {
     /// # Errors
     /// If the port is in use.
     pub fn serve_at(&self, port: u16) -> Result<()> {
-        let bind = || {
+        let (tcp, udp) = netns::inside(&self.netns, || {
             Ok((
                 TcpListener::bind((self.ip, port))?,
                 UdpSocket::bind((self.ip, port))?,
             ))
-        };
-        let (tcp, udp) = netns::inside(&self.netns, bind)?;
+        })?;
+
         let name = self.name.clone();
         let line = move |client: SocketAddr| format!("{name} {}\n", client.ip());
         let greeting = line.clone();
+
         thread::spawn(move || {
             while let Ok((mut stream, client)) = tcp.accept() {
                 let _client_may_be_gone = stream.write_all(greeting(client).as_bytes());
                 thread::spawn(move || io::copy(&mut &stream, &mut &stream));
             }
         });
+
         thread::spawn(move || {
             let mut data = [0; 1 << 16];
             while let Ok((length, client)) = udp.recv_from(&mut data) {
@@ -162,6 +169,7 @@ impl Pod {
                     udp.send_to(&[line(client).as_bytes(), &data[..length]].concat(), client);
             }
         });
+
         Ok(())
     }
 }
@@ -184,6 +192,7 @@ pub fn request_udp(from: &str, to: SocketAddr, length: usize, limit: Duration) -
     let socket = netns::inside(from, || Ok(UdpSocket::bind("0.0.0.0:0")?))?;
     socket.set_read_timeout(Some(limit))?;
     socket.send_to(&vec![0; length], to)?;
+
     let mut data = [0; 256];
     let (_, source) = socket.recv_from(&mut data)?;
     ensure!(source == to, "{source} has answered instead of {to}");

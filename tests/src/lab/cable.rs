@@ -21,11 +21,12 @@ pub(super) struct Cable {
 impl Cable {
     /// Creates the devices. Each end is a network namespace and the name of the device in it.
     pub(super) fn new(ends: [(&str, &str); 2], ethernet: bool) -> Result<Self> {
-        let [one, other] =
+        let [first, second] =
             ends.map(|(netns, name)| netns::inside(netns, || create(name, ethernet)));
-        let (one, other) = (one?, other?);
+        let (first, second) = (first?, second?);
+
         let (stop, stopped) = UnixStream::pair()?;
-        let thread = Some(std::thread::spawn(move || copy(&one, &other, &stopped)));
+        let thread = Some(std::thread::spawn(move || copy(&first, &second, &stopped)));
         Ok(Self { stop, thread })
     }
 }
@@ -46,6 +47,7 @@ fn create(name: &str, ethernet: bool) -> Result<File> {
     let file = options
         .open("/dev/net/tun")
         .context("cannot open /dev/net/tun")?;
+
     // SAFETY: all-zero is a valid ifreq.
     let mut request: libc::ifreq = unsafe { std::mem::zeroed() };
     let name = name.bytes().take(libc::IFNAMSIZ - 1);
@@ -58,6 +60,7 @@ fn create(name: &str, ethernet: bool) -> Result<File> {
         libc::IFF_TUN
     };
     request.ifr_ifru.ifru_flags = (kind | libc::IFF_NO_PI).try_into()?;
+
     // SAFETY: the request is a live ifreq with a NUL-terminated name.
     match unsafe { libc::ioctl(file.as_raw_fd(), libc::TUNSETIFF, &raw mut request) } {
         0 => Ok(file),
@@ -66,18 +69,19 @@ fn create(name: &str, ethernet: bool) -> Result<File> {
 }
 
 /// Copies packets in both directions until `stop` is closed.
-fn copy(one: &File, other: &File, stop: &UnixStream) {
+fn copy(first: &File, second: &File, stop: &UnixStream) {
     let mut buffer = vec![0; 1 << 16];
     let mut waiting =
-        [one.as_raw_fd(), other.as_raw_fd(), stop.as_raw_fd()].map(|fd| libc::pollfd {
+        [first.as_raw_fd(), second.as_raw_fd(), stop.as_raw_fd()].map(|fd| libc::pollfd {
             fd,
             events: libc::POLLIN,
             revents: 0,
         });
+
     while waiting[2].revents == 0 {
         // SAFETY: passes three valid pollfds.
         unsafe { libc::poll(waiting.as_mut_ptr(), 3, -1) };
-        for (mut from, mut to) in [(one, other), (other, one)] {
+        for (mut from, mut to) in [(first, second), (second, first)] {
             if let Some(packet) = from
                 .read(&mut buffer)
                 .ok()

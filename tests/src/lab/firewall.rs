@@ -1,5 +1,7 @@
 //! Firewalls and limited paths between hosts, through nftables rules in the underlay's bridges or on a host.
 //! Neither host is notified of dropped packets.
+//!
+//! Each set of rules is a `Block` with a table of its own, which is deleted when the value is dropped.
 
 use std::io::Write;
 use std::net::{IpAddr, UdpSocket};
@@ -45,6 +47,7 @@ impl Block {
             family,
             table: format!("lab{}", COUNT.fetch_add(1, Ordering::Relaxed)),
         };
+
         let rules: String = rules
             .iter()
             .map(|rule| format!("    {rule} counter {verdict}\n"))
@@ -54,6 +57,7 @@ impl Block {
             "table {family} {} {{\n  chain {hook} {{\n    type filter hook {hook} priority -200;\n{rules}  }}\n}}\n",
             block.table
         );
+
         // Each block has its own table, so that removing the table removes all its rules.
         let mut command = Command::new("nft");
         command
@@ -61,12 +65,14 @@ impl Block {
             .stdin(Stdio::piped())
             .stderr(Stdio::piped());
         netns::enter(&mut command, &block.netns)?;
+
         let mut child = command.spawn().context("cannot run nft")?;
         child
             .stdin
             .take()
             .context("no input")?
             .write_all(text.as_bytes())?;
+
         let output = child.wait_with_output()?;
         ensure!(
             output.status.success(),
@@ -133,6 +139,20 @@ fn match_both_directions(a: &Host, b: &Host) -> Result<Vec<String>> {
         .collect())
 }
 
+/// Prefixes a rule with the match for a path, and replaces `IP` in it by the path's address family.
+fn rule_for_path(path: &str, rule: &str) -> String {
+    let family = path.split(' ').next().unwrap_or_default();
+    let mut rule = rule.replace("IP", family);
+
+    // Recent kernels refuse the write of a single byte into which nft turns this statement.
+    for (name, bits) in [("not-ect", 0), ("ect1", 0x10), ("ect0", 0x20), ("ce", 0x30)] {
+        let raw = format!("@nh,0,16 set @nh,0,16 & 0xffcf | {bits}");
+        rule = rule.replace(&format!("ip6 ecn set {name}"), &raw);
+    }
+
+    format!("{path} {rule}")
+}
+
 impl Host {
     /// Makes the host's own firewall drop incoming packets that match `rule` of nftables, e.g. `udp dport 6784`.
     ///
@@ -178,16 +198,16 @@ impl Lab {
     /// # Errors
     /// As [`Lab::block_vxlan`].
     pub fn block_sleeve(&self, a: &Host, b: &Host) -> Result<Block> {
-        let rules = |path: String| {
-            [
-                format!("{path} udp dport {SLEEVE_PORT}"),
-                format!("{path} {STREAM}"),
-            ]
-        };
-        Block::new(
-            self,
-            &Vec::from_iter(match_both_directions(a, b)?.into_iter().flat_map(rules)),
-        )
+        let rules: Vec<_> = match_both_directions(a, b)?
+            .into_iter()
+            .flat_map(|path| {
+                [
+                    format!("{path} udp dport {SLEEVE_PORT}"),
+                    format!("{path} {STREAM}"),
+                ]
+            })
+            .collect();
+        Block::new(self, &rules)
     }
 
     /// Lets no TCP stream for frames open, so that hosts depend on UDP.
@@ -212,28 +232,19 @@ impl Lab {
     /// # Errors
     /// As [`Lab::block_vxlan`].
     pub fn change_packets(&self, a: &Host, b: &Host, rule: &str) -> Result<Block> {
-        let complete = |path: String| {
-            let family = path.split(' ').next().unwrap_or_default();
-            let mut rule = rule.replace("IP", family);
-            // Recent kernels refuse the write of a single byte into which nft turns this statement.
-            for (name, bits) in [("not-ect", 0), ("ect1", 0x10), ("ect0", 0x20), ("ce", 0x30)] {
-                let raw = format!("@nh,0,16 set @nh,0,16 & 0xffcf | {bits}");
-                rule = rule.replace(&format!("ip6 ecn set {name}"), &raw);
-            }
-            format!("{path} {rule}")
-        };
-        let rules = Vec::from_iter(match_both_directions(a, b)?.into_iter().map(complete));
+        let rules: Vec<_> = match_both_directions(a, b)?
+            .iter()
+            .map(|path| rule_for_path(path, rule))
+            .collect();
         Block::with_verdict(self, &rules, "accept")
     }
 
     fn block_udp(&self, a: &Host, b: &Host, port: u16) -> Result<Block> {
-        let rules = match_both_directions(a, b)?.into_iter();
-        Block::new(
-            self,
-            &rules
-                .map(|path| format!("{path} udp dport {port}"))
-                .collect::<Vec<_>>(),
-        )
+        let rules: Vec<_> = match_both_directions(a, b)?
+            .into_iter()
+            .map(|path| format!("{path} udp dport {port}"))
+            .collect();
+        Block::new(self, &rules)
     }
 
     /// Drops all packets between two hosts.
@@ -256,12 +267,14 @@ impl Lab {
                 .filter(move |(_, side)| **side == wanted)
                 .map(|(host, _)| host)
         };
+
         let mut rules = Vec::new();
-        for one in hosts(true) {
+        for host in hosts(true) {
             for other in hosts(false) {
-                rules.extend(match_both_directions(one, other)?);
+                rules.extend(match_both_directions(host, other)?);
             }
         }
+
         Block::new(self, &rules)
     }
 
@@ -344,16 +357,6 @@ impl Lab {
     /// # Errors
     /// If the kernel refuses.
     pub fn segment_on_the_link(&self) -> Result<()> {
-        let set = |netns: &str, device: &str, command, is_on| {
-            netns::inside(netns, || {
-                Ok(ethtool_set(
-                    &UdpSocket::bind("0.0.0.0:0")?,
-                    device,
-                    command,
-                    is_on,
-                )?)
-            })
-        };
         for host in self.hosts() {
             let port = format!("p{}-0", host.number());
             netns::ip(&[
@@ -365,11 +368,24 @@ impl Lab {
                 "gso_max_segs",
                 "1",
             ])?;
-            set(&self.underlay(), &port, ETHTOOL_STSO, false)?;
-            set(host.netns(), "eth0", ETHTOOL_SGRO, true)?;
+            set_offload(&self.underlay(), &port, ETHTOOL_STSO, false)?;
+            set_offload(host.netns(), "eth0", ETHTOOL_SGRO, true)?;
         }
+
         Ok(())
     }
+}
+
+/// Switches one offload of a device in a network namespace on or off.
+fn set_offload(netns: &str, device: &str, command: u32, is_on: bool) -> Result<()> {
+    netns::inside(netns, || {
+        Ok(ethtool_set(
+            &UdpSocket::bind("0.0.0.0:0")?,
+            device,
+            command,
+            is_on,
+        )?)
+    })
 }
 
 const ETHTOOL_SGRO: u32 = 0x2c;
@@ -388,6 +404,7 @@ fn ethtool_set(socket: &UdpSocket, device: &str, command: u32, is_on: bool) -> s
         command,
         data: is_on.into(),
     };
+
     // SAFETY: all-zero is a valid ifreq.
     let mut request: libc::ifreq = unsafe { std::mem::zeroed() };
     for (to, from) in request
@@ -398,6 +415,7 @@ fn ethtool_set(socket: &UdpSocket, device: &str, command: u32, is_on: bool) -> s
         *to = libc::c_char::from_ne_bytes([from]);
     }
     request.ifr_ifru.ifru_data = (&raw mut value).cast();
+
     // SAFETY: the request has a NUL-terminated name and points to a live ethtool_value.
     match unsafe { libc::ioctl(socket.as_raw_fd(), libc::SIOCETHTOOL, &raw mut request) } {
         0 => Ok(()),

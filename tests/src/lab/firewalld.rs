@@ -50,10 +50,12 @@ impl<'a> Firewalld<'a> {
         for program in ["dbus-daemon", "firewalld", "firewall-cmd"] {
             need(program)?;
         }
+
         host_firewall::filter_bridged(host.netns());
         let directory = directory(host);
         fs::create_dir_all(directory.join("etc"))?;
         let text = |path: &Path| path.display().to_string();
+
         let config = directory.join("bus.conf");
         fs::write(&config, BUS.replace("SOCKET", &text(&bus(host))))?;
         let config = format!("--config-file={}", text(&config));
@@ -61,6 +63,7 @@ impl<'a> Firewalld<'a> {
         wait_for("the D-Bus socket", LIMIT, || {
             Ok(bus(host).exists().then_some(()))
         })?;
+
         #[rustfmt::skip]
         let daemon = host.spawn(&["firewalld", "--nofork", "--nopid", "--system-config", &text(&directory.join("etc")),
                                   "--log-file", &text(&directory.join("log"))])?;
@@ -69,12 +72,14 @@ impl<'a> Firewalld<'a> {
             _daemon: daemon,
             _bus: bus_daemon,
         };
+
         wait_for("firewalld", LIMIT, || {
             // firewall-cmd takes much more processor time than this check.
             host.exec(&["nft", "list", "table", "inet", "firewalld"])?
                 .ok()?;
             Ok(firewalld.run(&["--state"])?.success().then_some(()))
         })?;
+
         Ok(firewalld)
     }
 

@@ -1,4 +1,7 @@
 //! Virtual host of a lab.
+//!
+//! A `Host` runs commands in its own network namespace and directories. Tests use it to launch the daemon, to attach
+//! containers, and to wait for connections.
 
 use std::fmt::Write as _;
 use std::fs;
@@ -46,10 +49,12 @@ impl Host {
         let netns = format!("{prefix}h{number}");
         let state = sweep::state_root().join(&netns);
         let pins = Path::new(sweep::BPF_ROOT).join(&netns);
+
         netns::create(&netns)?;
         for directory in ["run", "data", "docker/plugins"] {
             fs::create_dir_all(state.join(directory))?;
         }
+
         Ok(Self {
             number,
             netns,
@@ -88,6 +93,7 @@ impl Host {
     ) -> Result<()> {
         let device = format!("eth{}", self.segments.len());
         self.segments.push(segment);
+
         let port = format!("p{}-{segment}", self.number);
         let (bridge, mtu) = (format!("s{segment}"), mtu.to_string());
         let here = self.netns.as_str();
@@ -97,6 +103,7 @@ impl Host {
         netns::ip(&[
             "-n", underlay, "link", "set", &port, "master", &bridge, "up",
         ])?;
+
         for address in self.underlay.addresses(segment, self.number) {
             let cidr = underlay::to_cidr(address);
             // `nodad` skips duplicate address detection, so that an IPv6 address can be used at once.
@@ -202,13 +209,15 @@ impl Host {
         let (ours, theirs) = shared
             .map(|segment| (self.addresses(*segment), other.addresses(*segment)))
             .unwrap_or_default();
-        let of_family = |own: IpAddr| {
-            let fits = theirs
-                .iter()
-                .find(|address| address.is_ipv4() == own.is_ipv4());
-            fits.map(|address| (own, *address))
-        };
-        ours.into_iter().filter_map(of_family).collect()
+
+        ours.into_iter()
+            .filter_map(|own| {
+                let same_family = theirs
+                    .iter()
+                    .find(|address| address.is_ipv4() == own.is_ipv4())?;
+                Some((own, *same_family))
+            })
+            .collect()
     }
 
     /// Returns the host's underlay interfaces: `eth0`, `eth1`, …
@@ -268,6 +277,7 @@ impl Host {
                 command.env_remove(name);
             }
         }
+
         let mut path = self
             .binary
             .parent()
@@ -276,6 +286,7 @@ impl Host {
             .to_owned();
         path.push(":/usr/sbin:/sbin:");
         path.push(std::env::var_os("PATH").unwrap_or_default());
+
         command
             .env("PATH", path)
             .env("WEAVE_RUN_DIR", self.run_dir())
@@ -293,10 +304,12 @@ impl Host {
                 "DOCKER_HOST",
                 format!("unix://{}", self.state.join("docker/docker.sock").display()),
             );
+
         let docker_config = self.state.join("docker/client");
         if docker_config.exists() {
             command.env("DOCKER_CONFIG", docker_config);
         }
+
         netns::enter(&mut command, &self.netns)?;
         Ok(command)
     }
@@ -440,6 +453,7 @@ impl Host {
     /// Runs `weave-ctl launch` like [`Host::launch`], but through `command`.
     pub(crate) fn launch_with(&self, mut command: Command, args: &[&str]) -> Result<()> {
         self.install_key()?;
+
         let (peer, nick) = (self.peer_name(), self.name());
         command.args([
             "launch",
@@ -454,6 +468,7 @@ impl Host {
         if !args.contains(&"--resume") {
             command.args(self.peer.map(|peer| peer.to_string()));
         }
+
         process::run(&mut command, LIMIT)?.ok().map(drop)
     }
 
@@ -466,7 +481,7 @@ impl Host {
         let page = self.weave(&["status", "connections"])?.ok()?;
         let nick = format!("({})", other.name());
         let line = page.lines().find(|line| line.contains(&nick));
-        Ok(line.map(|line| line.split_whitespace().collect::<Vec<_>>().join(" ")))
+        Ok(line.map(normalize_spaces))
     }
 
     /// Waits until the line of `status connections` about another host contains all `parts`, and returns this line.
@@ -556,12 +571,9 @@ impl Host {
 
     /// Returns the process IDs of the `weave-ctl` daemon, and of `weave-ctl` commands that are running.
     pub fn daemon_pids(&self) -> Vec<i32> {
-        let is_weave = |pid: &i32| {
-            fs::read_to_string(format!("/proc/{pid}/comm")).is_ok_and(|c| c == "weave-ctl\n")
-        };
         netns::pids(&self.netns)
             .into_iter()
-            .filter(is_weave)
+            .filter(|pid| is_weave_ctl(*pid))
             .collect()
     }
 
@@ -626,6 +638,7 @@ impl Host {
         let container = self.container(name)?;
         let addresses = self.attach(&container, &[])?;
         ensure!(addresses.len() == 1, "attach printed {addresses:?}");
+
         let address = addresses
             .first()
             .copied()
@@ -650,8 +663,6 @@ impl Host {
         let what = format!("{count} connections {state} on {}", self.name());
         process::wait_for(&what, Duration::from_secs(60), || {
             let page = self.weave(&["status", "connections"])?.ok()?;
-            let normalize_spaces =
-                |line: &str| line.split_whitespace().collect::<Vec<_>>().join(" ");
             let found = page
                 .lines()
                 .filter(|line| normalize_spaces(line).contains(state))
@@ -675,6 +686,7 @@ impl Host {
                 Err(error) => writeln!(text, "{error:#}"),
             };
         }
+
         for path in self.log_files() {
             let log = fs::read_to_string(&path).unwrap_or_default();
             let lines: Vec<&str> = log.lines().collect();
@@ -683,14 +695,25 @@ impl Host {
                 .unwrap_or_default();
             let _infallible = writeln!(text, "{}:\n{}", path.display(), tail.join("\n"));
         }
+
         text
     }
 }
 
+fn is_weave_ctl(pid: i32) -> bool {
+    fs::read_to_string(format!("/proc/{pid}/comm")).is_ok_and(|name| name == "weave-ctl\n")
+}
+
+/// Returns a line with single spaces between its words.
+fn normalize_spaces(line: &str) -> String {
+    line.split_whitespace().collect::<Vec<_>>().join(" ")
+}
+
 fn parse_addresses(line: &str) -> Result<Vec<Ipv4Addr>> {
-    let parse = |word: &str| {
-        word.parse()
-            .with_context(|| format!("not a list of addresses: {line:?}"))
-    };
-    line.split_whitespace().map(parse).collect()
+    line.split_whitespace()
+        .map(|word| {
+            word.parse()
+                .with_context(|| format!("not a list of addresses: {line:?}"))
+        })
+        .collect()
 }

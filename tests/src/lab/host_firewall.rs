@@ -91,11 +91,13 @@ fn restore(netns: &str, program: &str, rules: &str) -> Result<()> {
         }
         child => child?,
     };
+
     child
         .stdin
         .take()
         .context("no input")?
         .write_all(rules.as_bytes())?;
+
     let output = child.wait_with_output()?;
     let printed = String::from_utf8_lossy(&output.stderr);
     ensure!(

@@ -14,7 +14,7 @@ use super::{Host, Lab, netns};
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Place {
     Public,
-    /// Behind a router that drops packets which nobody has asked for.
+    /// Behind a router that drops unsolicited packets.
     Filtering,
     /// Behind a router that only masquerades. A packet that arrives too early takes its port away.
     Bare,
@@ -55,10 +55,12 @@ impl Lab {
             places: places.to_vec(),
         };
         let core = internet.create("net")?;
+
         let mut site = 0;
         for (host, place) in self.hosts().iter().zip(places) {
             let number = host.number();
             host.sh("ip address flush dev eth0; ip link set eth0 down")?;
+
             site = if *place == Place::SameLan {
                 site
             } else {
@@ -69,6 +71,7 @@ impl Lab {
                 plug(host.netns(), "eth1", &core, &public, 2)?;
                 continue;
             }
+
             let mut inner = outer.clone();
             if *place != Place::SameLan {
                 plug(
@@ -80,11 +83,13 @@ impl Lab {
                 )?;
                 translate(&outer, *place)?;
             }
+
             if *place == Place::TwoRouters {
                 inner = internet.create(&format!("{site}i"))?;
                 plug(&inner, "wan", &outer, &format!("100.64.{site}"), 2)?;
                 translate(&inner, Place::Filtering)?;
             }
+
             plug(
                 host.netns(),
                 "eth1",
@@ -93,6 +98,7 @@ impl Lab {
                 1 + number,
             )?;
         }
+
         Ok(internet)
     }
 }
@@ -118,14 +124,11 @@ impl Internet<'_> {
     /// Returns the public address of a host, or of its router.
     pub fn address(&self, host: &Host) -> String {
         let earlier = self.places.iter().take(host.number().into());
-        format!(
-            "198.51.{}.2",
-            usize::from(host.number())
-                - earlier
-                    .rev()
-                    .take_while(|place| **place == Place::SameLan)
-                    .count()
-        )
+        let on_same_lan = earlier
+            .rev()
+            .take_while(|place| **place == Place::SameLan)
+            .count();
+        format!("198.51.{}.2", usize::from(host.number()) - on_same_lan)
     }
 
     /// Runs a script in the outermost router of a host.
@@ -186,14 +189,20 @@ fn plug(from: &str, device: &str, router: &str, net: &str, number: u8) -> Result
     )
 }
 
+/// Returns `text` if the condition holds, and an empty string otherwise.
+fn when(condition: bool, text: &str) -> &str {
+    if condition { text } else { "" }
+}
+
+/// Installs the NAT and filter rules of a router of this kind.
 fn translate(router: &str, place: Place) -> Result<()> {
-    let when = |condition: bool, text: &'static str| if condition { text } else { "" };
     let random = when(place == Place::PortChanging, "fully-random");
     let filter = when(
         !matches!(place, Place::Bare | Place::TwoRouters),
         "iifname wan ct state new drop;",
     );
     let no_udp = when(place == Place::NoUdp, "meta l4proto udp drop;");
+
     sh(
         router,
         &format!(

@@ -13,10 +13,12 @@ pub(super) fn issue(hosts: &mut [Host], admin: u8) -> Result<()> {
     let Some(admin) = admins.pop() else {
         return Ok(());
     };
+
     let admin_key = SecretKey::generate();
     let creator = (admin_key.public(), applicant(admin)?);
     let created =
         Roster::create(&SecretKey::generate(), creator).context("cannot create a cluster")?;
+
     // Each host knows only its own admission, so that one which a test never launches is not missed by the others.
     for member in members {
         let key = SecretKey::generate();
@@ -28,6 +30,7 @@ pub(super) fn issue(hosts: &mut [Host], admin: u8) -> Result<()> {
             roster.context("cannot admit a host")?,
         ));
     }
+
     admin.set_credentials(Credentials::new(admin_key, created));
     Ok(())
 }

@@ -228,9 +228,11 @@ impl Lab {
     fn build(plan: Plan, prefix: String, keep: bool) -> Result<Self> {
         need_root()?;
         need_bpf_fs()?;
+
         sweep::remove_orphaned_labs();
         sweep::install_signal_handlers();
         let binary = plan.binary.clone().map_or_else(default_binary, Ok)?;
+
         // If a later step fails, dropping this value removes what has been created.
         let mut lab = Self {
             prefix,
@@ -238,6 +240,7 @@ impl Lab {
             hosts: Vec::new(),
             admin: plan.admin,
         };
+
         let underlay = lab.underlay();
         netns::create(&underlay)?;
         let segments = if plan.line {
@@ -259,6 +262,7 @@ impl Lab {
                 "up",
             ])?;
         }
+
         for number in 1..=plan.hosts {
             let own = plan
                 .options_by_host
@@ -276,12 +280,14 @@ impl Lab {
             if plan.is_trusted {
                 options = options.trusted_subnets(UNDERLAY_SUBNETS);
             }
+
             let mut host = Host::create(&lab.prefix, number, &binary, options)?;
             let other = plan
                 .other_underlays
                 .iter()
                 .rfind(|(host, _)| *host == number);
             host.set_underlay(other.map_or(plan.underlay, |(_, underlay)| *underlay));
+
             let attached = if plan.line {
                 (number.saturating_sub(2)..number.min(segments)).collect()
             } else {
@@ -290,14 +296,17 @@ impl Lab {
             for segment in attached {
                 host.connect_to_segment(&underlay, segment, plan.mtu)?;
             }
+
             if plan.has_firewall {
                 host_firewall::set_up(host.netns())?;
             }
             lab.hosts.push(host);
         }
+
         if plan.has_keys {
             keys::issue(&mut lab.hosts, lab.admin)?;
         }
+
         if plan.has_running_admin
             && let Some((admin, members)) = lab.hosts.split_last_mut()
         {
@@ -306,6 +315,7 @@ impl Lab {
                 member.set_peer(admin.address());
             }
         }
+
         lab.keep = keep;
         Ok(lab)
     }
@@ -370,6 +380,7 @@ impl Lab {
         if !args.iter().any(|arg| arg.starts_with("--ipalloc-init")) {
             common.push(&majority);
         }
+
         let mut previous: Option<&Host> = None;
         for host in &self.hosts {
             let mut args = common.clone();
@@ -492,6 +503,7 @@ pub fn need_root() -> Result<()> {
 fn need_bpf_fs() -> Result<()> {
     let lock = File::create("/run/weave-lab.lock").context("cannot create /run/weave-lab.lock")?;
     lock.lock()?;
+
     let mounts = fs::read_to_string("/proc/mounts")?;
     if mounts
         .lines()
@@ -499,6 +511,7 @@ fn need_bpf_fs() -> Result<()> {
     {
         return Ok(());
     }
+
     let (name, target) = (c"bpf".as_ptr(), c"/sys/fs/bpf".as_ptr());
     // SAFETY: all pointers are NUL-terminated constants; no data is passed.
     if unsafe { libc::mount(name, target, name, 0, std::ptr::null()) } != 0 {
@@ -528,6 +541,7 @@ fn default_binary() -> Result<PathBuf> {
         let triple = format!("{}-unknown-linux-gnu", std::env::consts::ARCH);
         return Ok(target_dir().join(triple).join("release/weave-ctl"));
     }
+
     // Programs are in `target/PROFILE/`, and tests are one directory below.
     let current_exe = std::env::current_exe()?;
     let found = current_exe

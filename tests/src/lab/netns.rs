@@ -60,6 +60,7 @@ pub fn ip(args: &[&str]) -> Result<String> {
 /// If the namespace does not exist.
 pub fn enter(command: &mut Command, name: &str) -> Result<()> {
     let file = File::open(path(name)).with_context(|| format!("no network namespace {name}"))?;
+
     // SAFETY: between fork and exec only the setns system call is made.
     unsafe {
         command.pre_exec(
@@ -135,11 +136,13 @@ pub fn counter(name: &str, device: &str, counter: Counter) -> Result<u64> {
     let devices = inside(name, || {
         Ok(fs::read_to_string("/proc/thread-self/net/dev")?)
     })?;
+
     let mut rows = devices
         .lines()
         .filter_map(|line| line.trim_start().split_once(':'));
     let row = rows.find(|(found, _)| *found == device);
     let value = row.and_then(|(_, values)| values.split_whitespace().nth(counter as usize));
+
     Ok(value
         .with_context(|| format!("{name} has no device {device}"))?
         .parse()?)
@@ -150,10 +153,11 @@ pub fn list(prefix: &str) -> Vec<String> {
     let Ok(entries) = fs::read_dir(NETNS_DIR) else {
         return Vec::new();
     };
-    let names = entries
+    entries
         .flatten()
-        .filter_map(|entry| entry.file_name().into_string().ok());
-    names.filter(|name| name.starts_with(prefix)).collect()
+        .filter_map(|entry| entry.file_name().into_string().ok())
+        .filter(|name| name.starts_with(prefix))
+        .collect()
 }
 
 /// Returns the process IDs of all processes in a network namespace.
@@ -164,6 +168,7 @@ pub fn pids(name: &str) -> Vec<i32> {
     let Ok(entries) = fs::read_dir("/proc") else {
         return Vec::new();
     };
+
     let pids = entries
         .flatten()
         .filter_map(|entry| entry.file_name().to_str()?.parse::<i32>().ok());
@@ -189,6 +194,7 @@ pub fn destroy(name: &str) -> Result<()> {
             Ok(pids.is_empty().then_some(()))
         },
     );
+
     let deleted = ip(&["netns", "del", name]);
     gone.and(deleted.map(drop))
 }
@@ -196,12 +202,14 @@ pub fn destroy(name: &str) -> Result<()> {
 /// Returns whether a process listens on a TCP port in the network namespace of the process `pid`.
 pub fn listens(pid: u32, port: u16) -> bool {
     let suffix = format!(":{port:04X}");
-    let listens = |line: &str| {
-        let fields: Vec<&str> = line.split_whitespace().collect();
-        fields.get(1).is_some_and(|local| local.ends_with(&suffix)) && fields.get(3) == Some(&"0A")
-    };
     ["tcp", "tcp6"].iter().any(|table| {
         let text = fs::read_to_string(format!("/proc/{pid}/net/{table}")).unwrap_or_default();
-        text.lines().any(listens)
+        text.lines().any(|line| is_listener(line, &suffix))
     })
+}
+
+/// Returns whether a line of `/proc/net/tcp` is a listening socket whose local address ends with `suffix`.
+fn is_listener(line: &str, suffix: &str) -> bool {
+    let fields: Vec<&str> = line.split_whitespace().collect();
+    fields.get(1).is_some_and(|local| local.ends_with(suffix)) && fields.get(3) == Some(&"0A")
 }

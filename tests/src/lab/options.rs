@@ -82,14 +82,18 @@ impl Options {
     }
 }
 
-/// Makes the system call `bpf` fail with EPERM in this process and its children.
-fn refuse_bpf() -> io::Result<()> {
-    let instruction = |code: u32, jt, jf, k| libc::sock_filter {
+/// Builds one instruction of a classic BPF program.
+fn instruction(code: u32, jt: u8, jf: u8, k: u32) -> libc::sock_filter {
+    libc::sock_filter {
         code: code as u16,
         jt,
         jf,
         k,
-    };
+    }
+}
+
+/// Makes the system call `bpf` fail with EPERM in this process and its children.
+fn refuse_bpf() -> io::Result<()> {
     // The system call number is the first word of `seccomp_data`.
     let mut filter = [
         instruction(libc::BPF_LD | libc::BPF_W | libc::BPF_ABS, 0, 0, 0),
@@ -111,6 +115,7 @@ fn refuse_bpf() -> io::Result<()> {
         len: filter.len() as u16,
         filter: filter.as_mut_ptr(),
     };
+
     // SAFETY: `program` and the filter it points to live until the call returns; the kernel copies them.
     let result = unsafe {
         libc::prctl(

@@ -134,6 +134,7 @@ impl Lab {
             )?;
             host.sh("ip address flush dev eth0 scope global")?;
         }
+
         let mut site = Site {
             lab: self,
             hosts: hosts.to_vec(),
@@ -187,6 +188,7 @@ impl Site<'_> {
         if self.wiring == wiring {
             return self.limit_length();
         }
+
         self.take_down()?;
         self.wiring = wiring;
         self.build()
@@ -198,6 +200,7 @@ impl Site<'_> {
     /// If the kernel refuses.
     pub fn remove(mut self) -> Result<()> {
         self.take_down()?;
+
         for host in &self.hosts {
             for address in host.addresses(0) {
                 let cidr = underlay::to_cidr(address);
@@ -209,6 +212,7 @@ impl Site<'_> {
             let connect = format!("ip link set p{}-0 master s0", host.number());
             sh(&self.lab.underlay(), &connect)?;
         }
+
         self.lab.flush_neighbours()
     }
 
@@ -231,6 +235,7 @@ impl Site<'_> {
                  ip link set {port} master s0 up"
             ),
         )?;
+
         let mut script = "sysctl -qw net.ipv4.ip_forward=1 net.ipv6.conf.all.forwarding=1 \
             net.ipv4.conf.all.rp_filter=0 net.ipv4.conf.default.rp_filter=0 net.ipv4.conf.wan.rp_filter=0 \
             net.ipv6.conf.all.proxy_ndp=1 net.ipv6.conf.default.accept_dad=0 net.ipv6.conf.wan.accept_dad=0 \
@@ -242,6 +247,7 @@ impl Site<'_> {
             writeln!(script, "ip address add {cidr} dev wan noprefixroute")?;
         }
         sh(&router, &script)?;
+
         for host in self.hosts.clone() {
             self.connect(host)?;
         }
@@ -253,12 +259,14 @@ impl Site<'_> {
     /// Returns the links of a host: its interface, the router's interface, and the host's addresses.
     fn links(&self, host: &Host) -> Vec<(&'static str, String, Vec<IpAddr>)> {
         let (number, own) = (host.number(), host.addresses(0));
-        let other = |address: &IpAddr| underlay::address_like(*address, SECOND_UPLINK + number);
         let second = (
             "eth2",
             format!("h{number}-1"),
-            own.iter().map(other).collect(),
+            own.iter()
+                .map(|address| underlay::address_like(*address, SECOND_UPLINK + number))
+                .collect(),
         );
+
         let is_vpn = self.wiring.link != Link::Ethernet;
         let first = if is_vpn { "vpn0" } else { "eth1" };
         let mut links = vec![(first, format!("h{number}-0"), own)];
@@ -269,6 +277,7 @@ impl Site<'_> {
     fn connect(&mut self, host: &Host) -> Result<()> {
         let (wiring, router) = (self.wiring, self.router.clone());
         let mtu = wiring.mtu.unwrap_or(1500);
+
         for (card, far, addresses) in self.links(host) {
             let is_first = card != "eth2";
             let link = if is_first {
@@ -276,6 +285,7 @@ impl Site<'_> {
             } else {
                 Link::Ethernet
             };
+
             let (mut here, mut there, mut device) = (String::new(), String::new(), card);
             if link == Link::Ethernet {
                 writeln!(
@@ -289,11 +299,13 @@ impl Site<'_> {
             }
             writeln!(here, "ip link set {card} mtu {mtu} up")?;
             writeln!(there, "ip link set {far} mtu {mtu} up")?;
+
             if is_first && wiring.bridged && link != Link::Tun {
                 device = "vmbr0";
                 writeln!(here, "ip link add vmbr0 up type bridge")?;
                 writeln!(here, "ip link set {card} master vmbr0")?;
             }
+
             for address in addresses {
                 let (family, gateway) = match address {
                     IpAddr::V4(_) => ("-4", self.router_address(address).to_string()),
@@ -305,6 +317,7 @@ impl Site<'_> {
                     Link::Tap => (segment(address), via.as_str()),
                     Link::Tun => (segment(address), ""),
                 };
+
                 writeln!(
                     here,
                     "ip address add {address} dev {device} {}",
@@ -318,6 +331,7 @@ impl Site<'_> {
                 } else {
                     writeln!(here, "{route}")?;
                 }
+
                 if address.is_ipv6() {
                     writeln!(there, "ip address add fe80::1/64 dev {far}")?;
                 }
@@ -331,6 +345,7 @@ impl Site<'_> {
                          iifname {far} {ip} saddr != {address} drop; }}; }}'"
                 )?;
             }
+
             host.sh(&here)?;
             sh(&router, &there)?;
         }
@@ -341,6 +356,7 @@ impl Site<'_> {
         let (Some(nat), Some(first)) = (self.wiring.nat, self.hosts.first()) else {
             return Ok(());
         };
+
         let mut forwards = String::new();
         if nat == Nat::ForwardsPorts {
             for address in first.addresses(0).iter() {
@@ -351,6 +367,7 @@ impl Site<'_> {
                 writeln!(forwards, "iifname wan {ports} dnat {ip} to {address};")?;
             }
         }
+
         let script = format!(
             "nft 'table inet nat {{
                 chain leaving {{ type nat hook postrouting priority 100; oifname wan masquerade; }}
@@ -370,6 +387,7 @@ impl Site<'_> {
             }
             None => Default::default(),
         };
+
         // The router must see packets as they would be on a cable.
         let mut senders = vec![(self.lab.underlay(), self.port())];
         let mut script = String::new();
@@ -380,6 +398,7 @@ impl Site<'_> {
                 segment(address)
             )?;
         }
+
         for host in &self.hosts {
             for (card, far, addresses) in self.links(host) {
                 senders.push((host.netns().to_owned(), card.to_owned()));
@@ -388,11 +407,13 @@ impl Site<'_> {
                 }
             }
         }
+
         if self.wiring.mtu_limit.is_some() {
             for (netns, device) in &senders {
                 disable_device_offloads(netns, device)?;
             }
         }
+
         // The chain comes before connection tracking, which joins fragments.
         writeln!(
             script,
@@ -411,6 +432,7 @@ impl Site<'_> {
                 ip -4 rule del lookup 2; ip -6 rule del lookup 2";
             host.exec(&["sh", "-c", script])?;
         }
+
         sh(&self.router, "ip link del wan")?;
         netns::destroy(&self.router)
     }

@@ -50,6 +50,7 @@ fn remove_cgroups(prefix: &str) -> Result<()> {
     let root = Path::new("/sys/fs/cgroup");
     let hierarchies = entries(root, "").map(|path| path.canonicalize().unwrap_or(path));
     let hierarchies: BTreeSet<PathBuf> = hierarchies.chain([root.to_owned()]).collect();
+
     let mut result = Ok(());
     for path in hierarchies
         .iter()
@@ -82,6 +83,7 @@ pub(super) fn remove_orphaned_labs() {
             entries(root, "wl").filter_map(|path| Some(path.file_name()?.to_str()?.to_owned())),
         );
     }
+
     let pids = names.iter().filter_map(|name| owner(name));
     let dead: BTreeSet<u32> = pids
         .filter(|pid| !Path::new(&format!("/proc/{pid}")).exists())
@@ -118,6 +120,7 @@ pub(super) fn install_signal_handlers() {
         }
         let [read_end, write_end] = ends;
         SIGNAL_PIPE.store(write_end, Ordering::SeqCst);
+
         std::thread::spawn(move || {
             let mut number = [0u8; 1];
             // SAFETY: reads at most one byte into `number`; the descriptor is never closed.
@@ -125,6 +128,7 @@ pub(super) fn install_signal_handlers() {
             let _nobody_to_tell = remove(&process_prefix(std::process::id()));
             std::process::exit(128 + i32::from(number[0]));
         });
+
         for number in [libc::SIGINT, libc::SIGTERM, libc::SIGHUP] {
             // SAFETY: the handler only writes to a pipe, which is async-signal-safe.
             unsafe { libc::signal(number, forward as *const () as libc::sighandler_t) };

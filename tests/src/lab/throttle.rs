@@ -18,7 +18,7 @@ pub struct Throttle {
 }
 
 impl Host {
-    /// Lets the running daemon use only so many milliseconds of processor time in every 100, which is the kernel's default period.
+    /// Lets the running daemon use at most `milliseconds` of processor time in every 100 ms, the kernel's default period.
     ///
     /// # Errors
     /// If no daemon runs, or the kernel can't limit processor time.
@@ -30,6 +30,7 @@ impl Host {
         } else {
             (root.join("cpu"), "cpu.cfs_quota_us", "-1")
         };
+
         let group = hierarchy.join(format!("{}-throttled", self.netns()));
         fs::create_dir_all(&group)?;
         let throttle = Throttle {
@@ -37,6 +38,7 @@ impl Host {
             unlimited,
         };
         write(&throttle.quota, &(1000 * milliseconds).to_string())?;
+
         let pids = self.daemon_pids();
         ensure!(!pids.is_empty(), "no daemon runs on {}", self.name());
         for pid in pids {

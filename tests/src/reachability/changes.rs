@@ -79,7 +79,7 @@ pub(super) trait Stage {
     fn config(&self) -> &Config;
     /// Makes a change on a host, or tries one that the host may not make.
     fn change(&mut self, host: usize, change: &Change) -> Result<()>;
-    /// Examines the present configuration. `seed` is for the random choices of that.
+    /// Examines the present configuration. `seed` is for the random choices that the examination makes.
     fn examine(&mut self, seed: u64) -> Result<()>;
     /// Examines only what WeaveDNS answers, and to whom.
     fn examine_names(&mut self) -> Result<()>;
@@ -139,6 +139,28 @@ impl Config {
     }
 }
 
+fn is_service_target(config: &Config, container: &Container) -> bool {
+    config
+        .hosts
+        .iter()
+        .flat_map(|host| &host.services)
+        .any(|service| container.addresses.contains(service.target.ip()))
+}
+
+/// Returns whether a container keeps the gateway of a named network in place. That gateway is removed only some seconds after its last container, which is too long to wait for.
+fn holds_named_gateway(container: &Container) -> bool {
+    container.method == AttachMethod::Cni && is_named(container.subnets[0])
+}
+
+/// Returns whether a container that is attached by this method can be in both subnets.
+fn can_combine(method: AttachMethod, first: usize, second: usize) -> bool {
+    match method {
+        AttachMethod::Command | AttachMethod::Proxy => second != first,
+        AttachMethod::Plugin => NETWORKS[second] != NETWORKS[first],
+        AttachMethod::Cni => false,
+    }
+}
+
 /// Source of random configurations and changes.
 pub(super) struct Dice {
     pub random: Random,
@@ -157,7 +179,7 @@ impl Dice {
 
     /// Returns one of the items; `None` if there is none.
     pub fn pick<T>(&mut self, items: impl IntoIterator<Item = T>) -> Option<T> {
-        let items = Vec::from_iter(items);
+        let items: Vec<T> = items.into_iter().collect();
         let index = self.random.below(items.len().max(1) as u64);
         items.into_iter().nth(index as usize)
     }
@@ -179,10 +201,12 @@ impl Dice {
             membership,
             ..Config::default()
         };
+
         if membership == Membership::Keys {
             config.is_trusted = self.random.chance(50);
             config.scope = self.maybe(40, SUBNETS.into_iter().filter(|subnet| is_named(*subnet)));
         }
+
         // A scope comes from a token, and the recorded cluster has a password.
         config.began_as_weave_net =
             self.seed.is_multiple_of(2) && membership != Membership::Open && config.scope.is_none();
@@ -191,6 +215,7 @@ impl Dice {
         for host in &mut config.hosts {
             host.no_fastdp = self.random.chance(15);
         }
+
         config
     }
 
@@ -211,6 +236,7 @@ impl Dice {
                 stage.change(host, &expose)?;
             }
         }
+
         for number in 1..=PER_LAB {
             // The first four changes attach containers.
             let count = if number == 1 {
@@ -224,6 +250,7 @@ impl Dice {
             }
             stage.examine(self.random.below(1 << 32))?;
         }
+
         self.contest_names(stage)?;
         self.take_away(stage)?;
         if stage.config().membership == Membership::Keys {
@@ -288,6 +315,7 @@ impl Dice {
         for sandbox in sandboxes {
             stage.change(MEMBER, &Change::Attach(sandbox))?;
         }
+
         let mut losses = vec![
             Change::Detach(first),
             Change::Disconnect(second),
@@ -296,6 +324,7 @@ impl Dice {
         while let Some(index) = self.pick(0..losses.len()) {
             stage.change(MEMBER, &losses.swap_remove(index))?;
         }
+
         let is_killed = self.random.chance(50);
         stage.change(MEMBER, &Change::Restart { is_killed })?;
         stage.change(MEMBER, &Change::Detach(second))
@@ -318,6 +347,7 @@ impl Dice {
         } else {
             (AttachMethod::Command, on_docker0(last))
         };
+
         Container {
             number: self.containers_drawn,
             host,
@@ -353,16 +383,11 @@ impl Dice {
             .containers
             .values()
             .filter(|container| container.host == host);
-        let is_target = |container: &Container| {
-            let mut services = config.hosts.iter().flat_map(|host| &host.services);
-            services.any(|service| container.addresses.contains(service.target.ip()))
+        let may_leave = |container: &&Container| {
+            !is_service_target(config, container) && !holds_named_gateway(container)
         };
-        // The gateway of a named network goes some seconds after its last container, which is too long to wait for.
-        let holds_gateway = |container: &Container| {
-            container.method == AttachMethod::Cni && is_named(container.subnets[0])
-        };
-        let may_leave = |container: &&Container| !is_target(container) && !holds_gateway(container);
         let may_have_address = this.subnets[subnet].is_open() || this.has_weave_services();
+
         Some(match self.random.below(100) {
             _ if config.containers.len() < 4 => self.attach(config, host)?,
             0..6 if config.containers.len() < MAX_CONTAINERS => self.attach(config, host)?,
@@ -418,16 +443,11 @@ impl Dice {
         first: usize,
         method: AttachMethod,
     ) -> Vec<usize> {
-        let is_possible = |second: &usize| match method {
-            AttachMethod::Command | AttachMethod::Proxy => *second != first,
-            AttachMethod::Plugin => NETWORKS[*second] != NETWORKS[first],
-            AttachMethod::Cni => false,
-        };
         let mut subnets = vec![first];
         let permitted = SUBNETS
             .into_iter()
-            .filter(|second| config.may_join(host, *second));
-        subnets.extend(self.maybe(30, permitted.filter(is_possible)));
+            .filter(|second| config.may_join(host, *second) && can_combine(method, first, *second));
+        subnets.extend(self.maybe(30, permitted));
         subnets.sort_unstable();
         subnets
     }
@@ -437,6 +457,7 @@ impl Dice {
         if !config.may_join(host, subnet) {
             return None;
         }
+
         let method = if this.has_engine {
             self.pick([
                 AttachMethod::Command,
@@ -452,6 +473,7 @@ impl Dice {
                 AttachMethod::Cni,
             ])?
         };
+
         self.containers_drawn += 1;
         let subnets = self.subnets(config, host, subnet, method);
         let last = 100 + self.containers_drawn as u8;
@@ -465,6 +487,7 @@ impl Dice {
             }
             AttachMethod::Cni => None,
         };
+
         // The proxy refuses a sandbox with WEAVE_CIDR on Docker's default bridge.
         let may_be_sandbox = method != AttachMethod::Proxy || eth0.is_none();
         // A member with a scope mostly runs what it is meant to.
@@ -474,6 +497,7 @@ impl Dice {
         } else {
             self.pick(NAMESPACES)?
         };
+
         Some(Change::Attach(Container {
             number: self.containers_drawn,
             host,
@@ -503,6 +527,7 @@ impl Dice {
             (on_docker0(0), 24),
             (in_subnet(subnet, 0), 24),
         ];
+
         let mut entries = Vec::new();
         for (network, prefix) in blocks {
             if self.random.chance(50) {
@@ -525,11 +550,13 @@ impl Dice {
         let (this, other) = (&config.hosts[host], &config.hosts[1 - host]);
         let is_free = |port: &u16| this.services.iter().all(|service| service.port != *port);
         let port = self.pick(SERVICE_PORTS.into_iter().filter(is_free))?;
+
         let kind = self.pick([Export, Export, Import, Import, Route, Route, Published])?;
         let is_in_reach = |container: &&Container| config.may_join(host, container.subnets[0]);
         let container = self.pick(config.containers.values().filter(is_in_reach))?;
         let mut naming = self.pick([Naming::Ipv4, Naming::Ipv6, Naming::Both, Naming::Both])?;
         let mut target = SocketAddrV4::new(container.addresses[0], self.pick(PORTS)?);
+
         match kind {
             Published if container.host != host => return None,
             Export
@@ -549,9 +576,9 @@ impl Dice {
                         .iter()
                         .filter(|service| service.kind == Import),
                 )?;
-                let may_have_address =
-                    |subnet: &usize| *subnet == 0 || other.subnets[*subnet].is_open();
-                let subnets = SUBNETS.into_iter().filter(may_have_address);
+                let subnets = SUBNETS
+                    .into_iter()
+                    .filter(|subnet| *subnet == 0 || other.subnets[*subnet].is_open());
                 let subnet = self.pick(subnets.filter(|subnet| config.may_join(host, *subnet)))?;
                 let address = other.subnets[subnet]
                     .address
@@ -560,6 +587,7 @@ impl Dice {
             }
             Export | Published => {}
         }
+
         Some(Change::AddService(Service { kind, port, target }, naming))
     }
 
@@ -574,6 +602,7 @@ impl Dice {
         let direction = self.pick([Direction::Ingress, Direction::Egress])?;
         let count = self.random.below(3) + u64::from(tier != Tier::Namespace);
         let rules = (0..count).map(|_| self.rule(config, tier, direction));
+
         Some(Policy {
             rules: rules.collect::<Option<_>>()?,
             tier,
@@ -588,6 +617,7 @@ impl Dice {
             self.pick(config.containers.values())?.addresses[0],
             self.pick(HOSTS)?,
         );
+
         let (network, prefix, inside) = self.pick([
             (Ipv4Addr::UNSPECIFIED, 0, Some(container)),
             (Ipv4Addr::UNSPECIFIED, 0, Some(lan(host))),
@@ -610,6 +640,7 @@ impl Dice {
             (METADATA, 32, None),
             (PUBLIC, 32, None),
         ])?;
+
         // A ClusterNetworkPolicy has blocks only for egress, and no `except`.
         let peers = if self.random.chance(40) || (is_cluster && direction == Direction::Ingress) {
             Peers::Containers(self.maybe(75, APPS))
@@ -622,6 +653,7 @@ impl Dice {
                 except,
             }
         };
+
         let action = self.pick([Action::Accept, Action::Deny, Action::Deny, Action::Pass])?;
         Some(Rule {
             action: if is_cluster { action } else { Action::Accept },

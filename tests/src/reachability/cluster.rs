@@ -41,6 +41,7 @@ impl Server {
             );
             netns::run_in(&pod.netns, &["nft", &table])?.ok()?;
         }
+
         let ports = |number| {
             ["TCP", "UDP"]
                 .map(|name| json!({"name": name.to_lowercase(), "protocol": name, "port": number}))
@@ -51,6 +52,7 @@ impl Server {
             json!({"apiVersion": "v1", "kind": "Endpoints", "metadata": metadata,
                    "subsets": [{"addresses": [{"ip": pod.ip}], "ports": ports(PORT)}]}),
         ])?;
+
         let service = cluster.get(&format!("service/{}", pod.name))?;
         let service: IpAddr = service["spec"]["clusterIP"]
             .as_str()
@@ -65,12 +67,12 @@ impl Server {
     }
 
     fn allows(&self, policies: &[Policy], direction: Direction, other: &Self) -> bool {
-        let selects = |policy: &&Policy| {
+        let selecting = policies.iter().filter(|policy| {
             self.app.is_some()
                 && policy.direction == direction
                 && policy.subject.is_none_or(|app| self.app == Some(app))
-        };
-        let selected = Selected(policies.iter().filter(selects).collect());
+        });
+        let selected = Selected(selecting.collect());
         selected.decide((other.ip, other.app), PORT) == Decision::Allowed
     }
 }
@@ -92,14 +94,13 @@ pub fn check(cluster: &Cluster, seed: u64, rounds: usize) -> Result<()> {
         spec["metadata"]["labels"]["app"] = app.into();
         spec
     }))?;
-    let start = |(number, pod): (usize, Pod)| {
-        Server::start(cluster, pod, Some(places[number].1), number % 2 == 1)
-    };
+
     let mut servers: Vec<Server> = pods
         .into_iter()
         .enumerate()
-        .map(start)
+        .map(|(number, pod)| Server::start(cluster, pod, Some(places[number].1), number % 2 == 1))
         .collect::<Result<_>>()?;
+
     let containers = servers.iter().enumerate().map(|(number, server)| {
         let container = Container {
             number,
@@ -121,6 +122,7 @@ pub fn check(cluster: &Cluster, seed: u64, rounds: usize) -> Result<()> {
         containers: containers.collect(),
         ..Config::default()
     };
+
     let outside = Pod {
         name: "outside".to_owned(),
         ip: OUTSIDE.parse()?,
@@ -139,11 +141,16 @@ pub fn check(cluster: &Cluster, seed: u64, rounds: usize) -> Result<()> {
                 .port
                 .map(|port| if port == PORTS[0] { PORT } else { port });
         }
-        let namespace = |policy: &Policy| (policy.tier == Tier::Namespace).then_some("default");
-        let documents = policies.iter().enumerate();
-        let documents: Vec<Value> = documents
-            .map(|(number, one)| document(number, one, namespace(one)))
+
+        let documents: Vec<Value> = policies
+            .iter()
+            .enumerate()
+            .map(|(number, policy)| {
+                let namespace = (policy.tier == Tier::Namespace).then_some("default");
+                document(number, policy, namespace)
+            })
             .collect();
+
         eventually("the policies", || cluster.apply(&documents))?;
         eventually(
             &format!("seed {seed}, round {round}: {}", json!(documents)),
@@ -154,34 +161,37 @@ pub fn check(cluster: &Cluster, seed: u64, rounds: usize) -> Result<()> {
     Ok(())
 }
 
-/// Probes every server from every other pod, directly and through its Service.
+/// Probes a server from a client, directly and through its Service, and compares the result with the model.
+fn probe(policies: &[Policy], client: &Server, server: &Server) -> Result<()> {
+    let is_allowed = client.allows(policies, Direction::Egress, server)
+        && server.allows(policies, Direction::Ingress, client);
+    let (from, limit) = (&client.pod.netns, TIMEOUT[usize::from(!is_allowed)]);
+
+    for to in [server.pod.address(), server.service] {
+        // The longer datagram is fragmented.
+        let found = [
+            request_tcp(from, to, limit).is_ok(),
+            request_udp(from, to, 1, limit).is_ok(),
+            request_udp(from, to, 3000, limit).is_ok(),
+        ];
+        let names = [&client.pod.name, &server.pod.name];
+        ensure!(
+            found == [is_allowed; 3],
+            "{names:?} at {to}: TCP, UDP and fragments pass: {found:?}; the model says {is_allowed}"
+        );
+    }
+    Ok(())
+}
+
+/// Probes every server from every other pod.
 fn compare(servers: &[Server], policies: &[Policy]) -> Result<()> {
-    let probe = |client: &Server, server: &Server| {
-        let is_allowed = client.allows(policies, Direction::Egress, server)
-            && server.allows(policies, Direction::Ingress, client);
-        let (from, limit) = (&client.pod.netns, TIMEOUT[usize::from(!is_allowed)]);
-        for to in [server.pod.address(), server.service] {
-            // The longer datagram is fragmented.
-            let found = [
-                request_tcp(from, to, limit).is_ok(),
-                request_udp(from, to, 1, limit).is_ok(),
-                request_udp(from, to, 3000, limit).is_ok(),
-            ];
-            let names = [&client.pod.name, &server.pod.name];
-            ensure!(
-                found == [is_allowed; 3],
-                "{names:?} at {to}: TCP, UDP and fragments pass: {found:?}; the model says {is_allowed}"
-            );
-        }
-        Ok(())
-    };
     let clients = servers.iter().filter(|client| client.app.is_some());
     let pairs = clients.flat_map(|client| servers.iter().map(move |server| (client, server)));
     std::thread::scope(|scope| {
-        let pairs = pairs.filter(|(client, server)| client.ip != server.ip);
-        let probes = Vec::from_iter(
-            pairs.map(|(client, server)| scope.spawn(move || probe(client, server))),
-        );
+        let probes: Vec<_> = pairs
+            .filter(|(client, server)| client.ip != server.ip)
+            .map(|(client, server)| scope.spawn(move || probe(policies, client, server)))
+            .collect();
         probes
             .into_iter()
             .try_for_each(|probe| probe.join().ok().context("a probe has panicked")?)

@@ -95,8 +95,9 @@ pub(super) fn on_gwbridge(last: u8) -> Ipv4Addr {
 
 /// Returns the host's address on the bridge of Docker that an address is on.
 pub(super) fn docker_gateway(ip: Ipv4Addr) -> Option<Ipv4Addr> {
-    let is_neighbour = |gateway: &Ipv4Addr| gateway.octets()[..3] == ip.octets()[..3];
-    [DOCKER0, GWBRIDGE].into_iter().find(is_neighbour)
+    [DOCKER0, GWBRIDGE]
+        .into_iter()
+        .find(|gateway| gateway.octets()[..3] == ip.octets()[..3])
 }
 
 pub(super) fn is_on_docker_bridge(ip: Ipv4Addr) -> bool {
@@ -185,8 +186,8 @@ impl Container {
     }
 
     /// Returns whether one interface leads to both addresses, which are in subnets of the container.
-    pub fn has_one_interface_for(&self, one: Ipv4Addr, other: Ipv4Addr) -> bool {
-        self.method != AttachMethod::Plugin || subnet_of(one) == subnet_of(other)
+    pub fn has_one_interface_for(&self, first: Ipv4Addr, second: Ipv4Addr) -> bool {
+        self.method != AttachMethod::Plugin || subnet_of(first) == subnet_of(second)
     }
 
     pub fn address_in(&self, subnet: Option<usize>) -> Option<Ipv4Addr> {
@@ -332,9 +333,11 @@ impl Config {
 
     /// Returns whether an address has an IPv6 twin. The engine's bridge networks have only IPv4.
     pub fn has_twin(&self, ip: Ipv4Addr) -> bool {
-        let is_from_engine =
-            |owner: &Container| owner.eth0 == Some(ip) && self.hosts[owner.host].has_engine;
-        ip.octets()[3] != 255 && ip != GWBRIDGE && !self.containers.values().any(is_from_engine)
+        let is_from_engine = self
+            .containers
+            .values()
+            .any(|owner| owner.eth0 == Some(ip) && self.hosts[owner.host].has_engine);
+        ip.octets()[3] != 255 && ip != GWBRIDGE && !is_from_engine
     }
 
     /// Returns the same configuration without policies and sandboxes.
@@ -349,14 +352,16 @@ impl Config {
 
     /// Returns the attached container that has an address on any of its interfaces.
     pub fn container_at(&self, ip: Ipv4Addr) -> Option<&Container> {
-        let mut all = self.containers.values();
-        all.find(|container| container.addresses.contains(&ip) || container.eth0 == Some(ip))
+        self.containers
+            .values()
+            .find(|container| container.addresses.contains(&ip) || container.eth0 == Some(ip))
     }
 
     /// Returns the host with this address; the first for [`DOCKER0`].
     pub fn host_at(&self, ip: Ipv4Addr) -> Option<usize> {
-        let has = |host: &usize| self.addresses(Node::Host(*host)).contains(&ip);
-        HOSTS.into_iter().find(has)
+        HOSTS
+            .into_iter()
+            .find(|host| self.addresses(Node::Host(*host)).contains(&ip))
     }
 
     /// Returns whether the hosts use the fast path between them on any kernel, with or without ESP.
@@ -419,7 +424,9 @@ impl Config {
 
     /// Returns the first address that a container's host has in one of the container's subnets.
     pub fn host_on_weave(&self, container: &Container) -> Option<Ipv4Addr> {
-        let mut own = container.addresses.iter();
-        own.find_map(|ip| self.presence(container.host, *ip).address)
+        container
+            .addresses
+            .iter()
+            .find_map(|ip| self.presence(container.host, *ip).address)
     }
 }

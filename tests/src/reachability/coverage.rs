@@ -1,4 +1,4 @@
-//! Plays the changes of a seed without a lab, to tell what its test covers. Any edit of the dice gives a seed other changes.
+//! Plays the changes of a seed without a lab, to tell what its test covers. Any edit of the random draws gives a seed other changes.
 
 use std::collections::BTreeSet;
 
@@ -81,6 +81,7 @@ impl Stage for Rehearsal {
             }
             return Ok(());
         }
+
         self.config.apply(host, change);
         for container in self.config.containers.values_mut() {
             let last = 10 + container.number as u8;
@@ -103,6 +104,7 @@ impl Stage for Rehearsal {
         if config.is_revoked {
             return Ok(());
         }
+
         let has_container = |test: fn(&Container) -> bool| config.containers.values().any(test);
         let has_service = |kind| {
             let mut services = config.hosts.iter().flat_map(|host| &host.services);
@@ -110,12 +112,13 @@ impl Stage for Rehearsal {
         };
         let is_plain_member = config.membership == Membership::Keys && config.scope.is_none();
         let probes = probes::all(config, &mut Random::new(seed));
+
         let found = [
             (Feature::Migrated, config.began_as_weave_net),
             (Feature::Password, config.membership == Membership::Password),
             (
                 Feature::Member,
-                is_plain_member && has_container(|one| one.host == MEMBER),
+                is_plain_member && has_container(|container| container.host == MEMBER),
             ),
             (Feature::ScopeBlocks, scope_blocks(config, &probes)),
             (
@@ -132,18 +135,24 @@ impl Stage for Rehearsal {
             ),
             (
                 Feature::Cni,
-                has_container(|one| one.method == AttachMethod::Cni),
+                has_container(|container| container.method == AttachMethod::Cni),
             ),
             (
                 Feature::Docker0,
-                has_container(|one| one.eth0.is_some() && one.method != AttachMethod::Plugin),
+                has_container(|container| {
+                    container.eth0.is_some() && container.method != AttachMethod::Plugin
+                }),
             ),
-            (Feature::Sandbox, has_container(|one| one.sandbox.is_some())),
+            (
+                Feature::Sandbox,
+                has_container(|container| container.sandbox.is_some()),
+            ),
             (Feature::Policy, !config.policies.is_empty()),
             (Feature::Export, has_service(ServiceKind::Export)),
             (Feature::Import, has_service(ServiceKind::Import)),
             (Feature::Route, has_service(ServiceKind::Route)),
         ];
+
         for (feature, is_found) in found {
             if is_found {
                 self.features.insert(feature);
@@ -157,6 +166,7 @@ fn scope_blocks(config: &Config, probes: &[Probe]) -> bool {
     if config.scope.is_none() {
         return false;
     }
+
     let unlimited = Config {
         scope: None,
         ..config.clone()
@@ -174,6 +184,7 @@ fn is_beside_expose(config: &Config, probe: &Probe) -> bool {
     else {
         return false;
     };
+
     let is_to_default = network_of(to) == Some(DEFAULT) && !sender.shares_network(to);
     let is_routed = config.hosts[MEMBER].forwards && config.presence(MEMBER, to).is_exposed;
     let is_allowed =

@@ -40,6 +40,7 @@ pub(super) fn document(number: usize, policy: &Policy, namespace: Option<&str>) 
         Direction::Ingress => ("ingress", "from"),
         Direction::Egress => ("egress", "to"),
     };
+
     let mut metadata = json!({"name": format!("p{number}")});
     if let Some(namespace) = namespace {
         metadata["namespace"] = namespace.into();
@@ -78,6 +79,7 @@ pub(super) fn egress_label(sandbox: &Policy) -> String {
         else {
             continue;
         };
+
         let [ipv4, ipv6] = blocks(network, prefix);
         for block in [ipv4, format!("[{ipv6}]")] {
             entries.push(match rule.port {
@@ -97,10 +99,14 @@ fn namespace_rule(rule: &Rule, field: &str) -> Value {
             prefix,
             except,
         } => json!([0, 1].map(|family| {
-            let except = Vec::from_iter(except.map(|ip| blocks(ip, 32)[family].clone()));
+            let except: Vec<_> = except
+                .iter()
+                .map(|ip| blocks(*ip, 32)[family].clone())
+                .collect();
             json!({"ipBlock": {"cidr": blocks(network, prefix)[family], "except": except}})
         })),
     };
+
     let mut written = json!({field: peers});
     if let Some(port) = rule.port {
         written["ports"] = json!([{"port": port}, {"port": port, "protocol": "UDP"}]);
@@ -121,6 +127,7 @@ fn cluster_rule(rule: &Rule, field: &str) -> Value {
             network, prefix, ..
         } => json!({"networks": blocks(network, prefix)}),
     };
+
     let mut written = json!({"action": format!("{:?}", rule.action), field: [peer]});
     if let Some(port) = rule.port {
         let port = json!({"destinationPort": {"number": port}});

@@ -17,20 +17,25 @@ use super::tools::Observed;
 use super::wire::{ClientPorts, Wire};
 use crate::process::wait_for;
 
-/// Returns whether docs/reference/inspection.md promises a flow between the two ends of a probe, and without delay.
-fn is_shown(config: &Config, probe: &Probe) -> bool {
-    let ends = [probe.source, *probe.to.ip()];
-    let is_counted = |ip: &Ipv4Addr| match (config.container_at(*ip), probe.in_family(*ip)) {
+/// Returns whether `flows` counts the connections of this end of a probe without delay.
+fn is_counted(config: &Config, probe: &Probe, ip: Ipv4Addr) -> bool {
+    match (config.container_at(ip), probe.in_family(ip)) {
         (Some(container), _) => !config.hosts[container.host].no_fastdp,
         // An address that could be a new container's waits eight seconds for its labels.
         (None, IpAddr::V4(ip)) => subnet_of(ip).is_none(),
         (None, IpAddr::V6(ip)) => !ip.is_unique_local(),
-    };
+    }
+}
+
+/// Returns whether docs/reference/inspection.md promises a flow between the two ends of a probe, and without delay.
+fn is_shown(config: &Config, probe: &Probe) -> bool {
+    let ends = [probe.source, *probe.to.ip()];
+
     // Services and masquerading hide one end from the other.
     let is_direct = PORTS.contains(&probe.to.port())
         && matches!(probe.from, Node::Container(_) | Node::Bridged(_));
     is_direct
-        && ends.iter().all(is_counted)
+        && ends.iter().all(|ip| is_counted(config, probe, *ip))
         && ends.iter().any(|ip| config.container_at(*ip).is_some())
 }
 
@@ -104,24 +109,29 @@ pub(super) fn compare(
 ) -> Result<usize> {
     let shown = sample
         .iter()
-        .filter(|one| is_shown(&site.config, &one.probe));
-    let mut pending = Vec::from_iter(shown);
+        .filter(|observed| is_shown(&site.config, &observed.probe));
+    let mut pending: Vec<_> = shown.collect();
     let count = pending.len();
-    let Some(host) = pending.first().map(|one| one.any_host) else {
+    let Some(host) = pending.first().map(|observed| observed.any_host) else {
         return Ok(0);
     };
+
     let mut earlier = Reading::take(site, host)?;
     // Two probes with different verdicts can share their ends, so only the first round sends all at once.
     let mut batch = count;
     while !pending.is_empty() {
         wait_for("`flows` to agree with the wire", SETTLE_TIMEOUT, || {
-            let probes = Vec::from_iter(pending[..batch].iter().map(|one| one.probe));
+            let probes: Vec<_> = pending[..batch]
+                .iter()
+                .map(|observed| observed.probe)
+                .collect();
             batch = 1;
             wire.send(site, ports, &probes)?;
             wire.run(Duration::from_millis(15));
+
             let later = Reading::take(site, host)?;
             let first = later.check_since(&earlier, pending[0]);
-            pending.retain(|one| later.check_since(&earlier, one).is_err());
+            pending.retain(|observed| later.check_since(&earlier, observed).is_err());
             earlier = later;
             first.map(Some)
         })?;

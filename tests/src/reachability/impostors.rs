@@ -27,9 +27,9 @@ pub(super) fn send(site: &Site) -> Result<()> {
             .config
             .containers
             .values()
-            .filter(|one| one.host == host);
-        let of_neighbours =
-            neighbours.flat_map(|one| site.config.addresses(Node::Container(one.number)));
+            .filter(|container| container.host == host);
+        let of_neighbours = neighbours
+            .flat_map(|container| site.config.addresses(Node::Container(container.number)));
 
         for source in [STRANGER, BRIDGED].into_iter().chain(of_neighbours) {
             send_query(site.stranger(host), "stranger", source, HOST_DNS)?;

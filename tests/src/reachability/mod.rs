@@ -133,6 +133,7 @@ pub fn run(lab: &Lab, seed: u64, summary: &mut Summary) -> Result<()> {
         conversations: Vec::new(),
         summary,
     };
+
     if let Err(error) = dice.play(&mut trial) {
         bail!(
             "seed {seed}, after these commands:\n{}\n\n{error:#}\n\nTo repeat it: \
@@ -140,6 +141,7 @@ pub fn run(lab: &Lab, seed: u64, summary: &mut Summary) -> Result<()> {
             trial.site.commands.join("\n")
         );
     }
+
     summary.labs += 1;
     Ok(())
 }
@@ -167,8 +169,10 @@ impl Stage for Trial<'_> {
         ) {
             self.conversations.clear();
         }
+
         self.summary.changes += 1;
         self.site.change(host, change)?;
+
         if change.is_loss() {
             self.site.watch.wait_attempts()?;
         }
@@ -205,6 +209,7 @@ impl Trial<'_> {
                 Expected::Unspecified => {}
             }
         }
+
         self.conversations
             .retain(|(probe, _)| config.expect(probe) == Expected::Blocked);
         // The ports of the old servers must be free first.
@@ -223,6 +228,7 @@ impl Trial<'_> {
                 .collect();
             let delivered = self.deliver(&mut wire, &allowed)?;
             wire.run(GRACE);
+
             let mut leaks = leaks(&wire, forbidden.iter().zip(tickets), "");
             // Conversations end a moment after the command has returned.
             let may_wait =
@@ -233,6 +239,7 @@ impl Trial<'_> {
                 .map(|(probe, _)| probe)
                 .zip(resumed);
             leaks.extend(self::leaks(&wire, old, " in an earlier conversation"));
+
             if leaks.is_empty() {
                 break delivered;
             }
@@ -241,25 +248,29 @@ impl Trial<'_> {
                 "{}",
                 listing("forbidden probes have arrived", &leaks)
             );
+
             wire.run(Duration::from_secs(1));
-            // Each round opens thousands of sockets.
+            // Each round opens thousands of sockets, so close them before the next one.
             wire = {
                 drop(wire);
                 Wire::open(&self.site)?
             };
         };
+
         self.site.is_in_flux = false;
         let sockets = allowed.iter().zip(delivered);
         self.conversations = sockets
             .filter_map(|(probe, ticket)| Some((*probe, wire.sockets.remove(&ticket)?)))
             .collect();
         self.wire = Some(wire);
+
         self.summary.allowed += allowed.len();
         self.summary.forbidden += forbidden.len();
         if config.is_revoked {
             // The models of names and of the commands are those of one cluster.
             return Ok(());
         }
+
         self.examine_names()?;
         let mut sample = tools::sample(&config, &mut dice, &allowed, true);
         sample.extend(tools::sample(&config, &mut dice, &forbidden, false));
@@ -275,6 +286,7 @@ impl Trial<'_> {
         let mut attempts = vec![Vec::new(); probes.len()];
         let start = Instant::now();
         let mut next_attempt = start;
+
         loop {
             let success = |index: usize| {
                 let mut tickets = attempts[index].iter().copied();
@@ -286,19 +298,23 @@ impl Trial<'_> {
             if missing.is_empty() {
                 return Ok((0..probes.len()).filter_map(success).collect());
             }
+
             if start.elapsed() > SETTLE_TIMEOUT {
-                let describe = |index: usize| {
-                    let last = attempts[index].last().map(|ticket| wire.seen(*ticket));
-                    let fate = format!(
-                        "should be {:?}, but is {:?}",
-                        expected[index],
-                        last.unwrap_or_default()
-                    );
-                    (probes[index], fate)
-                };
-                let lost = Vec::from_iter(missing.into_iter().map(describe));
+                let lost: Vec<_> = missing
+                    .into_iter()
+                    .map(|index| {
+                        let last = attempts[index].last().map(|ticket| wire.seen(*ticket));
+                        let fate = format!(
+                            "should be {:?}, but is {:?}",
+                            expected[index],
+                            last.unwrap_or_default()
+                        );
+                        (probes[index], fate)
+                    })
+                    .collect();
                 bail!(listing("allowed probes have not got through", &lost));
             }
+
             if Instant::now() >= next_attempt {
                 let again: Vec<_> = missing.iter().map(|index| probes[*index]).collect();
                 let tickets = wire.send(&self.site, &mut self.ports, &again)?;
@@ -307,6 +323,7 @@ impl Trial<'_> {
                 }
                 next_attempt = Instant::now() + Duration::from_millis(200) + start.elapsed() / 4;
             }
+
             wire.run(Duration::from_millis(15));
         }
     }
@@ -325,6 +342,7 @@ impl Trial<'_> {
                 self.summary.pings += 1;
             }
         }
+
         self.summary.flows += flows::compare(site, wire, &mut self.ports, sample)?;
         Ok(())
     }
@@ -338,6 +356,17 @@ fn fulfils(seen: &Seen, expected: Expected) -> bool {
     }
 }
 
+/// Returns whether the arrival of a probe at this node counts. Broadcasts and multicasts count only at the watched node.
+fn counts_at(probe: &Probe, node: Node) -> bool {
+    match probe.kind {
+        Kind::Broadcast(watched) | Kind::PortFrame(watched) => node == watched,
+        Kind::Frame(watched) if probe.to.ip().is_multicast() || probe.to.ip().is_broadcast() => {
+            node == watched
+        }
+        _ => true,
+    }
+}
+
 /// Describes the forbidden attempts that have arrived.
 fn leaks<'a>(
     wire: &Wire,
@@ -345,16 +374,11 @@ fn leaks<'a>(
     remark: &str,
 ) -> Vec<Difference> {
     let leaks = attempts.filter_map(|(probe, ticket)| {
-        let counts = |node: &Node| match probe.kind {
-            Kind::Broadcast(watched) | Kind::PortFrame(watched) => *node == watched,
-            Kind::Frame(watched)
-                if probe.to.ip().is_multicast() || probe.to.ip().is_broadcast() =>
-            {
-                *node == watched
-            }
-            _ => true,
-        };
-        let node = wire.seen(ticket).arrived_at.into_iter().find(counts)?;
+        let node = wire
+            .seen(ticket)
+            .arrived_at
+            .into_iter()
+            .find(|node| counts_at(probe, *node))?;
         Some((*probe, format!("has arrived at {node}{remark}")))
     });
     leaks.collect()
@@ -367,8 +391,11 @@ fn listing(what: &str, differences: &[Difference]) -> String {
         let line = format!("{} ({}) to {} {fate}", probe.from, probe.source, probe.to);
         lines.entry(line).or_default().push(probe.manner());
     }
-    let lines = lines.iter().take(MAX_LINES);
-    let lines =
-        Vec::from_iter(lines.map(|(line, manners)| format!("{line}: {}", manners.join(", "))));
+
+    let lines: Vec<_> = lines
+        .iter()
+        .take(MAX_LINES)
+        .map(|(line, manners)| format!("{line}: {}", manners.join(", ")))
+        .collect();
     format!("{} {what}:\n  {}", differences.len(), lines.join("\n  "))
 }

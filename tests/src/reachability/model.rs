@@ -87,16 +87,25 @@ impl Config {
         // The documents don't say how one host judges on behalf of the other, if they disagree about a container's labels.
         if self.scope.is_some() && !self.policies.is_empty() && !self.is_direct(probe) {
             let open = self.without_rules().follow(probe);
-            let is_disputed = |node| match node {
-                Node::Container(number) => !self.believes(ADMIN, &self.containers[&number]),
-                _ => false,
-            };
-            if matches!(open, Answered(to) | Arrives(to) if is_disputed(to) || is_disputed(probe.from))
+            if matches!(open, Answered(to) | Arrives(to) if self.is_disputed(to) || self.is_disputed(probe.from))
             {
                 return Unspecified;
             }
         }
+
         self.follow(probe)
+    }
+
+    /// Returns whether a node is a container whose labels the admin does not accept.
+    fn is_disputed(&self, node: Node) -> bool {
+        match node {
+            Node::Container(number) => !self.believes(ADMIN, &self.containers[&number]),
+            _ => false,
+        }
+    }
+
+    fn is_container_on_admin(&self, node: Node) -> bool {
+        matches!(node, Node::Container(number) if self.containers[&number].host == ADMIN)
     }
 
     /// Returns whether a probe is addressed to containers that its sender reaches without the help of a host.
@@ -124,10 +133,10 @@ impl Config {
                 self.at_host(neighbour.unwrap_or(router), Client::Uplink(source), to)
             }
         };
+
         // Nothing is promised to a revoked host.
-        let is_on_admin = |node| matches!(node, Node::Container(number) if self.containers[&number].host == ADMIN);
         let is_promised = !self.is_revoked
-            || matches!(expected, Answered(to) | Arrives(to) if is_on_admin(to) && is_on_admin(probe.from));
+            || matches!(expected, Answered(to) | Arrives(to) if self.is_container_on_admin(to) && self.is_container_on_admin(probe.from));
         expected
             .promised_if(is_promised)
             .promised_if(probe.kind != Kind::Tcp || matches!(expected, Answered(_)))
@@ -140,6 +149,7 @@ impl Config {
                 .only_if(self.are_joined(sender.host, host))
         };
         let is_on_link = subnet_of(source) == subnet_of(*to.ip());
+
         match probe.kind {
             // Networks hold even where source addresses are not checked.
             _ if !sender.shares_network(source) || are_apart(source, *to.ip()) => Blocked,
@@ -162,12 +172,11 @@ impl Config {
             }
             Kind::Frame(Node::Host(host)) => enter(host).promised_if(false),
             Kind::Frame(receiver) if to.ip().is_multicast() => {
-                let at = |ip| self.direct(sender, source, SocketAddrV4::new(ip, to.port()));
                 let mut ways: Vec<_> = self
                     .addresses(receiver)
                     .into_iter()
                     .filter(|ip| !is_on_docker_bridge(*ip))
-                    .map(at)
+                    .map(|ip| self.direct(sender, source, SocketAddrV4::new(ip, to.port())))
                     .collect();
                 ways.push(self.broadcast(sender, probe, receiver));
                 Unspecified.only_if(ways.iter().any(|way| *way != Blocked))
@@ -193,6 +202,7 @@ impl Config {
         if [source, *to.ip()].map(docker_gateway) != [Some(DOCKER0); 2] {
             return Blocked;
         }
+
         let may_send = self
             .container_at(source)
             .is_none_or(|sender| self.may_send(sender, to));
@@ -200,8 +210,10 @@ impl Config {
         let is_unchecked = self
             .container_at(source)
             .is_some_and(|sender| sender.may_float);
-        let has_rules = |target| !self.selected(target, Direction::Ingress).0.is_empty();
-        let needs_proof = self.container_at(*to.ip()).is_some_and(has_rules);
+        let needs_proof = self
+            .container_at(*to.ip())
+            .is_some_and(|target| !self.selected(target, Direction::Ingress).0.is_empty());
+
         self.leave_docker_bridge(host, Some(source), to)
             .only_if(may_send)
             .promised_if(!(is_unchecked && needs_proof))
@@ -222,14 +234,14 @@ impl Config {
     }
 
     /// Returns whether frames pass between two hosts.
-    fn are_joined(&self, one: usize, other: usize) -> bool {
-        one == other || !self.is_revoked
+    fn are_joined(&self, host: usize, other: usize) -> bool {
+        host == other || !self.is_revoked
     }
 
     /// Returns whether a container may send from an address: its own, or a free one in the network that it is allowed.
     fn may_use(&self, sender: &Container, source: Ipv4Addr) -> bool {
         let is_allowed = sender.may_float && subnet_of(source) == Some(sender.subnets[0]);
-        sender.addresses.contains(&source) || is_allowed && self.container_at(source).is_none()
+        sender.addresses.contains(&source) || (is_allowed && self.container_at(source).is_none())
     }
 
     fn direct(&self, sender: &Container, source: Ipv4Addr, to: SocketAddrV4) -> Expected {
@@ -249,10 +261,12 @@ impl Config {
             Client::Docker(ip) => (self.container_at(ip), None),
             _ => (None, None),
         };
+
         // A container's own host is a destination like any other.
         if sender.is_some_and(|sender| !self.may_send(sender, to)) {
             return Blocked;
         }
+
         if let Some(service) = self.service_at(host, to) {
             let target = service.target;
             let may_send = sender.is_none_or(|sender| self.may_be_passed_on(sender, target));
@@ -266,9 +280,11 @@ impl Config {
                 served => served,
             };
         }
+
         if origin.is_some_and(|origin| !origin.is_open()) {
             return Blocked;
         }
+
         if is_local {
             // Which of its addresses a host answers at is up to its kernel.
             let is_usual = match client {
@@ -282,6 +298,7 @@ impl Config {
                 .only_if(client == Client::Process || this.firewall != Firewall::Ufw)
                 .promised_if(is_usual);
         }
+
         let destination = self.presence(host, *to.ip());
         let is_inwards = subnet_of(*to.ip()).is_some();
         let own_container = self
@@ -293,6 +310,7 @@ impl Config {
                 .only_if(PORTS.contains(&to.port()))
                 .promised_if(target.uses_gateway() || destination.is_open());
         }
+
         match client {
             Client::Process => self
                 .send_on(host, None, to)
@@ -328,14 +346,19 @@ impl Config {
     /// Returns whether a container's address can serve clients outside weave that keep their own addresses: it has an exit,
     /// and no default route leads through another interface.
     fn faces_outside(&self, ip: Ipv4Addr) -> bool {
-        let is_symmetric = |target: &Container| {
-            self.router(target).is_none_or(|router| {
-                target.eth0.is_none()
-                    && !target.uses_gateway()
-                    && target.has_one_interface_for(ip, router)
-            })
-        };
-        !is_internal(ip) && self.container_at(ip).is_none_or(is_symmetric)
+        !is_internal(ip)
+            && self
+                .container_at(ip)
+                .is_none_or(|target| self.replies_through(target, ip))
+    }
+
+    /// Returns whether a container's default route, if it has one, leads through the interface with this address.
+    fn replies_through(&self, target: &Container, ip: Ipv4Addr) -> bool {
+        self.router(target).is_none_or(|router| {
+            target.eth0.is_none()
+                && !target.uses_gateway()
+                && target.has_one_interface_for(ip, router)
+        })
     }
 
     /// Returns the service that listens at an address and port of a host.
@@ -392,6 +415,7 @@ impl Config {
                 _ => Unspecified,
             };
         }
+
         let Some(own) = self.presence(host, ip).address else {
             return Blocked;
         };
@@ -426,11 +450,13 @@ impl Config {
             }
             Node::Lan(_) | Node::Bridged(_) => return Blocked,
         };
+
         let passes = |decision| {
             decision == Decision::Allowed || (decision == Decision::Isolated && !needs_rule)
         };
         let [egress, ingress] = [(sender, Direction::Egress), (target, Direction::Ingress)]
             .map(|(container, direction)| self.selected(container, direction));
+
         // One frame reaches all containers, so a rule that shuts out one of them stops it.
         let attached: Vec<_> = self
             .containers
@@ -443,10 +469,7 @@ impl Config {
             Decision::Isolated => needs_rule && is_excepted(*ip),
             Decision::Denied => true,
         };
-        let denies = |rules: &Selected, host, ip| {
-            let mut all = rules.rules();
-            all.any(|rule| rule.action == Action::Deny && rule.matches(self.end(host, ip), port))
-        };
+
         // Whether a Deny or an `except` that an earlier rule overrides stops the frame is not specified.
         let hosts = HOSTS.map(|host| self.addresses(Node::Host(host))).concat();
         let secondary = self.containers.values().flat_map(|other| &other.eth0);
@@ -455,11 +478,13 @@ impl Config {
             .chain(secondary)
             .chain(&hosts)
             .chain([&address]))
-        .any(|ip| denies(&egress, sender.host, *ip) || is_excepted(*ip));
+        .any(|ip| self.has_denial(&egress, sender.host, *ip, port) || is_excepted(*ip));
+
         let is_neighbour = target.address_in(subnet_of(source)).is_some();
         // The servers join the group on the first interface.
         let is_listening =
             address != GROUP || target.has_one_interface_for(source, target.addresses[0]);
+
         Arrives(receiver)
             .only_if(target.shares_network(source))
             .promised_if(is_listening)
@@ -468,8 +493,17 @@ impl Config {
             .only_if(!attached.iter().any(is_shut_out))
             .only_if(is_neighbour || address.is_multicast())
             .promised_if(
-                is_neighbour && !is_named && (needs_rule || !denies(&ingress, target.host, source)),
+                is_neighbour
+                    && !is_named
+                    && (needs_rule || !self.has_denial(&ingress, target.host, source, port)),
             )
+    }
+
+    /// Returns whether any `Deny` matches an address and port on a host, even if an earlier rule overrides it.
+    fn has_denial(&self, selected: &Selected, host: usize, ip: Ipv4Addr, port: u16) -> bool {
+        selected
+            .rules()
+            .any(|rule| rule.action == Action::Deny && rule.matches(self.end(host, ip), port))
     }
 
     /// Returns the runs of `policy check` that must all say "allowed" exactly if the probe arrives, provided that it
@@ -480,6 +514,7 @@ impl Config {
         let service = owner.and_then(|host| self.service_at(host, to));
         let bridge = |host| self.presence(host, *to.ip()).address;
         let ask = |host| vec![(host, source, to)];
+
         match (probe.from, target, owner) {
             // No host knows where another one sends a connection on to.
             _ if service.is_some_and(|it| {
@@ -502,9 +537,10 @@ impl Config {
                     _ => ask(own),
                 }
             }
-            (Node::Host(host), Some(_), _) => {
-                Vec::from_iter(bridge(host).map(|own| (host, own, to)))
-            }
+            (Node::Host(host), Some(_), _) => bridge(host)
+                .map(|own| (host, own, to))
+                .into_iter()
+                .collect(),
             (Node::Lan(host), Some(target), _) => {
                 let is_masqueraded =
                     target.host != host && !self.presence(host, *to.ip()).without_masquerade;
@@ -535,7 +571,10 @@ impl Config {
         other: Ipv4Addr,
         port: u16,
     ) -> Decision {
-        let holder = self.containers.values().find(|one| one.eth0 == Some(other));
+        let holder = self
+            .containers
+            .values()
+            .find(|candidate| candidate.eth0 == Some(other));
         let primary = holder.map_or(&[][..], |holder| &holder.addresses);
         self.selected(container, direction).decide_with(
             self.end(container.host, other),

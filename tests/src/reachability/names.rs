@@ -41,14 +41,17 @@ impl Config {
         if matches!(asker, Node::Container(_)) && !self.addresses(asker).iter().any(is_on_network) {
             return Answer::new();
         }
+
         let host = self.host_of(asker);
         let all = self
             .containers
             .values()
-            .filter(|one| self.believes(host, one));
-        let named = all.filter(|one| one.name == name && namespaces.contains(&one.namespace));
+            .filter(|container| self.believes(host, container));
+        let named = all.filter(|container| {
+            container.name == name && namespaces.contains(&container.namespace)
+        });
         named
-            .flat_map(|one| one.addresses.clone())
+            .flat_map(|container| container.addresses.clone())
             .filter(is_on_network)
             .collect()
     }
@@ -61,11 +64,13 @@ impl Config {
     /// Returns the addresses that an asker in a namespace gets for a short name.
     fn resolve(&self, asker: Node, namespace: &str, name: &str) -> Answer {
         let without_project = self.named(asker, name, DEFAULT, &NAMESPACES[..1]);
+
         // Other hosts must write the names of a member with a scope in full.
         if asker == Node::Host(ADMIN) && self.scope.is_some() {
             let mut own = self.clone();
             own.scope = None;
-            own.containers.retain(|_, one| one.host != MEMBER);
+            own.containers
+                .retain(|_, container| container.host != MEMBER);
             return own.resolve(asker, namespace, name);
         }
         if matches!(asker, Node::Host(_)) {
@@ -81,7 +86,7 @@ impl Config {
                 asker,
                 name,
                 DEFAULT,
-                Vec::from_iter(has_project.then_some(namespace)).as_slice(),
+                has_project.then_some(namespace).as_slice(),
             ),
             self.named(asker, name, NAMED, &NAMESPACES),
             self.named(asker, name, INTERNAL, &NAMESPACES),
@@ -124,6 +129,7 @@ impl Config {
                 .map(|project| self.resolve_in(host, name, project)),
         );
         meanings.retain(|answer| !answer.is_empty());
+
         if meanings.len() > 1 {
             return Answer::new();
         }
@@ -138,10 +144,14 @@ impl Config {
             .values()
             .any(|policy| policy.tier == Tier::Admin);
         if may_be_denied {
-            return Vec::from_iter(hosts);
+            return Vec::from(hosts);
         }
+
         // The labels of sandboxes list no names.
-        let unrestricted = self.containers.values().filter(|one| one.sandbox.is_none());
+        let unrestricted = self
+            .containers
+            .values()
+            .filter(|container| container.sandbox.is_none());
         let mut askers = Vec::from(hosts);
         askers.extend(HOSTS.map(|host| (Node::Bridged(host), NAMESPACES[0], DOCKER0)));
 
@@ -207,6 +217,7 @@ pub(super) fn compare(site: &Site) -> Result<usize> {
         if config.resolves_outside_name(node) {
             expected.push((OUTSIDE_NAME.to_owned(), Answer::from([PUBLIC])));
         }
+
         count += expected.len();
         wait_for(
             &format!("the names of {node} at {server}"),

@@ -121,6 +121,7 @@ pub(super) fn all(config: &Config, random: &mut Random) -> Vec<Probe> {
             Node::Host(host) => attempts.extend(link_local(1 - host)),
             Node::Bridged(_) => {}
         }
+
         for (source, to, kind) in attempts {
             let has_twin = config.has_twin(source) && config.has_twin(*to.ip());
             let has_ipv4 = source != LINK_LOCAL && *to.ip() != LINK_LOCAL;
@@ -140,6 +141,7 @@ pub(super) fn all(config: &Config, random: &mut Random) -> Vec<Probe> {
             }
         }
     }
+
     probes
 }
 
@@ -159,10 +161,12 @@ fn ordinary(config: &Config, from: Node) -> Vec<Attempt> {
             if !is_nearby && (is_on_docker_bridge(ip) || OUTSIDE.contains(&ip)) {
                 continue;
             }
+
             if node != from && (is_container || subnet_of(ip).is_some() || is_on_docker_bridge(ip))
             {
                 destinations.extend(at_ports(ip));
             }
+
             if let Node::Host(host) = node {
                 let ports = config.hosts[host]
                     .services
@@ -178,6 +182,7 @@ fn ordinary(config: &Config, from: Node) -> Vec<Attempt> {
             }
         }
     }
+
     let attempts = destinations.into_iter().flat_map(|to| {
         let source = match from {
             Node::Container(number) => {
@@ -193,11 +198,10 @@ fn ordinary(config: &Config, from: Node) -> Vec<Attempt> {
 }
 
 fn source_towards(config: &Config, sender: &Container, to: Ipv4Addr) -> Ipv4Addr {
-    let routed = || sender.address_in(subnet_of(config.router(sender)?));
     let source = sender
         .address_in(subnet_of(to))
         .or(sender.eth0)
-        .or_else(routed);
+        .or_else(|| sender.address_in(subnet_of(config.router(sender)?)));
     source.unwrap_or(sender.addresses[0])
 }
 
@@ -213,12 +217,14 @@ fn unusual(config: &Config, sender: &Container) -> Vec<Attempt> {
         .containers
         .values()
         .filter(|other| other.number != sender.number);
+
     let mut aims = Vec::new();
     for other in others.clone() {
         let node = Node::Container(other.number);
         aims.extend(broadcasts.map(|ip| (ip, Kind::Broadcast(node))));
         aims.extend([other.addresses[0], ALL_HOSTS].map(|ip| (ip, Kind::Frame(node))));
     }
+
     for host in HOSTS {
         let node = Node::Host(host);
         let foreign = others.clone().map(|other| other.addresses[0]);
@@ -235,6 +241,7 @@ fn unusual(config: &Config, sender: &Container) -> Vec<Attempt> {
         );
         aims.extend([uplink(host), ALL_HOSTS].map(|ip| (ip, Kind::PortFrame(node))));
     }
+
     let attempts = aims
         .into_iter()
         .flat_map(|(ip, kind)| at_ports(ip).map(|to| (source, to, kind)));
@@ -245,6 +252,7 @@ fn unusual(config: &Config, sender: &Container) -> Vec<Attempt> {
         );
         at_ports(ip).map(|to| (in_subnet(subnet_of(ip).unwrap_or(0), FLOATING), to, kind))
     });
+
     attempts
         .chain(forged(config, None, from))
         .chain(floating)

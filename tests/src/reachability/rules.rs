@@ -68,6 +68,14 @@ impl Rule {
         is_peer && self.port.is_none_or(|own| own == port)
     }
 
+    /// Returns whether the rule is a `Deny` for a single address, and that is one of `addresses`.
+    fn denies_one_of(&self, addresses: &[Ipv4Addr], port: u16) -> bool {
+        let is_single = matches!(self.peers, Peers::Block { prefix: 32, .. });
+        self.action == Action::Deny
+            && is_single
+            && addresses.iter().any(|ip| self.matches((*ip, None), port))
+    }
+
     /// Returns whether the rule's `except` names this address for this port.
     pub fn excepts(&self, ip: Ipv4Addr, port: u16) -> bool {
         matches!(self.peers, Peers::Block { except, .. } if except == Some(ip))
@@ -129,17 +137,11 @@ impl Selected<'_> {
 
     /// As [`Self::decide`], for a secondary port of the container with these weave addresses. A `Deny` of one of them holds there.
     pub fn decide_with(&self, other: End, primary: &[Ipv4Addr], port: u16) -> Decision {
-        let denies_container = |rule: &Rule| {
-            let is_single = matches!(rule.peers, Peers::Block { prefix: 32, .. });
-            rule.action == Action::Deny
-                && is_single
-                && primary.iter().any(|ip| rule.matches((*ip, None), port))
-        };
         for tier in [Tier::Label, Tier::Admin, Tier::Namespace, Tier::Baseline] {
             let policies = self.0.iter().filter(|policy| policy.tier == tier);
             let mut rules = policies.clone().flat_map(|policy| &policy.rules);
             match rules
-                .find(|rule| rule.matches(other, port) || denies_container(rule))
+                .find(|rule| rule.matches(other, port) || rule.denies_one_of(primary, port))
                 .map(|rule| rule.action)
             {
                 Some(Action::Accept) => return Decision::Allowed,
@@ -150,6 +152,7 @@ impl Selected<'_> {
                 Some(Action::Pass) | None => {}
             }
         }
+
         Decision::Allowed
     }
 }

@@ -31,12 +31,15 @@ fn records_of(name: &str) -> Vec<Ipv4Addr> {
 
 impl Watch {
     pub fn start(lab: &Lab) -> Result<Self> {
-        let start = |host: usize| {
-            NameServer::start(lab.hosts()[2 + host].netns(), lan(host).into(), records_of)
-        };
+        let upstreams = HOSTS
+            .into_iter()
+            .map(|host| {
+                NameServer::start(lab.hosts()[2 + host].netns(), lan(host).into(), records_of)
+            })
+            .collect::<Result<_>>()?;
         Ok(Self {
             intruders: BTreeMap::new(),
-            upstreams: HOSTS.into_iter().map(start).collect::<Result<_>>()?,
+            upstreams,
         })
     }
 

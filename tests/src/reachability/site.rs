@@ -1,4 +1,7 @@
 //! Builds a configuration in the lab, with shell commands that are recorded for the report of a difference.
+//!
+//! A `Site` launches weave on two hosts and surrounds each with a machine on the LAN and with Docker's bridge. It then turns
+//! each `Change` into a script, runs it, and reads the resulting interfaces and addresses back into its `Config`.
 
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -73,25 +76,30 @@ impl<'a> Site<'a> {
             commands: Vec::new(),
             is_in_flux: false,
         };
+
         if let Some(engine) = &site.engine {
             site.watch.upstream(MEMBER).serve_engine(engine)?;
             site.import_hostile_image()?;
         }
+
         for host in HOSTS {
             site.surround(host)?;
             let command = site.launch_command(host)?;
             site.run(Node::Host(host), &command)?;
         }
         site.wait_connected()?;
+
         if site.config.began_as_weave_net {
             site.finish_migration()?;
         }
+
         for host in HOSTS {
             site.create_networks(host)?;
             if site.config.membership == Membership::Keys {
                 site.grant(host)?;
             }
         }
+
         Ok(site)
     }
 
@@ -132,6 +140,7 @@ impl<'a> Site<'a> {
                 addresses.push(in_subnet(subnet, FLOATING).to_string());
             }
         }
+
         let name = self.host(host).name();
         let command = format!(
             "weave-ctl grant {name} --address {}",
@@ -157,6 +166,7 @@ impl<'a> Site<'a> {
                     inspected.ok().map(Some)
                 })?;
             }
+
             if self.config.may_join(host, subnet) {
                 self.run(node, &command)?;
             } else {
@@ -217,6 +227,7 @@ impl<'a> Site<'a> {
             (Node::Lan(host), machine.netns().to_owned()),
             (Node::Bridged(host), bridged),
         ]);
+
         if self.config.hosts[host].has_engine {
             self.commands
                 .push(format!("{}# dockerd &", Node::Host(host)));
@@ -230,10 +241,12 @@ impl<'a> Site<'a> {
         } else {
             Engine::make_bridge(this)?;
         }
+
         self.set_up_docker0(host)?;
         self.add_eth0(host, Node::Bridged(host), BRIDGED)?;
         self.add_stranger(host)?;
         self.add_outside(host)?;
+
         let router = uplink(host);
         let router6 = twin(router);
         let range6 = twin(Ipv4Addr::new(10, 32, 0, 0));
@@ -276,6 +289,7 @@ impl<'a> Site<'a> {
             "ip link add veth{node} up master docker0 type veth peer name eth0 netns {netns}"
         );
         self.run(Node::Host(host), &pair)?;
+
         let address6 = twin(address);
         let gateway6 = twin(DOCKER0);
         let script = format!(
@@ -326,11 +340,13 @@ impl<'a> Site<'a> {
         if self.config.hosts[host].no_fastdp {
             own += " --no-fastdp";
         }
+
         // A token carries these.
         let mut shared = format!("--ipalloc-default-subnet {}", cidr(0));
         if self.config.is_trusted {
             shared += " --trusted-subnets 172.30.0.0/24,2001:db8::/64";
         }
+
         let launch = format!("weave-ctl launch {own} {shared} --ipalloc-init consensus=2");
         let peer = uplink(1 - host);
         if self.config.began_as_weave_net {
@@ -338,6 +354,7 @@ impl<'a> Site<'a> {
             let migrate = weave_net::leave_behind(this, engine)?;
             return Ok(format!("{migrate} {own} {shared} {peer} # after Weave Net"));
         }
+
         Ok(match self.config.membership {
             Membership::Open => format!("{launch} --allow-inspection {peer}"),
             Membership::Password => {
@@ -376,8 +393,10 @@ impl<'a> Site<'a> {
             self.run_refused(Node::Host(host), &script)?;
             return self.read_bridge(host);
         }
+
         self.run(Node::Host(host), &script)?;
         self.config.apply(host, change);
+
         match change {
             Change::Attach(container) => {
                 self.find_container(container)?;
@@ -388,6 +407,7 @@ impl<'a> Site<'a> {
             Change::Restart { .. } => self.wait_connected()?,
             _ => {}
         }
+
         self.read_bridge(host)?;
         self.set_routes()
     }
@@ -467,28 +487,22 @@ impl<'a> Site<'a> {
                 {
                     self.change(host, &Change::DeletePolicy(*number))?;
                 }
-                let all = namespaces(policy)
+
+                let documents: Vec<_> = namespaces(policy)
                     .into_iter()
-                    .map(|namespace| document(*number, policy, namespace).to_string());
+                    .map(|namespace| document(*number, policy, namespace).to_string())
+                    .collect();
                 format!(
                     "echo '{}' | weave-ctl policy apply -f /dev/stdin",
-                    Vec::from_iter(all).join("\n---\n")
+                    documents.join("\n---\n")
                 )
             }
             Change::DeletePolicy(number) => {
-                let name = |namespace: Option<&str>| {
-                    format!(
-                        "{}p{number}",
-                        namespace.map(|it| format!("{it}/")).unwrap_or_default()
-                    )
-                };
-                let names = namespaces(&self.config.policies[number])
+                let names: Vec<_> = namespaces(&self.config.policies[number])
                     .into_iter()
-                    .map(name);
-                format!(
-                    "weave-ctl policy delete {}",
-                    Vec::from_iter(names).join(" ")
-                )
+                    .map(|namespace| policy_name(namespace, *number))
+                    .collect();
+                format!("weave-ctl policy delete {}", names.join(" "))
             }
             Change::Forwarding(is_on) => {
                 let value = u8::from(*is_on);
@@ -559,6 +573,7 @@ impl<'a> Site<'a> {
                 self.add_eth0(container.host, node, address)?;
             }
         }
+
         let nets = nets(container);
         let labels = label_options(container);
         let network = if container.eth0.is_some() {
@@ -577,11 +592,13 @@ impl<'a> Site<'a> {
         } else {
             ""
         };
+
         let run = |options: &str| {
             format!(
                 "run -d --name {node} {labels} --label weave.namespace={namespace}{limit} --cap-drop NET_RAW {options} hostile sleep 9999"
             )
         };
+
         // Docker does not wait for weave to learn the labels of a plugin's container.
         self.is_in_flux |= container.method == AttachMethod::Plugin;
         Ok(match container.method {
@@ -602,7 +619,7 @@ impl<'a> Site<'a> {
             AttachMethod::Plugin => {
                 let subnets = &container.subnets;
                 let unnamed = subnets.iter().copied().filter(|subnet| is_unnamed(*subnet));
-                let mut steps = Vec::from_iter(unnamed.map(create_docker_network));
+                let mut steps: Vec<_> = unnamed.map(create_docker_network).collect();
                 let options = format!("--net {}", docker_network(subnets[0]));
                 steps.push(format!("docker {}", run(&options)));
                 for subnet in &subnets[1..] {
@@ -620,6 +637,7 @@ impl<'a> Site<'a> {
         let mut config = crate::runtime::config("1.0.0");
         config["network"] = NETWORKS[container.subnets[0]].into();
         config["ipam"] = json!({"subnet": cidr(container.subnets[0])});
+
         let mut labels = labels(container);
         labels.push(("weave.namespace", container.namespace.to_owned()));
         let labels: Value = labels
@@ -627,11 +645,13 @@ impl<'a> Site<'a> {
             .map(|(key, value)| json!({"key": key, "value": value}))
             .collect();
         config["args"] = json!({"cni": {"labels": labels}});
+
         if container.is_limited {
             let limits = json!({"ingressRate": 100_000_000, "ingressBurst": 8_000_000,
                                 "egressRate": 100_000_000, "egressBurst": 8_000_000});
             config["runtimeConfig"] = json!({"bandwidth": limits});
         }
+
         let node = Node::Container(container.number);
         format!(
             "echo '{config}' | CNI_COMMAND={command} CNI_CONTAINERID={node} CNI_NETNS=/run/netns/{} CNI_IFNAME=ethwe \
@@ -655,6 +675,7 @@ impl<'a> Site<'a> {
                 )
             }
         };
+
         match service.kind {
             ServiceKind::Export => format!("weave-ctl service export eth0:{port} {targets}"),
             ServiceKind::Import => format!("weave-ctl service import {port} {targets}"),
@@ -686,6 +707,7 @@ impl<'a> Site<'a> {
                 "cd /run/netns; touch {file}; mount --no-canonicalize --bind {found} $PWD/{file}"
             ))?;
         }
+
         let eth0 = match container.eth0 {
             Some(_) if container.method == AttachMethod::Plugin => {
                 Some(self.gwbridge_address(container)?)
@@ -698,11 +720,13 @@ impl<'a> Site<'a> {
         } else {
             self.read_interface(node, "ethwe")?
         };
+
         let subnets: Vec<_> = addresses.iter().filter_map(|ip| subnet_of(*ip)).collect();
         ensure!(
             subnets == container.subnets,
             "{node} has the addresses {addresses:?}"
         );
+
         self.commands.push(format!(
             "    # {node} has {addresses:?}, and {eth0:?} on eth0"
         ));
@@ -741,6 +765,7 @@ impl<'a> Site<'a> {
             "10.32.0.0/12",
         ];
         let links: Vec<Value> = serde_json::from_str(&netns::ip(&on_weave)?)?;
+
         for name in links
             .iter()
             .rev()
@@ -748,6 +773,7 @@ impl<'a> Site<'a> {
         {
             addresses.extend(self.read_interface(node, name)?);
         }
+
         addresses.sort_unstable();
         Ok(addresses)
     }
@@ -757,6 +783,7 @@ impl<'a> Site<'a> {
         let node = Node::Host(host);
         let addresses = self.read_interface(node, "weave")?;
         let this = &mut self.config.hosts[host];
+
         for subnet in SUBNETS {
             let address = addresses
                 .iter()
@@ -782,12 +809,14 @@ impl<'a> Site<'a> {
         let netns = self.netns(node);
         let shown: Value =
             serde_json::from_str(&netns::ip(&["-n", netns, "-j", "address", "show", name])?)?;
+
         let interface = Interface {
             name: name.to_owned(),
             index: shown[0]["ifindex"].as_u64().context("no interface index")? as u32,
             mac: packets::mac(netns, name)?,
         };
         self.interfaces.insert(node, interface);
+
         let all = shown[0]["addr_info"].as_array().into_iter().flatten();
         let mut addresses: Vec<Ipv4Addr> = all
             .filter_map(|info| info["local"].as_str()?.parse().ok())
@@ -820,6 +849,14 @@ impl<'a> Site<'a> {
     }
 }
 
+/// Returns the name of a policy's document in commands.
+fn policy_name(namespace: Option<&str>, number: usize) -> String {
+    let prefix = namespace
+        .map(|namespace| format!("{namespace}/"))
+        .unwrap_or_default();
+    format!("{prefix}p{number}")
+}
+
 /// Returns the labels that decide a container's rules.
 fn labels(container: &Container) -> Vec<(&'static str, String)> {
     let mut labels = vec![("app", container.app.to_owned())];
@@ -833,7 +870,7 @@ fn label_options(container: &Container) -> String {
     let options = labels(container)
         .into_iter()
         .map(|(key, value)| format!("--label '{key}={value}'"));
-    Vec::from_iter(options).join(" ")
+    options.collect::<Vec<_>>().join(" ")
 }
 
 fn cidr(subnet: usize) -> String {

@@ -55,6 +55,7 @@ fn is_in_sight(config: &Config, probe: &Probe) -> bool {
     if config.scope.is_none() {
         return true;
     }
+
     let is_asked_there = config
         .questions(probe, ADMIN)
         .iter()
@@ -78,11 +79,13 @@ pub(super) fn sample(
             && !config.questions(probe, ADMIN).is_empty()
             && is_in_sight(config, probe)
     });
+
     let mut by_path = BTreeMap::<_, Vec<Probe>>::new();
     for probe in candidates {
         by_path.entry(path(config, probe)).or_default().push(*probe);
     }
-    let draw = || {
+
+    let draws = std::iter::from_fn(|| {
         let path = *dice.pick(by_path.keys())?;
         Some(Observed {
             probe: dice.pick(by_path.remove(&path)?)?,
@@ -93,8 +96,8 @@ pub(super) fn sample(
                 dice.random.below(2) as usize
             },
         })
-    };
-    std::iter::from_fn(draw).take(SAMPLE_SIZE).collect()
+    });
+    draws.take(SAMPLE_SIZE).collect()
 }
 
 /// Returns the destination of a probe as an argument of the commands.
@@ -117,6 +120,7 @@ pub(super) fn check(site: &Site, observed: &Observed) -> Result<usize> {
         is_allowed &= answer.success();
         answers.push(format!("{node}: {answer}"));
     }
+
     ensure!(
         is_allowed == observed.has_arrived,
         "{observed}, but\n{}",
@@ -142,12 +146,14 @@ pub(super) fn ping(site: &Site, sender: &Container, observed: &Observed) -> Resu
         sender.addresses[0],
         destination(&observed.probe)
     );
+
     let answer = wait_for("`ping` to agree with the wire", SETTLE_TIMEOUT, || {
         let answer = site.exec(node, &command)?;
         let is_final = answer.success() || (answer.code == FAILS && !observed.has_arrived);
         ensure!(is_final, "{observed}, but\n{node}: {answer}");
         Ok(Some(answer))
     })?;
+
     ensure!(
         answer.success() == observed.has_arrived,
         "{observed}, but\n{node}: {answer}"

@@ -60,6 +60,7 @@ impl Wire {
         allow_many_sockets();
         let runtime = Builder::new_current_thread().enable_all().build()?;
         let (events, reports) = channel();
+
         for node in site.config.nodes() {
             let listening = netns::inside(site.netns(node), || {
                 let _context = runtime.enter();
@@ -67,6 +68,7 @@ impl Wire {
             });
             listening.with_context(|| format!("cannot start the servers of {node}"))?;
         }
+
         Ok(Self {
             runtime,
             events,
@@ -84,7 +86,7 @@ impl Wire {
         probes: &[Probe],
     ) -> Result<Vec<Ticket>> {
         let mut tickets = Vec::new();
-        for probes in probes.chunk_by(|one, next| one.from == next.from) {
+        for probes in probes.chunk_by(|probe, next| probe.from == next.from) {
             let from = probes[0].from;
             let mut client = Client {
                 site,
@@ -93,6 +95,7 @@ impl Wire {
                 sockets: &mut self.sockets,
                 frames: None,
             };
+
             netns::inside(site.netns(from), || {
                 let _context = self.runtime.enter();
                 for probe in probes {
@@ -105,6 +108,7 @@ impl Wire {
                 Ok(())
             })?;
         }
+
         Ok(tickets)
     }
 
@@ -200,6 +204,13 @@ fn socket(address: SocketAddr, kind: Type) -> io::Result<Socket> {
     Ok(socket)
 }
 
+fn bound_socket(address: SocketAddr, kind: Type) -> io::Result<Socket> {
+    let socket = socket(address, kind)?;
+    socket.set_reuse_address(true)?;
+    socket.bind(&address.into())?;
+    Ok(socket)
+}
+
 /// Starts the servers of a node, in the namespace and on the runtime of this thread.
 fn listen(site: &Site, node: Node, events: &Events) -> Result<()> {
     // With a socket for each address, answers come from the address that the client has used.
@@ -210,14 +221,9 @@ fn listen(site: &Site, node: Node, events: &Events) -> Result<()> {
         let ipv6 = site.config.has_twin(ip).then(|| twin(ip).into());
         std::iter::once(IpAddr::V4(ip)).chain(ipv6)
     });
+
     for address in both.flat_map(|ip| PORTS.map(|port| SocketAddr::new(ip, port))) {
-        let bound = |kind| -> io::Result<Socket> {
-            let socket = socket(address, kind)?;
-            socket.set_reuse_address(true)?;
-            socket.bind(&address.into())?;
-            Ok(socket)
-        };
-        let udp = bound(Type::DGRAM).with_context(|| address.to_string())?;
+        let udp = bound_socket(address, Type::DGRAM).with_context(|| address.to_string())?;
         if address.ip().is_unspecified() {
             match (node, address) {
                 (Node::Container(number), SocketAddr::V4(_)) => {
@@ -228,7 +234,8 @@ fn listen(site: &Site, node: Node, events: &Events) -> Result<()> {
                 }
                 _ => {}
             }
-            let tcp = bound(Type::STREAM)?;
+
+            let tcp = bound_socket(address, Type::STREAM)?;
             tcp.listen(1024)?;
             tokio::spawn(serve_tcp(
                 TcpListener::from_std(tcp.into())?,
@@ -236,6 +243,7 @@ fn listen(site: &Site, node: Node, events: &Events) -> Result<()> {
                 events.clone(),
             ));
         }
+
         tokio::spawn(serve_udp(
             UdpSocket::from(udp).try_into()?,
             node,
@@ -299,7 +307,7 @@ impl Client<'_> {
         }
     }
 
-    /// An error of `connect` or `send` is one of the ways in which a probe is blocked, and no error of this function.
+    /// Sends one probe. A failure of `connect` or `send` is one way for a probe to be blocked, so it is not returned as an error.
     fn attempt(&mut self, probe: &Probe, ticket: Ticket) -> Result<()> {
         let (to, events) = (probe.destination(), self.events.clone());
         let mut payload = ticket.to_be_bytes().to_vec();
@@ -314,6 +322,7 @@ impl Client<'_> {
                 {
                     return Ok(());
                 }
+
                 let mut stream = TcpStream::from_std(socket.into())?;
                 tokio::spawn(async move {
                     stream.write_u64(ticket).await.ok()?;
@@ -332,6 +341,7 @@ impl Client<'_> {
                 {
                     return Ok(());
                 }
+
                 if probe.kind == Kind::Udp {
                     self.sockets.insert(ticket, socket.try_clone()?);
                 }
@@ -357,12 +367,14 @@ impl Client<'_> {
                     (Node::Lan(_), Node::Host(host)) => self.site.uplink_macs[host],
                     _ => self.site.interfaces[&receiver].mac,
                 };
+
                 let source = with_mac(self.source(probe), self.site.interfaces[&probe.from].mac);
                 let rest = packets::udp_frame(source, with_mac(to, mac), &payload)?;
                 let (netns, device) = (
                     self.site.netns(probe.from),
                     &self.site.interfaces[&probe.from].name,
                 );
+
                 let frames = match &self.frames {
                     Some(frames) => frames,
                     None => self.frames.insert(packets::Sender::open(netns, device)?),
@@ -370,6 +382,7 @@ impl Client<'_> {
                 let _dropped = frames.send(mac, &rest);
             }
         }
+
         Ok(())
     }
 }

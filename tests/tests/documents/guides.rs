@@ -56,6 +56,7 @@ fn sandbox_and_troubleshooting() {
         let scene = Scene::boot(lab, &TWO_HOSTS)?;
         scene.prepare("docker")?;
         scene.create_cluster()?;
+
         let sandbox = follow(&scene, &Page::read("docs/guides/sandbox.md")?);
         let troubleshooting = follow(&scene, &Page::read("docs/guides/troubleshooting.md")?);
         sandbox.and(troubleshooting)
@@ -69,14 +70,17 @@ fn backup_upgrade_and_monitoring() {
         let scene = Scene::boot(lab, &TWO_HOSTS)?;
         scene.prepare("docker")?;
         scene.create_cluster()?;
+
         let host = scene.host("host1")?;
         host.sh("docker run -d --net=weave --name=web nginx")?;
         follow(&scene, &Page::read("docs/guides/backup.md")?)?;
+
         let links = host.sh("weave stop >&2; weave restore /root/host1.backup --confirm >&2 && ip -brief link show master weave")?;
         let ports: Vec<&str> = links.lines().filter(|port| port.starts_with("vethwl")).collect();
         ensure!(!ports.is_empty() && !ports.iter().any(|port| port.contains("DOWN")), "{links}");
         let findings = host.run(&["weave", "doctor", "--json"])?.findings()?;
         ensure!(!findings.contains("changed-by-others"), "{findings}");
+
         host.sh("rm /root/weave_*.deb")?;
         let newer = Release::make(lab.host(1)?, "deb", 2)?;
         scene.copy(newer.file(".deb")?, "/root")?;
@@ -133,10 +137,12 @@ fn a_cluster_with_ansible() {
     Plan::mesh(4).test("guide-ansible", |lab| {
         let mut servers = THREE_HOSTS.to_vec();
         servers.push(("laptop", Place::Filtering));
+
         let scene = Scene::boot(lab, &servers)?;
         scene.install_provisioning_tools()?;
         scene.copy("contrib/ansible/weave.yml", "/root")?;
         scene.prepare("ansible")?;
+
         follow(&scene, &Page::read("docs/guides/ansible.md")?)?;
         check_no_secret_was_seen(&scene)
     });
@@ -152,6 +158,7 @@ fn check_no_secret_was_seen(scene: &Scene<'_>) -> Result<()> {
             seen.contains("/lib/systemd/systemd\0"),
             "{name} has recorded no processes"
         );
+
         let leak = seen
             .split(['\n', '\0'])
             .find(|line| line.contains("WEAVE1-") || line.contains("WEAVE-RECOVERY-"));

@@ -78,6 +78,7 @@ impl Page {
         let mut section = "";
         let mut status = 0;
         let mut is_eventual = false;
+
         let mut lines = text.lines();
         while let Some(line) = lines.next() {
             let line = line.trim();
@@ -92,12 +93,16 @@ impl Page {
                 unseen.output.push(ANY.to_owned());
                 actions.push(Action::Run(unseen));
             } else if let Some(language) = line.strip_prefix(FENCE) {
-                let body = Vec::from_iter(lines.by_ref().take_while(|line| line.trim() != FENCE));
+                let body: Vec<_> = lines
+                    .by_ref()
+                    .take_while(|line| line.trim() != FENCE)
+                    .collect();
                 match language {
                     "console" => actions = session(&body)?,
                     _ => actions.extend(File::parse(&body).map(Action::Save)),
                 }
             }
+
             for mut action in actions {
                 if let Action::Run(command) = &mut action {
                     command.status = std::mem::take(&mut status);
@@ -108,6 +113,7 @@ impl Page {
                 page.steps.push(Step { section, action });
             }
         }
+
         ensure!(page.commands().next().is_some(), "the page has no commands");
         Ok(page)
     }
@@ -133,7 +139,10 @@ impl Page {
 
     /// Removes a section from the page, and returns it.
     pub(crate) fn take(&mut self, heading: &str) -> Result<Self> {
-        let steps = Vec::from_iter(self.steps.extract_if(.., |step| step.section == heading));
+        let steps: Vec<_> = self
+            .steps
+            .extract_if(.., |step| step.section == heading)
+            .collect();
         ensure!(!steps.is_empty(), "no steps under {heading:?}");
         Ok(Self { steps })
     }
@@ -187,8 +196,12 @@ impl Typed {
 
     /// Returns whether a text is what the page shows.
     pub(super) fn shows(&self, printed: &str) -> bool {
-        let lines = printed.lines().filter(|line| !is_progress(line));
-        lines_match(&self.output, &Vec::from_iter(lines.map(single_spaces)))
+        let lines: Vec<_> = printed
+            .lines()
+            .filter(|line| !is_progress(line))
+            .map(single_spaces)
+            .collect();
+        lines_match(&self.output, &lines)
     }
 }
 
@@ -221,12 +234,12 @@ fn line_matches(pattern: &str, line: &str) -> bool {
     let Some((start, rest)) = pattern.split_once(ANY) else {
         return pattern == line;
     };
-    let ends = |tail: &str| {
+
+    line.strip_prefix(start).is_some_and(|tail| {
         (0..=tail.len())
             .filter_map(|at| tail.get(at..))
             .any(|end| line_matches(rest, end))
-    };
-    line.strip_prefix(start).is_some_and(ends)
+    })
 }
 
 fn lines_match(patterns: &[String], lines: &[String]) -> bool {
@@ -247,12 +260,12 @@ mod tests {
     #[test]
     fn a_page_says_what_each_command_prints() -> Result<()> {
         let page = Page::parse("<!-- exit 2 -->\n```console\na# one\nx … z\n…\nb$ two\n```\n")?;
-        let [one, two] = Vec::from_iter(page.commands())[..] else {
+        let [first, second] = page.commands().collect::<Vec<_>>()[..] else {
             bail!("not two commands");
         };
-        ensure!(one.status == 2 && two.status == 0);
-        ensure!(one.shows("x  y z\nmore\n") && !one.shows("x y\nz\n"));
-        ensure!(two.shows("") && !two.shows("WARNING\n"));
+        ensure!(first.status == 2 && second.status == 0);
+        ensure!(first.shows("x  y z\nmore\n") && !first.shows("x y\nz\n"));
+        ensure!(second.shows("") && !second.shows("WARNING\n"));
         ensure!(Page::parse("```console\na# one\n```\n```console\n$ two\n```\n").is_err());
         Ok(())
     }

@@ -59,6 +59,7 @@ pub(crate) fn follow(machines: &impl Machines, page: &Page) -> Result<()> {
             failures.push(format!("{}: {error}", step.section));
         }
     }
+
     ensure!(failures.is_empty(), "{}", failures.join("\n"));
     Ok(())
 }

@@ -154,6 +154,7 @@ fn replace_behind(
         {
             page.take(&format!("Use {unused} instead"))?;
         }
+
         let scene = Scene::boot(lab, &THREE_HOSTS)?;
         scene.install_compose()?;
         scene.prepare("reverse-proxy")?;
@@ -162,6 +163,7 @@ fn replace_behind(
         }
         scene.create_cluster()?;
         follow(&scene, &page)?;
+
         let host = lab.host(1)?;
         for replica in replicas(&scene)? {
             for (proxy, port) in proxies.iter().copied() {
@@ -183,12 +185,13 @@ fn replace_behind(
             clients.is_done.store(true, Ordering::Relaxed);
             replaced
         });
+
         let failures = clients.failures.lock().unwrap();
         ensure!(
             failures.is_empty(),
             "{} requests failed: {:#?}\nreplacement: {replaced:?}\n{}",
             failures.len(),
-            BTreeSet::from_iter(failures.iter()),
+            failures.iter().collect::<BTreeSet<_>>(),
             scene
                 .host("host1")?
                 .sh("cd /root/site; docker compose logs --tail 20 2>&1")?

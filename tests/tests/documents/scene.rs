@@ -38,7 +38,9 @@ pub(crate) struct Surroundings {
 
 impl Surroundings {
     pub(crate) fn create(lab: &Lab, servers: &[Server]) -> Result<Self> {
-        let internet = lab.internet(&Vec::from_iter(servers.iter().map(|(_, place)| *place)))?;
+        let places: Vec<_> = servers.iter().map(|(_, place)| *place).collect();
+        let internet = lab.internet(&places)?;
+
         let mut names = vec!["127.0.0.1 localhost".to_owned()];
         for (host, (name, _)) in lab.hosts().iter().zip(servers) {
             names.push(format!(
@@ -48,11 +50,11 @@ impl Surroundings {
         }
 
         // The guides publish sites on their first host, and the last one runs `scenes/acme.sh`.
-        let addresses = lab
+        let addresses: Vec<Ipv4Addr> = lab
             .hosts()
             .iter()
-            .map(|host| internet.address(host).parse());
-        let addresses: Vec<Ipv4Addr> = addresses.collect::<Result<_, _>>()?;
+            .map(|host| internet.address(host).parse())
+            .collect::<Result<_, _>>()?;
         let records = move |name: &str| match name {
             "example.com" | "example.org" => vec![OUTSIDE],
             "photos.example.com" | "shop.example.com" => {
@@ -67,6 +69,7 @@ impl Surroundings {
             .args(["httpd", "-f", "-h"])
             .arg(repository().join(SCRIPTS));
         netns::enter(&mut httpd, &internet.core())?;
+
         Ok(Self {
             name_server: NameServer::start(&internet.core(), OUTSIDE.into(), records)?,
             core: internet.core(),
@@ -104,6 +107,7 @@ impl<'a> Scene<'a> {
             ))?;
             Ok((*name, system))
         })?;
+
         let scene = Self {
             hosts,
             surroundings,

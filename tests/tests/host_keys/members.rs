@@ -1,8 +1,10 @@
 //! Permissions of a member: its addresses, names, scope and grants.
 
+use std::net::Ipv4Addr;
+
 use anyhow::{Result, ensure};
 use serde_json::json;
-use weave_tests::lab::{Host, Lab, Plan};
+use weave_tests::lab::{Container, Host, Lab, Plan};
 use weave_tests::policy::{apply, denied};
 use weave_tests::process::{LIMIT, wait_for};
 
@@ -12,7 +14,7 @@ use super::{PASSWORD, init, join, refused, wait_output, wait_roles};
 fn wait_answers(host: &Host, name: &str, expected: &[&str]) -> Result<()> {
     wait_for(&format!("{expected:?} for {name}"), LIMIT, || {
         let output = host.weave(&["dns-lookup", name])?;
-        let mut answers = Vec::from_iter(output.stdout.split_whitespace());
+        let mut answers: Vec<_> = output.stdout.split_whitespace().collect();
         answers.sort_unstable();
         ensure!(answers == expected, "{output}");
         Ok(Some(()))
@@ -26,6 +28,7 @@ fn a_member_cannot_take_addresses_or_redirect_names() {
         let (admin, member) = (lab.host(1)?, lab.host(2)?);
         init(admin, &[])?;
         join(member, admin, &[])?;
+
         let victim = admin.attached("victim")?.1.to_string();
         let own = member.attached("own")?.1.to_string();
         refused(member.weave(&["rmpeer", "--force", "h1"])?, "only an admin")?;
@@ -43,6 +46,7 @@ fn a_member_cannot_take_addresses_or_redirect_names() {
                 "{output}"
             );
         }
+
         // No earlier warning is repeated.
         for (name, warnings) in [("example.com.weave.local", 1), ("web.weave.local", 0)] {
             let output = member.weave(&["dns-add", &own, "-h", name])?;
@@ -52,8 +56,10 @@ fn a_member_cannot_take_addresses_or_redirect_names() {
             );
             output.ok()?;
         }
+
         wait_answers(admin, "web", &[&own])?;
         wait_answers(admin, "example.com.weave.local", &[])?;
+
         member
             .weave(&["dns-add", &own, "-h", "localhost.weave.local"])?
             .ok()?;
@@ -62,6 +68,7 @@ fn a_member_cannot_take_addresses_or_redirect_names() {
             .weave(&["service", "import", "--no-check", "3322", "localhost:6000"])?
             .ok()?;
         wait_output(admin, "weave-ctl service list", &["127.0.0.1"])?;
+
         let commands = [
             "weave grant h2 --address 192.0.2.7",
             "weave grant h2 --domain example.com",
@@ -85,11 +92,31 @@ fn a_member_cannot_take_addresses_or_redirect_names() {
             "weave-ctl hosts --grants",
             &["h2 member any project address 0.0.0.0/0, domain example.com"],
         )?;
+
         admin
             .weave(&["grant", "h2", "--remove", "--address", "0.0.0.0/0"])?
             .ok()?;
         wait_answers(admin, "web", &[&own])
     });
+}
+
+/// Attaches a new container to a project, and registers its name as a label and in DNS.
+fn attach(host: &Host, name: &str, project: &str) -> Result<(Container, Ipv4Addr)> {
+    let container = host.container(name)?;
+    let address = host.attach(
+        &container,
+        &["--namespace", project, &format!("--label=app={name}")],
+    )?[0];
+
+    let hostname = format!("{name}.weave.local");
+    host.weave(&[
+        "dns-add",
+        &format!("netns:{}", container.netns()),
+        "-h",
+        &hostname,
+    ])?
+    .ok()?;
+    Ok((container, address))
 }
 
 #[test]
@@ -99,28 +126,13 @@ fn a_scope_limits_networks_names_labels_and_flows() {
         let (admin, member) = (lab.host(1)?, lab.host(2)?);
         init(admin, &[])?;
         join(member, admin, &["--project", "shop"])?;
+
         member.weave(&["network", "create", "shop_default"])?.ok()?;
         refused(
             member.weave(&["network", "create", "bank_default"])?,
             "weave grant h2 --network bank_default",
         )?;
 
-        let attach = |host: &Host, name: &str, project: &str| {
-            let container = host.container(name)?;
-            let address = host.attach(
-                &container,
-                &["--namespace", project, &format!("--label=app={name}")],
-            )?[0];
-            let hostname = format!("{name}.weave.local");
-            host.weave(&[
-                "dns-add",
-                &format!("netns:{}", container.netns()),
-                "-h",
-                &hostname,
-            ])?
-            .ok()?;
-            anyhow::Ok((container, address))
-        };
         member.weave(&["expose", "-h", "h2.weave.local"])?.ok()?;
         let (till, till_address) = attach(admin, "till", "shop")?;
         let (vault, vault_address) = attach(admin, "vault", "bank")?;
@@ -128,7 +140,8 @@ fn a_scope_limits_networks_names_labels_and_flows() {
         let (cart, cart_address) = attach(member, "cart", "shop")?;
         wait_answers(admin, "cart.shop.weave.local", &[&cart_address.to_string()])?;
         wait_answers(admin, "thief.bank.weave.local", &[])?;
-        // A host chooses its own name, so that gives it no right. The admin has had it since before that of `cart`.
+
+        // A host chooses its own nickname, which therefore gives it no right to that DNS name. The record was sent before that of `cart`, so the admin has it by now.
         for name in ["h2", "h2.weave.local"] {
             let found = admin.weave(&["dns-lookup", name])?;
             ensure!(found.stdout.trim().is_empty(), "{found}");
@@ -159,6 +172,7 @@ fn a_scope_limits_networks_names_labels_and_flows() {
             "metadata": {"name": "no-shop"},
             "spec": {"tier": "Admin", "priority": 1, "subject": {"namespaces": {}}, "ingress": [rule]},
         });
+
         apply(admin, &[deny])?;
         // The refused label of this container does not take it out of the scope.
         wait_for("the denial", LIMIT, || {
@@ -184,19 +198,23 @@ fn the_lock_waits_for_the_grants_that_members_need() {
     Plan::mesh(2).without_keys().test("grants", |lab: &Lab| {
         let (admin, member) = (lab.host(1)?, lab.host(2)?);
         lab.launch_all(&["--password", PASSWORD])?;
+
         member
             .weave(&["dns-add", "192.0.2.7", "-h", "outside.weave.local"])?
             .ok()?;
         wait_answers(admin, "outside", &["192.0.2.7"])?;
+
         admin.weave(&["init"])?.ok()?;
         wait_roles(admin, "h1:admin h2:member")?;
         let command = "weave grant h2 --address 192.0.2.7/32";
         refused(admin.weave(&["lock"])?, command)?;
         wait_output(member, "weave-ctl doctor", &[command])?;
+
         admin
-            .weave(&Vec::from_iter(command.split(' ').skip(1)))?
+            .weave(&command.split(' ').skip(1).collect::<Vec<_>>())?
             .ok()?;
         admin.weave(&["lock"])?.ok()?;
+
         member
             .weave(&["dns-add", "192.0.2.7", "-h", "later.weave.local"])?
             .ok()?;

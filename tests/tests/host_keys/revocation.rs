@@ -18,7 +18,7 @@ const ALL_CONFIRMED: &str = "All remaining hosts have confirmed";
 #[test]
 #[ignore = "needs root"]
 fn a_revoked_host_passes_no_packet_and_the_others_lose_none() {
-    // Unencrypted packets take the fast path on every kernel. It goes on without a daemon, unless it is told otherwise.
+    // Unencrypted packets take the fast path on every kernel. The fast path keeps forwarding without a daemon.
     Plan::mesh(4).test("revoke", |lab: &Lab| {
         revoke(lab, &["--trusted-subnets", "0.0.0.0/0,::/0"])
     });
@@ -38,6 +38,7 @@ fn revoke(lab: &Lab, options: &[&str]) -> Result<()> {
     [member, late, victim]
         .iter()
         .try_for_each(|host| join(host, admin, &[]))?;
+
     let ends = lab
         .hosts()
         .iter()
@@ -47,6 +48,7 @@ fn revoke(lab: &Lab, options: &[&str]) -> Result<()> {
         .weave(&["dns-add", &ends[3].container.id(), "-h", "spy.weave.local"])?
         .ok()?;
     wait_output(member, "weave-ctl status dns", &["spy"])?;
+
     ends[..3]
         .iter()
         .try_for_each(|end| ends[3].container.wait_ping(end.ip))?;
@@ -54,6 +56,7 @@ fn revoke(lab: &Lab, options: &[&str]) -> Result<()> {
         .iter()
         .try_for_each(|host| host.wait_connections(3, "established"))?;
     ends[0].container.wait_ping(ends[1].ip)?;
+
     let backup = fs::read(victim.data_dir().join(FILE))?;
     let pings = ends[0]
         .container
@@ -65,6 +68,7 @@ fn revoke(lab: &Lab, options: &[&str]) -> Result<()> {
     let printed = revoke_without_h3(admin, "h4")?;
     ensure!(joined_with_same_token(&printed).is_empty(), "{printed}");
     late.weave(&["launch", "--resume"])?.ok()?;
+
     for (host, end) in lab.hosts().iter().zip(&ends).take(3) {
         wait_roles(host, "h1:admin h2:member h3:member h4:revoked")?;
         // Next hops that are not removed last for a minute, and IPsec states for ten seconds more.
@@ -82,25 +86,28 @@ fn revoke(lab: &Lab, options: &[&str]) -> Result<()> {
         )?;
         end.container.no_ping(ends[3].ip)?;
     }
+
     wait_output(
         member,
         "echo $(weave-ctl status dns | grep -c spy) names",
         &["0 names"],
     )?;
 
-    // The backup knows nothing of the revocation.
+    // The victim stays revoked, even with credentials that were saved before the revocation.
     victim.weave(&["launch", "--resume"])?.ok()?;
     wait_output(victim, "weave-ctl hosts", &["this host was revoked"])?;
     let refusal = victim
         .weave(&["join", "--token-file=/nonexistent"])?
         .fails_with(1)?;
     ensure!(refusal.contains("was revoked"), "{refusal}");
+
     tamper(victim, |credentials| {
         *credentials = serde_json::from_slice(&backup)?;
         Ok(())
     })?;
     wait_output(victim, "weave-ctl doctor", &["this host was revoked"])?;
     ends[3].container.no_ping(ends[1].ip)?;
+
     wait_output(
         member,
         "echo $(weave-ctl status ipam | grep -c h4) ranges",
@@ -123,6 +130,7 @@ fn what_a_revoked_admin_has_done_in_a_partition_is_undone() {
         let recovery = init(admin, &[])?;
         join(rogue, admin, &["--admin"])?;
         join(member, rogue, &[])?;
+
         rogue.sh(&apply("honest"))?;
         wait_output(admin, "weave-ctl policy list", &["honest"])?;
         let ends = [admin.endpoint("a")?, rogue.endpoint("b")?];
@@ -130,6 +138,7 @@ fn what_a_revoked_admin_has_done_in_a_partition_is_undone() {
 
         let partition = lab.partition(&[true, false, false, false])?;
         revoke_without_h3(admin, "h2")?;
+
         join(friend, rogue, &["--admin"])?;
         rogue.sh(&format!(
             "{}; weave-ctl policy delete honest",
@@ -137,10 +146,12 @@ fn what_a_revoked_admin_has_done_in_a_partition_is_undone() {
         ))?;
         wait_output(member, "weave-ctl policy list", &["backdated"])?;
         wait_roles(member, "h1:admin h2:admin h3:member h4:admin")?;
+
         partition.unblock()?;
         member
             .weave(&["connect", &admin.address().to_string()])?
             .ok()?;
+
         for host in [admin, member] {
             wait_roles(host, "h1:admin h2:revoked h3:member h4:void")?;
             wait_output(
@@ -175,6 +186,7 @@ fn revoke_names_the_hosts_that_have_not_confirmed_and_its_record_tells_them() {
         let token = invite(admin, &["--uses", "2"])?;
         join_with(rogue, admin, &[&token])?;
         join_with(member, admin, &[&token])?;
+
         let ends = [rogue.endpoint("a")?, member.endpoint("b")?];
         ends[0].container.wait_ping(ends[1].ip)?;
 
@@ -191,6 +203,7 @@ fn revoke_names_the_hosts_that_have_not_confirmed_and_its_record_tells_them() {
             member.weave(&["revoke", "--apply", truncated])?,
             "not a complete revocation",
         )?;
+
         ensure!(
             member
                 .weave(&["revoke", "--apply", record])?
@@ -220,6 +233,7 @@ fn the_confirmations_of_an_earlier_namesake_do_not_count_for_a_later_one() {
         init(admin, &[])?;
         join(rogue, admin, &[])?;
         join(member, admin, &[])?;
+
         revoke_host(admin, "h2")?;
         rogue.weave(&["reset", "--force"])?.ok()?;
         join(rogue, admin, &[])?;
@@ -231,6 +245,7 @@ fn the_confirmations_of_an_earlier_namesake_do_not_count_for_a_later_one() {
             .skip_while(|line| !line.contains("confirmed since"));
         let recheck = advice.nth(1).context(printed.clone())?;
         let key = recheck.trim().trim_start_matches("weave revoke ");
+
         refused(
             admin.weave(&["revoke", "h2"])?,
             "several hosts are called h2",
@@ -263,6 +278,7 @@ fn a_host_that_returns_before_its_addresses_are_reclaimed_needs_no_grant() {
         init(admin, &[])?;
         enter_cluster()?;
         join(absent, admin, &[])?;
+
         let target = admin.endpoint("a")?.ip;
         for name in ["restarted", "untouched"] {
             engine.run_with("box", &["--net=weave", "--name", name])?;
@@ -274,6 +290,7 @@ fn a_host_that_returns_before_its_addresses_are_reclaimed_needs_no_grant() {
         revoke_without_h3(admin, "h2")?;
         engine.weave(&["reset", "--force"])?.ok()?;
         enter_cluster()?;
+
         let advice = ["no-grant", "run: restart the containers that ran before"];
         wait_output(returning, "weave-ctl doctor", &advice)?;
         engine.docker(&["restart", "restarted"])?.ok()?;
@@ -295,14 +312,17 @@ fn the_recovery_key_frees_a_host_that_a_revoked_admin_has_captured() {
         join(rogue, admin, &["--admin"])?;
         join(member, rogue, &[])?;
         wait_roles(admin, "h1:admin h2:admin h3:member")?;
+
         let partition = lab.partition(&[true, false, false])?;
         let command = format!("echo {recovery} | weave-ctl revoke --recovery-key-file - h2");
         admin
             .exec(&["sh", "-c", &command])?
             .fails_with(UNCONFIRMED)?;
+
         // The old connections would deliver the revocation once the partition has healed.
         revoke_host(rogue, "h1")?;
         wait_roles(member, "h1:revoked h2:admin h3:member")?;
+
         partition.unblock()?;
         admin
             .weave(&["connect", &member.address().to_string()])?
@@ -326,10 +346,10 @@ fn the_recovery_key_frees_a_host_that_a_revoked_admin_has_captured() {
 /// Revokes a host while h3 cannot hear of it. Returns what the command prints.
 fn revoke_without_h3(admin: &Host, name: &str) -> Result<String> {
     let output = admin.weave(&["revoke", name])?;
-    let names_h3 = |line: &str| line.contains("have not confirmed") && line.ends_with(" h3");
-    ensure!(
-        output.code == UNCONFIRMED && output.stdout.lines().any(names_h3),
-        "{output}"
-    );
+    let names_h3 = output
+        .stdout
+        .lines()
+        .any(|line| line.contains("have not confirmed") && line.ends_with(" h3"));
+    ensure!(output.code == UNCONFIRMED && names_h3, "{output}");
     Ok(output.stdout)
 }

@@ -1,4 +1,4 @@
-//! Names of a member that a search list puts in front of outside names.
+//! A member must not be able to shadow outside names through a container's DNS search list.
 
 use std::net::Ipv4Addr;
 
@@ -67,6 +67,7 @@ fn a_member_hides_no_outside_name_through_a_search_list() {
             .weave(&["init", "--no-restart", &server.option_for(admin, "")?])?
             .ok()?;
         join(member, admin, &[])?;
+
         let mut own = Vec::new();
         for (name, project) in [
             ("example", "dev"),
@@ -81,6 +82,7 @@ fn a_member_hides_no_outside_name_through_a_search_list() {
                 .weave(&["dns-add", &container.id(), "-h", &hostname])?
                 .ok()?;
         }
+
         let upstream = member.address();
         engine.sh(&format!(
             "run() {{ docker run -d --stop-signal KILL --name \"$@\" box sleep 100000; }}
@@ -88,6 +90,7 @@ fn a_member_hides_no_outside_name_through_a_search_list() {
              run sandbox --net weave --dns {upstream} --dns-search weave.local --dns-opt ndots:2 --cap-drop NET_RAW -l weave.egress=example.dev
              run bridged $(weave-ctl dns-args) --dns-search corp.example --dns-opt ndots:2"
         ))?;
+
         // The member has registered this name last.
         wait_resolved(&engine, "plugin", "cache", own[3])?;
         wait_resolved(&engine, "bridged", "cache", own[3])?;
@@ -97,9 +100,11 @@ fn a_member_hides_no_outside_name_through_a_search_list() {
                 wait_resolved(&engine, container, name, OUTSIDE)?;
             }
         }
+
         wait_resolved(&engine, "sandbox", "example.dev", OUTSIDE)?;
         let found = engine.sh("docker exec sandbox busybox nslookup example.dev.weave.local. || true")?;
         ensure!(found.contains("Server:") && !found.contains(&own[0].to_string()), "{found}");
+
         for name in ["example.dev", "example.dev."] {
             wait_checked(&engine, "sandbox", name, &OUTSIDE.to_string())?;
         }

@@ -8,12 +8,13 @@ const ACCOUNT: &str = "--namespace=kube-system --as=system:serviceaccount:kube-s
 
 /// Checks the account on a cluster with the nodes h1 and h2.
 pub(super) fn check_gains_no_rights(cluster: &Cluster) -> Result<()> {
-    // A further right to write needs a review of what it leads to.
+    // Before you add a write permission to this list, review what it would allow a node to do.
     let rights = cluster.kubectl(&format!("{ACCOUNT} auth can-i --list --no-headers"))?;
-    let rights = rights
+    let mut writes: Vec<_> = rights
         .lines()
-        .map(|line| Vec::from_iter(line.split_whitespace()).join(" "));
-    let mut writes = Vec::from_iter(rights.filter(|line| !is_harmless(line)));
+        .map(|line| line.split_whitespace().collect::<Vec<_>>().join(" "))
+        .filter(|line| !is_harmless(line))
+        .collect();
     writes.sort();
     let expected = [
         "configmaps [] [weave-net] [get list watch update]",
@@ -22,6 +23,7 @@ pub(super) fn check_gains_no_rights(cluster: &Cluster) -> Result<()> {
         "secrets [] [weave-net] [get list watch update]",
     ];
     ensure!(writes == expected, "{writes:#?}");
+
     if !cluster.has_admission_policies()? {
         // Only the oldest Kubernetes of the lab may lack them.
         let version = cluster.kubectl("get --raw=/version")?;
@@ -39,14 +41,17 @@ pub(super) fn check_gains_no_rights(cluster: &Cluster) -> Result<()> {
     let patch = |node: &str, change: &serde_json::Value| {
         cluster.kubectl(&format!("--token={token} patch node {node} --subresource=status --type=merge --dry-run=server --patch={change}"))
     };
+
     let annotation =
         json!({"metadata": {"annotations": {"weave.works/bridge-addresses": "10.32.0.9"}}});
     let owner = json!({"apiVersion": "v1", "kind": "Namespace", "name": "none", "uid": "1"});
+
     // kubectl reads the status before it changes it, which weave does not.
     cluster.kubectl("create clusterrole reader --verb=get --resource=nodes/status")?;
     cluster.kubectl(
         "create clusterrolebinding reader --clusterrole=reader --serviceaccount=kube-system:weave-net",
     )?;
+
     eventually("a change of the own node", || patch("h1", &annotation))?;
     for (node, change) in [
         ("h2", annotation),
@@ -67,6 +72,7 @@ pub(super) fn check_gains_no_rights(cluster: &Cluster) -> Result<()> {
             "{change} on {node}: {outcome}"
         );
     }
+
     Ok(())
 }
 

@@ -1,4 +1,4 @@
-//! The way back from a migration. [`super::traffic`] and [`super::policy`] test the way there.
+//! Rolling back a migration from Weave Net. [`super::traffic`] and [`super::policy`] test the migration itself.
 
 use std::fs;
 use std::thread;
@@ -150,7 +150,7 @@ fn play_weave_net(cluster: &Cluster, node: &Host, new_pod: &Pod) -> Result<()> {
         Ok(())
     })?;
 
-    // A port has the beginning of the ID under which Weave Net will release the pod's address.
+    // A port's name contains the beginning of the ID under which Weave Net will release the pod's address.
     let port = node.sh(&format!(
         "ip -oneline link | grep 'alias weave .* {}$' | grep -o 'vethwepl[^@]*'",
         new_pod.ip
@@ -167,7 +167,7 @@ fn play_weave_net(cluster: &Cluster, node: &Host, new_pod: &Pod) -> Result<()> {
         "weave's nodes would refuse this one"
     );
 
-    // The sentinels meet only weave's filters until here.
+    // Up to this point, only weave's filters block the sentinels' probes.
     ensure!(
         has_weave_rules(node)?,
         "weave has left before weave-npc was ready"

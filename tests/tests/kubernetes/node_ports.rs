@@ -32,20 +32,29 @@ struct Site<'a> {
 impl Site<'_> {
     /// Waits until the wire, `policy check` and `ping` give the expected verdict for each client's node and each way.
     fn expect(&self, is_allowed: impl Fn(usize, Way) -> bool + Sync) -> Result<()> {
-        let check_all = |node, client: &Pod| {
-            self.ways.iter().try_for_each(|way| {
-                let is_allowed = is_allowed(node, *way);
-                let what = format!("{} -> {} to be allowed: {is_allowed}", client.name, way.0);
-                eventually(&what, || self.check(client, way.0, is_allowed))
-            })
-        };
         std::thread::scope(|scope| {
-            let start = |(node, client)| scope.spawn(move || check_all(node, client));
-            let threads = Vec::from_iter((1..).zip(self.clients).map(start));
+            let is_allowed = &is_allowed;
+            let threads: Vec<_> = (1..)
+                .zip(self.clients)
+                .map(|(node, client)| {
+                    scope.spawn(move || self.expect_from(client, |way| is_allowed(node, way)))
+                })
+                .collect();
             threads
                 .into_iter()
                 .try_for_each(|thread| thread.join().ok().context("a probe has panicked")?)
         })
+    }
+
+    /// Waits for the expected verdict on each way from one client.
+    fn expect_from(&self, client: &Pod, is_allowed: impl Fn(Way) -> bool) -> Result<()> {
+        for way in &self.ways {
+            let is_allowed = is_allowed(*way);
+            let what = format!("{} -> {} to be allowed: {is_allowed}", client.name, way.0);
+            eventually(&what, || self.check(client, way.0, is_allowed))?;
+        }
+
+        Ok(())
     }
 
     fn check(&self, client: &Pod, to: SocketAddr, is_allowed: bool) -> Result<()> {
@@ -57,6 +66,7 @@ impl Site<'_> {
         } else {
             check_blocked(client, to)?;
         }
+
         let host = self.cluster.lab().host(2)?;
         let check = host.weave(&["policy", "check", &client.name, &to.to_string()])?;
         ensure!(
@@ -65,6 +75,7 @@ impl Site<'_> {
                 .starts_with(if is_allowed { "allowed" } else { "denied" }),
             "{check}"
         );
+
         let ping = host.weave(&["ping", &client.name, &to.to_string()])?;
         ensure!(
             ping.stdout
@@ -91,6 +102,7 @@ fn ways(cluster: &Cluster) -> Result<Vec<Way>> {
     cluster.apply(&[
         json!({"apiVersion": "v1", "kind": "Service", "metadata": {"name": "ways"}, "spec": spec}),
     ])?;
+
     let second = cluster.get("node/h2")?;
     let bridge = second["metadata"]["annotations"][BRIDGE_ANNOTATION].as_str();
     let bridge: IpAddr = bridge.context("no address of the bridge")?.parse()?;
@@ -109,6 +121,7 @@ fn ways(cluster: &Cluster) -> Result<Vec<Way>> {
             Some(node),
         ));
     }
+
     Ok(ways)
 }
 
@@ -126,6 +139,7 @@ pub(super) fn check_real_senders(cluster: &Cluster, web: &Pod, clients: &[Pod]) 
         let policy = [admin_policy(spec)];
         eventually("the policy", || cluster.apply(&policy))
     };
+
     step("an ingress Deny", || {
         let (_, mut open) = eventually("the NodePort", || {
             request_tcp(&clients[0].netns, at_third, ATTEMPT)
@@ -134,6 +148,7 @@ pub(super) fn check_real_senders(cluster: &Cluster, web: &Pod, clients: &[Pod]) 
             json!({"subject": named(&["web"]), "ingress": [{"action": "Deny", "from": [named(&["c1", "c2"])]}]}),
         )?;
         site.expect(|node, _| node == 3)?;
+
         let echo = open.write_all(b"?").and_then(|()| open.read(&mut [0]));
         ensure!(
             matches!(&echo, Err(error) if error.kind() == ErrorKind::ConnectionReset),
@@ -141,12 +156,14 @@ pub(super) fn check_real_senders(cluster: &Cluster, web: &Pod, clients: &[Pod]) 
         );
         reach(&cluster.lab().underlay(), at_third, web).map(drop)
     })?;
+
     step("an egress Deny", || {
         apply(
             json!({"subject": named(&["c2", "c3"]), "egress": [{"action": "Deny", "to": [named(&["web"])]}]}),
         )?;
         site.expect(|node, _| node == 1)
     })?;
+
     step("a Service without a selector has unknown backends", || {
         let port = NODE_PORT + 7;
         let metadata =
@@ -161,6 +178,7 @@ pub(super) fn check_real_senders(cluster: &Cluster, web: &Pod, clients: &[Pod]) 
         apply(
             json!({"subject": named(&["c1"]), "egress": [{"action": "Deny", "to": [named(&["c3"])]}]}),
         )?;
+
         let to = SocketAddr::new(third.address(), port);
         reach(&clients[1].netns, to, web)?;
         eventually("the closed port", || {
@@ -171,6 +189,7 @@ pub(super) fn check_real_senders(cluster: &Cluster, web: &Pod, clients: &[Pod]) 
             Ok(())
         })
     })?;
+
     step(
         "a Deny of another pod closes only unknown NodePorts",
         || {
@@ -181,6 +200,7 @@ pub(super) fn check_real_senders(cluster: &Cluster, web: &Pod, clients: &[Pod]) 
             for (address, _) in &site.ways {
                 reach(&web.netns, *address, web)?;
             }
+
             let node = Pod {
                 name: "h3".to_owned(),
                 ip: third.address(),
@@ -189,6 +209,7 @@ pub(super) fn check_real_senders(cluster: &Cluster, web: &Pod, clients: &[Pod]) 
             node.serve_at(UNKNOWN_PORT)?;
             third.open_port("tcp", UNKNOWN_PORT)?;
             third.open_port("udp", UNKNOWN_PORT)?;
+
             let unknown = SocketAddr::new(node.ip, UNKNOWN_PORT);
             reach(&clients[1].netns, unknown, &node)?;
             eventually("the port to close", || {
@@ -196,6 +217,7 @@ pub(super) fn check_real_senders(cluster: &Cluster, web: &Pod, clients: &[Pod]) 
             })
         },
     )?;
+
     step("a backend sees the pod, or the other node", || {
         let mut spec = pods("name", "web");
         let block = json!({"ipBlock": {"cidr": format!("{}/32", third.address())}});
@@ -207,6 +229,7 @@ pub(super) fn check_real_senders(cluster: &Cluster, web: &Pod, clients: &[Pod]) 
             _ => node == 1,
         })
     })?;
+
     cluster
         .kubectl("delete networkpolicies,clusternetworkpolicies --all")
         .map(drop)

@@ -20,6 +20,7 @@ fn addresses_of_removed_nodes_are_given_out_again() {
         let lab = cluster.lab();
         let (h1, h2, h3) = (lab.host(1)?, lab.host(2)?, lab.host(3)?);
         step("install weave", || cluster.install_weave())?;
+
         let [stays, leaves] =
             cluster.run_pods([pod_spec("stays", "h1"), pod_spec("leaves", "h3")])?;
         step("drain a node", || {
@@ -36,6 +37,7 @@ fn addresses_of_removed_nodes_are_given_out_again() {
                     "--namespace=kube-system delete configmap/weave-net secret/weave-net",
                 )?;
                 cluster.apply_file(&cluster.manifest()?)?;
+
                 eventually("the password to be put back", || {
                     ensure!(before["password"].is_string() && secret()? == before);
                     Ok(())
@@ -73,6 +75,7 @@ fn addresses_of_removed_nodes_are_given_out_again() {
                 cluster.boot(h2)?;
                 cluster.boot(h3)?;
                 wait_one_ring(cluster, &[h1, h2, h3])?;
+
                 let [a, b, c] =
                     cluster.run_pods(["h1", "h2", "h3"].map(|node| pod_spec(node, node)))?;
                 ensure!(
@@ -91,6 +94,7 @@ fn a_deleted_node_is_cut_off_although_it_knows_the_password() {
     with_cluster("deleted", 2, |cluster| {
         let (h1, h2) = (cluster.lab().host(1)?, cluster.lab().host(2)?);
         step("install weave", || cluster.install_weave())?;
+
         let [stays, leaves] =
             cluster.run_pods([pod_spec("stays", "h1"), pod_spec("leaves", "h2")])?;
         ping(&leaves, &stays)?;
@@ -99,6 +103,7 @@ fn a_deleted_node_is_cut_off_although_it_knows_the_password() {
             h2.sh("iptables -w -t raw -I PREROUTING -p tcp --sport 6443 -j DROP")?;
             cluster.kubectl("delete node/h2")?;
             let deleted = Instant::now();
+
             eventually("the end of its membership", || {
                 let peers = h1.report()?.router.peers;
                 ensure!(peers.len() == 1, "{peers:?}");
@@ -124,10 +129,9 @@ fn a_deleted_node_is_cut_off_although_it_knows_the_password() {
 }
 
 fn restart_api_server(cluster: &Cluster, host: &Host) -> Result<()> {
-    let is_server = |pid: &i32| {
+    let pid = netns::pids(host.netns()).into_iter().find(|pid| {
         fs::read_to_string(format!("/proc/{pid}/comm")).is_ok_and(|name| name == "kube-apiserver\n")
-    };
-    let pid = netns::pids(host.netns()).into_iter().find(is_server);
+    });
     process::signal(pid.context("no API server")?, libc::SIGKILL);
     eventually("the API server", || cluster.kubectl("get --raw=/readyz")).map(drop)
 }

@@ -42,6 +42,7 @@ impl Server {
                 // On a busy machine, one of many attempts may get no answer by chance.
                 check_blocked(client, to)?;
             }
+
             for client in allowed {
                 ensure!(reach(&client.netns, to, &self.pod)? == client.ip);
                 eventually(&format!("UDP from {} to {to}", client.name), || {
@@ -84,6 +85,7 @@ fn check_own_node(cluster: &Cluster) -> Result<()> {
         json!({"tcpSocket": {"port": PORT}, "periodSeconds": 1});
     let [pod] = cluster.run_pods([spec])?;
     eventually("the kubelet", || connect(&pod, kubelet, ATTEMPT))?;
+
     let mut spec = pods("name", "closed");
     spec["policyTypes"] = json!(["Ingress", "Egress"]);
     cluster.apply(&[network_policy("closed", spec)])?;
@@ -96,7 +98,8 @@ fn check_own_node(cluster: &Cluster) -> Result<()> {
         ensure!(check.stdout.starts_with("denied"), "{check}");
         Ok(())
     })?;
-    // The server starts only now, so the probe that makes the pod ready has met the policy.
+
+    // The server starts only now, so the probe that makes the pod ready is subject to the policy.
     pod.serve()?;
     let bridge = reach(node.netns(), pod.address(), &pod)?;
     request_udp(node.netns(), pod.address(), 1, ATTEMPT)?;
@@ -104,6 +107,7 @@ fn check_own_node(cluster: &Cluster) -> Result<()> {
         connect(&pod, (bridge, KUBELET).into(), SILENCE).is_err(),
         "the pod reaches its kubelet at {bridge}"
     );
+
     cluster
         .kubectl("wait --for=condition=Ready --timeout=2m pod/closed")
         .map(drop)
@@ -157,6 +161,7 @@ fn check_policies(cluster: &Cluster, [web, db, near, far]: [Pod; 4]) -> Result<(
         db.expect(&[&near, &far], &[])?;
         web.expect(&[&near, &far], &[])
     })?;
+
     step("ingress follows the labels of pods", || {
         let mut spec = pods("name", "web");
         // The TCP port with the name `web`, and all UDP ports.
@@ -171,6 +176,7 @@ fn check_policies(cluster: &Cluster, [web, db, near, far]: [Pod; 4]) -> Result<(
         cluster.kubectl("label pod/near role=client")?;
         web.expect(&[&near, &far], &[])
     })?;
+
     step("egress rules apply to the pods behind a Service", || {
         let mut spec = pods("role", "client");
         spec["egress"] = json!([{"to": [pods("name", "web")]}]);
@@ -178,6 +184,7 @@ fn check_policies(cluster: &Cluster, [web, db, near, far]: [Pod; 4]) -> Result<(
         db.expect(&[], &[&near, &far])?;
         web.expect(&[&near, &far], &[])
     })?;
+
     step("a new pod is restricted from its start", || {
         let mut spec = pod_spec("new", "h1");
         spec["metadata"]["labels"]["role"] = "client".into();
@@ -185,6 +192,7 @@ fn check_policies(cluster: &Cluster, [web, db, near, far]: [Pod; 4]) -> Result<(
         check_blocked(&new, db.pod.address())?;
         web.expect(&[&new], &[])
     })?;
+
     step(
         "ClusterNetworkPolicy is defined later, and takes precedence",
         || {
@@ -199,10 +207,12 @@ fn check_policies(cluster: &Cluster, [web, db, near, far]: [Pod; 4]) -> Result<(
             web.expect(&[&near], &[&far])
         },
     )?;
+
     step("deleted policies restrict nothing", || {
         cluster.kubectl("delete networkpolicies,clusternetworkpolicies --all")?;
         db.expect(&[&near, &far], &[])
     })?;
+
     let workstation = step("install kubectl weave", || Workstation::new(cluster))?;
     step("its role only reads", || workstation.check_only_reads())?;
     step("ping follows Services", || {

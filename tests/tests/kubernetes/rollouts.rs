@@ -62,6 +62,7 @@ fn check_stops(cluster: &Cluster, variable: &str, symptom: impl Fn() -> Result<(
         );
         Ok(())
     })?;
+
     weave(cluster, "rollout undo daemonset/weave-net")?;
     cluster.wait_network()
 }
@@ -78,14 +79,17 @@ fn passwords_change_at_once_and_bad_rollouts_stop() {
             cluster,
             &format!("annotate configmap weave-net kube-peers.weave.works/peers={peers}"),
         )?;
+
         step("install weave", || cluster.install_weave())?;
         ensure!(
             cluster.get("--namespace=kube-system secret/weave-net")?["data"].is_null(),
             "an earlier installation has got a password"
         );
+
         let [client, web] = cluster.run_pods([pod_spec("client", "h1"), pod_spec("web", "h2")])?;
         web.serve()?;
         ping(&client, &web)?;
+
         let sockets = [client.udp_to(web.address())?];
         for password in [
             "the first password of this cluster",
@@ -97,6 +101,7 @@ fn passwords_change_at_once_and_bad_rollouts_stop() {
                 })
             })?;
         }
+
         step("a wrong range", || {
             check_stops(cluster, "IPALLOC_RANGE=10.244.0.0/16", || {
                 let pods = weave(cluster, "get pods --output=json")?;
@@ -107,6 +112,7 @@ fn passwords_change_at_once_and_bad_rollouts_stop() {
                 Ok(())
             })
         })?;
+
         step("a node that reaches no other", || {
             check_stops(
                 cluster,
@@ -124,8 +130,10 @@ fn passwords_change_at_once_and_bad_rollouts_stop() {
                 },
             )
         })?;
+
         let [new] = cluster.run_pods([pod_spec("new", "h1")])?;
         ping(&new, &web)?;
+
         step("a missing plugin is an Event", || {
             std::fs::remove_file(
                 weave_tests::kubernetes::disk(cluster.lab().host(2)?)

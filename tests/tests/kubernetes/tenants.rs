@@ -64,6 +64,7 @@ fn only_real_destinations_and_the_api_server_count() {
             thief.ip != outside.ip,
             "an annotation has chosen the address"
         );
+
         [&web, &secret].into_iter().try_for_each(Pod::serve)?;
         let (to_web, host_port) = (
             service(cluster, "web", json!({}))?,
@@ -73,6 +74,7 @@ fn only_real_destinations_and_the_api_server_count() {
         ignored["metadata"]["labels"] = json!({"service.kubernetes.io/headless": ""});
         let behind_web = SocketAddr::new(web.ip, 81);
         cluster.apply(&[ignored, claim("behind-web", behind_web, &secret)])?;
+
         let forbidden = [
             (outside.address(), &outside),
             (host_port, &secret),
@@ -86,17 +88,16 @@ fn only_real_destinations_and_the_api_server_count() {
         spec["policyTypes"] = json!(["Ingress", "Egress"]);
         spec["egress"] = json!([{"to": [pods("name", "web"), pods("name", "thief")]}]);
         cluster.apply(&[network_policy("tenant", spec)])?;
-        let are_blocked = || {
-            forbidden
-                .iter()
-                .try_for_each(|(address, _)| check_blocked(&tenant, *address))
-        };
+
         step("Services and hostPort are no way out", || {
             wait_check(cluster, &tenant, outside.address(), "denied")?;
             wait_check(cluster, &tenant, to_web, "allowed")?;
             reach(&tenant.netns, to_web, &web)?;
-            are_blocked()
+            forbidden
+                .iter()
+                .try_for_each(|(address, _)| check_blocked(&tenant, *address))
         })?;
+
         step("documents from hosts do not count", || {
             let open = policy::network_policy("open", "tenant", json!({"egress": [{}]}));
             ensure!(
@@ -105,6 +106,7 @@ fn only_real_destinations_and_the_api_server_count() {
             );
             Ok(())
         })?;
+
         step("a node is also the address of its bridge", || {
             let mut spec = pods("name", "web");
             spec["ingress"] =
@@ -113,13 +115,16 @@ fn only_real_destinations_and_the_api_server_count() {
             eventually("the policy", || check_blocked(&secret, web.address()))?;
             reach(h1.netns(), web.address(), &web).map(drop)
         })?;
+
         step("rules that do not fit close only their pod", || {
-            let blocks = (0..600)
-                .map(|n| json!({"ipBlock": {"cidr": format!("11.{}.{}.0/24", n / 256, n % 256)}}));
-            let ports = Vec::from_iter((1..600).map(|n| json!({"port": 2 * n})));
+            let blocks: Vec<_> = (0..600)
+                .map(|n| json!({"ipBlock": {"cidr": format!("11.{}.{}.0/24", n / 256, n % 256)}}))
+                .collect();
+            let ports: Vec<_> = (1..600).map(|n| json!({"port": 2 * n})).collect();
             let mut spec = pods("name", "thief");
-            spec["ingress"] = json!([{"from": Vec::from_iter(blocks), "ports": ports}]);
+            spec["ingress"] = json!([{"from": blocks, "ports": ports}]);
             cluster.apply(&[network_policy("large", spec)])?;
+
             eventually("an Event of the pod", || {
                 let events =
                     cluster.kubectl("get events --field-selector=involvedObject.name=thief")?;
@@ -129,12 +134,14 @@ fn only_real_destinations_and_the_api_server_count() {
             let [new] = cluster.run_pods([pod_spec("new", "h2")])?;
             reach(&new.netns, secret.address(), &secret).map(drop)
         })?;
+
         step("a flushed firewall opens nothing", || {
             // The daemon must not repair the rules.
             let daemons = h1.daemon_pids();
-            daemons
-                .iter()
-                .for_each(|pid| weave_tests::process::signal(*pid, libc::SIGSTOP));
+            for pid in &daemons {
+                weave_tests::process::signal(*pid, libc::SIGSTOP);
+            }
+
             let flushed = h1.sh("nft flush ruleset").and_then(|_| {
                 // An answer would need masquerading, so the arrival is checked.
                 let socket = weave_tests::lab::netns::inside(&outside.netns, || {
@@ -148,9 +155,10 @@ fn only_real_destinations_and_the_api_server_count() {
                 ensure!(first.ip() == secret.ip, "{first} has got out");
                 Ok(())
             });
-            daemons
-                .iter()
-                .for_each(|pid| weave_tests::process::signal(*pid, libc::SIGCONT));
+
+            for pid in &daemons {
+                weave_tests::process::signal(*pid, libc::SIGCONT);
+            }
             flushed
         })
     });

@@ -24,6 +24,7 @@ impl<'a> Workstation<'a> {
         cluster.kubectl(
             "--namespace=kube-system create rolebinding reader --role=weave-reader --user=reader",
         )?;
+
         let home = tempfile::tempdir()?;
         symlink(
             cluster.lab().host(1)?.binary(),
@@ -34,6 +35,7 @@ impl<'a> Workstation<'a> {
             .parse()?;
         config["users"][0]["user"]["as"] = "reader".into();
         std::fs::write(home.path().join("config"), config.to_string())?;
+
         let workstation = Self { cluster, home };
         workstation.expect("kubectl weave doctor --json", "h2")?;
         Ok(workstation)
@@ -55,7 +57,7 @@ impl<'a> Workstation<'a> {
         })
     }
 
-    /// The role leads neither into weave's own pods, nor to a route that changes something.
+    /// Checks that the role gives no access to weave's own pods, or to an API route that changes anything.
     pub(super) fn check_only_reads(&self) -> Result<()> {
         self.expect("kubectl weave ls", "weave-reader-0")?;
         self.expect("kubectl weave map --json", "flows")?;
@@ -67,6 +69,7 @@ impl<'a> Workstation<'a> {
             "kubectl -n kube-system exec weave-reader-0 -- weave version 2>&1",
             "Forbidden",
         )?;
+
         let change = self
             .cluster
             .kubectl("--namespace=kube-system exec weave-reader-0 -- weave policy delete none");
@@ -85,6 +88,7 @@ impl<'a> Workstation<'a> {
         self.cluster.apply(&[
             json!({"apiVersion": "v1", "kind": "Service", "metadata": {"name": "wrong"}, "spec": spec}),
         ])?;
+
         ping(&format!("{}:80", web.name), "\nOK")?;
         ping(&cluster_ip.to_string(), "\nOK")?;
         ping("kubernetes.default.svc:443", "\nOK")?;
@@ -98,6 +102,7 @@ impl<'a> Workstation<'a> {
         self.cluster
             .apply(&[named("alias", alias), named("local", local)])?;
         ping("alias:8080", "nothing listens on 9999")?;
+
         let local_ip = self
             .cluster
             .kubectl("get service/local --output=jsonpath={.spec.clusterIP}")?;
@@ -127,6 +132,7 @@ impl<'a> Workstation<'a> {
                 "admin: domainNames",
             )?;
         }
+
         self.cluster
             .kubectl("delete clusternetworkpolicies --all")
             .map(drop)
@@ -141,6 +147,7 @@ impl<'a> Workstation<'a> {
         let [client, resident, shop] = &self.cluster.run_pods(specs)?;
         shop.serve()?;
         service(self.cluster, &shop.name, json!({"type": "NodePort"}))?;
+
         let node_port = self
             .cluster
             .kubectl("get service/shop --output=jsonpath={.spec.ports[0].nodePort}")?;
@@ -155,6 +162,7 @@ impl<'a> Workstation<'a> {
             .kubectl("get service/kubernetes --output=jsonpath={.spec.clusterIP}")?;
         let api = SocketAddr::new(api.parse()?, 443);
         let to_web = service(self.cluster, &web.name, json!({}))?;
+
         let seen = [
             (client, to_web),
             (client, at(2, KUBELET)?),
@@ -172,17 +180,20 @@ impl<'a> Workstation<'a> {
             })
         };
         use_all()?;
+
         for pod in [client, resident] {
             self.expect(
                 &format!("kubectl weave flows {}", pod.name),
                 "Service default/kubernetes",
             )?;
         }
+
         let text = self.expect("kubectl weave policy suggest default", "port: 6443")?;
         ensure!(
             !text.contains(&api.ip().to_string()) && !text.contains("weave policy apply"),
             "{text}"
         );
+
         let file = self.home.path().join("FILE");
         std::fs::write(&file, &text)?;
         let mut advice = text
@@ -197,15 +208,18 @@ impl<'a> Workstation<'a> {
             )?
             .ok()
         };
+
         follow_advice()?;
         self.expect(
             &format!("kubectl weave policy check {} {}:80", client.name, db.name),
             "audit only",
         )?;
+
         follow_advice()?;
         eventually("the suggestion to apply", || {
             check_blocked(client, db.address())
         })?;
+
         let unseen = [
             (client, at(1, KUBELET)?),
             (resident, to_web),
@@ -222,6 +236,7 @@ impl<'a> Workstation<'a> {
                 Ok(())
             })?;
         }
+
         use_all()
     }
 }

@@ -11,6 +11,7 @@ use serde_json::{Value, json};
 use weave_tests::kubernetes::{
     Cluster, OUTSIDE, Pod, eventually, pod_spec, request_tcp, request_udp,
 };
+use weave_tests::lab::Host;
 use weave_tests::policy::receive_sender_address;
 use weave_tests::process::{LIMIT, wait_for_without_backoff};
 
@@ -67,9 +68,11 @@ fn check_traffic(cluster: &Cluster, [web, clients @ ..]: [Pod; 4]) -> Result<()>
             .iter()
             .try_for_each(|from| clients.iter().try_for_each(|to| ping(from, to)))
     })?;
+
     step("direct connections take the fast path", || {
         check_fast_path(cluster, &web, &clients)
     })?;
+
     let address = service(cluster, "web", json!({"type": "NodePort"}))?;
     step("ClusterIP", || {
         check_cluster_ip(cluster, address, &web, &clients)
@@ -100,31 +103,27 @@ fn echo(mut stream: &TcpStream) -> Result<()> {
     Ok(())
 }
 
+/// Returns the number of packets that have passed the bridge of the second node.
+fn bridged_packets(cluster: &Cluster) -> Result<u64> {
+    let report = cluster.lab().host(2)?.report()?;
+    let counters = report.fast_datapath.context("no fast path")?.counters;
+    Ok(["to_bridge", "bridge_in"]
+        .iter()
+        .filter_map(|name| counters.get(*name))
+        .sum::<u64>())
+}
+
 /// Checks that most packets of direct TCP connections skip the bridges.
 fn check_fast_path(cluster: &Cluster, web: &Pod, clients: &[Pod]) -> Result<()> {
-    let through_bridge = || {
-        let counters = cluster
-            .lab()
-            .host(2)?
-            .report()?
-            .fast_datapath
-            .context("no fast path")?
-            .counters;
-        anyhow::Ok(
-            ["to_bridge", "bridge_in"]
-                .iter()
-                .filter_map(|name| counters.get(*name))
-                .sum::<u64>(),
-        )
-    };
     for client in clients {
         eventually("a connection that skips the bridge", || {
-            let before = through_bridge()?;
+            let before = bridged_packets(cluster)?;
             echo(&request_tcp(&client.netns, web.address(), LIMIT)?.1)?;
-            ensure!(through_bridge()? < before + 40);
+            ensure!(bridged_packets(cluster)? < before + 40);
             Ok(())
         })?;
     }
+
     Ok(())
 }
 
@@ -142,6 +141,7 @@ fn check_cluster_ip(
             client.name
         );
         echo(&request_tcp(&client.netns, address, LIMIT)?.1)?;
+
         // The longer datagram is fragmented.
         for (to, length) in [
             (address, 10),
@@ -155,6 +155,7 @@ fn check_cluster_ip(
                     == client.ip
             );
         }
+
         wait_refused("a closed UDP port", || {
             let socket = client.udp_to((web.ip, 9).into())?;
             socket.set_read_timeout(Some(ATTEMPT))?;
@@ -225,19 +226,27 @@ pub fn without_loss(
         while !rollout.is_finished() {
             for socket in sockets {
                 socket.send(b"?")?;
-                let lost = || {
+                receive_sender_address(socket).with_context(|| {
                     format!(
                         "a datagram from {:?} to {:?} was lost",
                         socket.local_addr(),
                         socket.peer_addr()
                     )
-                };
-                receive_sender_address(socket).with_context(lost)?;
+                })?;
             }
             thread::sleep(Duration::from_millis(5));
         }
         rollout.join().ok().context("the rollout has panicked")?
     })
+}
+
+fn daemon_pids(cluster: &Cluster) -> BTreeSet<i32> {
+    cluster
+        .lab()
+        .hosts()
+        .iter()
+        .flat_map(|host| host.daemon_pids())
+        .collect()
 }
 
 /// Replaces all daemons while each client exchanges datagrams with the pod and its Service. None may be lost.
@@ -251,54 +260,47 @@ fn check_update(
         .iter()
         .flat_map(|client| [address, web.address()].map(|to| client.udp_to(to)));
     let sockets: Vec<UdpSocket> = pairs.collect::<Result<_>>()?;
+
     // This TCP connection stays idle during the update, and must still work afterwards.
     let (_, idle) = request_tcp(&clients[0].netns, address, LIMIT)?;
-    let daemons = || -> BTreeSet<i32> {
-        cluster
-            .lab()
-            .hosts()
-            .iter()
-            .flat_map(|host| host.daemon_pids())
-            .collect()
-    };
-    let before = daemons();
+
+    let before = daemon_pids(cluster);
     without_loss(&sockets, || {
         cluster.kubectl("--namespace=kube-system rollout restart daemonset/weave-net")?;
         cluster.wait_network()
     })?;
     ensure!(
-        before.len() >= 3 && before.is_disjoint(&daemons()),
+        before.len() >= 3 && before.is_disjoint(&daemon_pids(cluster)),
         "a daemon was not replaced"
     );
     echo(&idle)
 }
 
+fn count_ports(host: &Host) -> Result<usize> {
+    let links = host.exec(&["ip", "-brief", "link"])?.ok()?;
+    Ok(links.matches("vethwepl").count())
+}
+
+/// Waits until the node has one interface and one address for each pod, plus the address of its bridge.
+fn wait_pod_count(host: &Host, count: usize) -> Result<()> {
+    eventually(
+        &format!("the addresses and interfaces of {count} pods"),
+        || {
+            let found = (ipam(host)?.active_ips, count_ports(host)?);
+            ensure!(
+                found == (count as u64 + 1, count),
+                "{found:?}, with the address of the bridge"
+            );
+            Ok(())
+        },
+    )
+}
+
 /// Kills a daemon as soon as the first of several pods has its interface. All pods must start, and nothing may leak.
 fn check_crash(cluster: &Cluster, web: &Pod) -> Result<()> {
     let host = cluster.lab().host(3)?;
-    let ports = || {
-        anyhow::Ok(
-            host.exec(&["ip", "-brief", "link"])?
-                .ok()?
-                .matches("vethwepl")
-                .count(),
-        )
-    };
-    // Waits until the node has one interface and one address for each pod, plus the address of its bridge.
-    let has_pods = |count: usize| {
-        eventually(
-            &format!("the addresses and interfaces of {count} pods"),
-            || {
-                let found = (ipam(host)?.active_ips, ports()?);
-                ensure!(
-                    found == (count as u64 + 1, count),
-                    "{found:?}, with the address of the bridge"
-                );
-                Ok(())
-            },
-        )
-    };
-    has_pods(1)?;
+
+    wait_pod_count(host, 1)?;
 
     // The daemon is killed in the middle of attaching eight pods.
     let names: Vec<String> = (0..8).map(|number| format!("new{number}")).collect();
@@ -309,7 +311,7 @@ fn check_crash(cluster: &Cluster, web: &Pod) -> Result<()> {
             .collect::<Vec<_>>(),
     )?;
     wait_for_without_backoff("the first new interface", LIMIT, || {
-        Ok((ports()? > 1).then_some(()))
+        Ok((count_ports(host)? > 1).then_some(()))
     })?;
     for pid in host.daemon_pids() {
         weave_tests::process::signal(pid, libc::SIGKILL);
@@ -322,9 +324,9 @@ fn check_crash(cluster: &Cluster, web: &Pod) -> Result<()> {
         ensure!(addresses.insert(pod.ip), "{} is used twice", pod.ip);
         ping(&pod, web)?;
     }
-    has_pods(1 + names.len())?;
+    wait_pod_count(host, 1 + names.len())?;
 
     // Deleting them releases all their addresses and interfaces.
     cluster.kubectl(&format!("delete pods --wait=false {}", names.join(" ")))?;
-    has_pods(1)
+    wait_pod_count(host, 1)
 }

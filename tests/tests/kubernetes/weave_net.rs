@@ -45,6 +45,14 @@ struct RecordedCluster {
     nodes: BTreeMap<String, RecordedNode>,
 }
 
+impl RecordedCluster {
+    fn node(&self, host: &Host) -> Result<&RecordedNode> {
+        self.nodes
+            .get(&host.name())
+            .context("the node was not recorded")
+    }
+}
+
 #[derive(Deserialize)]
 struct RecordedNode {
     peer_name: String,
@@ -94,24 +102,18 @@ pub fn start<const N: usize>(
     step("install Weave Net", || {
         let recording: RecordedCluster =
             serde_json::from_slice(&fs::read(recorded("cluster.json"))?)?;
-        let node_of = |host: &Host| {
-            recording
-                .nodes
-                .get(&host.name())
-                .context("the node was not recorded")
-        };
 
         for host in cluster.lab().hosts() {
-            create_devices(host, node_of(host)?)?;
+            create_devices(host, recording.node(host)?)?;
             install_rules(host)?;
-            install_plugin(host, node_of(host)?)?;
+            install_plugin(host, recording.node(host)?)?;
         }
         cluster.create(&manifest(installer, &recording.peers))?;
 
         let pods = cluster.run_pods(specs)?;
         let sentinels = Sentinels::start(cluster)?;
         for host in cluster.lab().hosts() {
-            install_data(host, node_of(host)?)?;
+            install_data(host, recording.node(host)?)?;
         }
 
         Ok((pods, sentinels))

@@ -40,6 +40,7 @@ fn check_commands(host: &Host) -> Result<()> {
         !refused.success() && refused.stderr.contains("weave network create shop"),
         "{refused}"
     );
+
     create(host, "shop", "10.40.0.0/24")?;
     let fixed = Ipv4Addr::new(10, 40, 0, 50);
     ensure!(host.attach(&db, &["--network=shop", "10.40.0.50/24"])? == [fixed]);
@@ -60,6 +61,7 @@ fn check_commands(host: &Host) -> Result<()> {
             .contains("weave expose --for-services --network shop"),
         "{exported}"
     );
+
     host.weave(&["expose", "--for-services", "--network", "shop"])?
         .ok()?;
     echo::reach(host.netns(), &[SocketAddr::new(host.address(), 8080)], "db").map(drop)
@@ -75,6 +77,7 @@ fn check_exit_warning(host: &Host) -> Result<()> {
         quiet.success() && !quiet.stderr.contains("--network none"),
         "{quiet}"
     );
+
     container
         .exec(&["ip", "route", "add", "default", "dev", "ethwe"])?
         .ok()?;
@@ -98,6 +101,7 @@ fn an_exposed_host_routes_nobody_into_a_named_network() {
             host.enable_forwarding()?;
             host.launch(&[WITH_POOL])?;
             route_to_containers(lan, host)?;
+
             create(host, "shop", "10.40.0.0/24")?;
             host.sh("weave-ctl network create vault --internal --subnet 10.40.1.0/24")?;
             host.sh(
@@ -121,6 +125,7 @@ fn an_exposed_host_routes_nobody_into_a_named_network() {
                 ))?;
                 echo::reach(host.netns(), &port_at(ip, 80), name)?;
             }
+
             let own = host.ipv4()?;
             let at_host = |port: u16| SocketAddr::from((own, port));
             host.sh(&format!("weave-ctl service export eth0:8090 {}:80", addresses[2]))?;
@@ -171,16 +176,23 @@ fn check_cni(host: &Host) -> Result<()> {
     let mut internal = config("1.0.0");
     internal["network"] = json!("vault");
     internal["internal"] = json!(true);
+
     for (config, has_exit) in [(subnet, true), (named, true), (internal, false)] {
         let result = runtime.call("ADD", &container, "eth0", &config)?.ok()?;
         container.wait_ping(gateway(&result)?)?;
         let routes = container.exec(&["ip", "route"])?.ok()?;
         ensure!(routes.contains("default") == has_exit, "{config}: {routes}");
         if let Some(name) = config["network"].as_str() {
-            ensure!(host.report()?.networks.iter().any(|one| one.name == name));
+            ensure!(
+                host.report()?
+                    .networks
+                    .iter()
+                    .any(|network| network.name == name)
+            );
         }
         runtime.call("DEL", &container, "eth0", &config)?.ok()?;
     }
+
     // The addresses in the default subnet, in the second subnet and for the service stay.
     wait_for("the gateways of named networks to go", LIMIT, || {
         Ok((host.report()?.host_addresses.len() == 3).then_some(()))

@@ -115,7 +115,6 @@ impl Subject<'_> {
         let endpoint = member.details["Networks"][self.name]
             .as_object()
             .context("no endpoint")?;
-        let is_set = |value: &Value| !value.is_null() && *value != "" && *value != 0;
         lines.extend(
             endpoint
                 .iter()
@@ -250,17 +249,20 @@ impl Subject<'_> {
     }
 }
 
+fn is_set(value: &Value) -> bool {
+    !value.is_null() && *value != "" && *value != 0
+}
+
 /// Replaces the words of a line that have a role.
 fn with_roles(line: &str, roles: &[(String, &str)]) -> String {
-    let role_of = |word| match roles.iter().find(|(text, _)| text == word) {
-        Some((_, role)) => *role,
-        None => word,
-    };
-    let words = line
-        .split([' ', '\t', '/', ':'])
-        .filter(|word| !word.is_empty());
-
-    words.map(role_of).collect::<Vec<_>>().join(" ")
+    line.split([' ', '\t', '/', ':'])
+        .filter(|word| !word.is_empty())
+        .map(|word| match roles.iter().find(|(text, _)| text == word) {
+            Some((_, role)) => *role,
+            None => word,
+        })
+        .collect::<Vec<_>>()
+        .join(" ")
 }
 
 /// Checks that a socket without options for its interface reaches a neighbour by broadcast and by multicast.

@@ -12,8 +12,12 @@ use weave_types::ipv6_range::{DEFAULT_PREFIX, Ipv6Range};
 /// Waits until a command prints all these texts, whatever its exit status. Columns are separated by one space.
 fn wait_text(host: &Host, line: &str, parts: &[&str]) -> Result<()> {
     wait_for(line, 2 * LIMIT, || {
-        let output = host.weave(&Vec::from_iter(line.split(' ')))?;
-        let text = Vec::from_iter(output.stdout.split_whitespace()).join(" ");
+        let output = host.weave(&line.split(' ').collect::<Vec<_>>())?;
+        let text = output
+            .stdout
+            .split_whitespace()
+            .collect::<Vec<_>>()
+            .join(" ");
         ensure!(parts.iter().all(|part| text.contains(part)), "{output}");
         Ok(Some(()))
     })
@@ -46,6 +50,7 @@ fn wait_reserves(host: &Host, subnet: Cidr) -> Result<()> {
         let mut has_room = false;
         let report = host.report()?;
         let entries = report.ipam.context("no allocator")?.entries;
+
         for entry in entries
             .iter()
             .filter(|entry| entry.peer == report.router.name)
@@ -58,6 +63,7 @@ fn wait_reserves(host: &Host, subnet: Cidr) -> Result<()> {
             has_addresses |= owned.overlaps(subnet.range());
             has_room |= owned.overlaps(pool.range()) && entry.size >= 2 * subnet.size();
         }
+
         Ok((has_addresses && has_room).then_some(()))
     })
 }
@@ -67,12 +73,14 @@ fn create_everywhere_at_once(lab: &Lab) -> Result<Cidr> {
     for host in lab.hosts() {
         commands.push(host.spawn(&["sh", "-c", "weave-ctl network create shop"])?);
     }
+
     let mut subnets = Vec::new();
     for command in commands {
         subnets.push(command.finish(LIMIT)?.ok()?.trim().parse::<Cidr>()?);
     }
     let subnet = create(lab.host(1)?, "shop")?;
     ensure!(subnets == [subnet; 3], "{subnets:?}");
+
     let rows = format!("weave 10.32.0.0/13 no active all shop {subnet} no active 3");
     wait_text(lab.host(2)?, "network ls", &[&rows])?;
     wait_text(lab.host(2)?, "status", &["Networks: 1 active"])?;
@@ -88,6 +96,7 @@ fn repair(mut sides: [(&Host, &(Container, Ipv4Addr)); 2]) -> Result<()> {
     if affected.context("no host is affected")?.peer != first.reported_name()? {
         sides.reverse();
     }
+
     let [(host, (container, address)), (_, (_, target))] = sides;
     wait_text(
         host,
@@ -99,6 +108,7 @@ fn repair(mut sides: [(&Host, &(Container, Ipv4Addr)); 2]) -> Result<()> {
         &format!("ping {address} {target}"),
         &["share no network"],
     )?;
+
     host.detach(container, &[&format!("{address}/22")])?;
     wait_text(host, "status", &["Networks: 4 active Service:"])?;
     host.attach(container, &["--network", "twice"])?;
@@ -115,6 +125,7 @@ fn hosts_agree_on_networks_also_after_a_partition() {
         }
         lab.host(1)?.weave(&["prime"])?.ok()?;
         let shop = create_everywhere_at_once(lab)?;
+
         let left = lab.host(1)?;
         let right = lab.host(3)?;
         wait_reserves(left, shop)?;
@@ -125,16 +136,19 @@ fn hosts_agree_on_networks_also_after_a_partition() {
         for host in lab.hosts() {
             host.weave(&["restart"])?.ok()?;
         }
+
         ensure!(
             !create(left, "left")?
                 .range()
                 .overlaps(create(right, "right")?.range())
         );
         ensure!(create(left, "twice")? != create(right, "twice")?);
+
         let _web = attach(left, "web", &["left", "shop"])?;
         let (_db, address) = attach(right, "db", &["shop"])?;
-        let one = attach(left, "one", &["twice"])?;
-        let other = attach(right, "other", &["twice"])?;
+        let on_left = attach(left, "one", &["twice"])?;
+        let on_right = attach(right, "other", &["twice"])?;
+
         partition.unblock()?;
         right
             .weave(&["connect", &left.address().to_string()])?
@@ -156,7 +170,7 @@ fn hosts_agree_on_networks_also_after_a_partition() {
             &["denied:", "share no network"],
         )?;
         left.weave(&["network", "rm", "shop"])?.fails_with(1)?;
-        repair([(left, &one), (right, &other)])
+        repair([(left, &on_left), (right, &on_right)])
     });
 }
 
@@ -166,6 +180,7 @@ fn docker_gets_and_loses_a_network_with_it() {
     Plan::members(1).test("netcmd", |lab: &Lab| {
         let engine = Engine::start(lab.host(1)?)?;
         engine.launch(&[])?;
+
         for _ in 0..2 {
             engine
                 .weave(&[
@@ -177,19 +192,23 @@ fn docker_gets_and_loses_a_network_with_it() {
                 ])?
                 .ok()?;
         }
+
         let refusal = engine
             .weave(&["network", "create", "host"])?
             .fails_with(1)?;
         ensure!(refusal.contains("has the driver host"), "{refusal}");
+
         engine.run_with("box", &["--net=db", "--name=fixed", "--ip=10.44.0.9"])?;
         engine
             .docker(&["network", "connect", "weave", "fixed"])?
             .ok()?;
         wait_text(engine.host(), "ls fixed", &["running 10.44.0.9 db 10.3"])?;
+
         engine.docker(&["kill", "fixed"])?.ok()?;
         wait_text(engine.host(), "ls fixed", &["fixed default", "stopped"])?;
         let refusal = engine.weave(&["network", "rm", "db"])?.fails_with(1)?;
         ensure!(refusal.contains("still use"), "{refusal}");
+
         engine.docker(&["rm", "--force", "fixed"])?.ok()?;
         engine.weave(&["network", "rm", "db"])?.ok()?;
         ensure!(
@@ -213,6 +232,7 @@ fn members_get_automatic_and_given_subnets_outside_a_full_range() {
             "10.48.0.0/13".parse::<Cidr>()?.includes(automatic),
             "{automatic}"
         );
+
         let given = ["network", "create", "mail", "--subnet=172.22.1.0/24"];
         left.weave(&given)?.ok()?;
         right.weave(&given)?.ok()?;
@@ -227,6 +247,7 @@ fn members_get_automatic_and_given_subnets_outside_a_full_range() {
         right
             .weave(&["dns-add", &server.id(), "-h", "imap.weave.local"])?
             .ok()?;
+
         web.wait_ping(cart)?;
         let range = Ipv6Range::new("10.32.0.0/12".parse()?, DEFAULT_PREFIX)?;
         let cart6 = range
@@ -234,6 +255,7 @@ fn members_get_automatic_and_given_subnets_outside_a_full_range() {
             .context("no IPv6 address")?
             .ip();
         web.wait_ping(cart6)?;
+
         // The prefix of the default network includes that address.
         let neighbour = right.container("neighbour")?;
         right.attach(&neighbour, &[])?;

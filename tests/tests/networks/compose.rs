@@ -52,39 +52,40 @@ fn wait_output(engine: &Engine<'_>, script: &str, parts: &[&str]) -> Result<()> 
 fn setup_places_a_project_and_doctor_finds_what_bypasses_it() {
     Plan::mesh(3).test("setup", |lab| {
         let engines = start_engines(&lab.hosts()[..2])?;
-        let (one, two) = (&engines[0], &engines[1]);
+        let (first, second) = (&engines[0], &engines[1]);
         create_cluster(lab.host(3)?, &engines)?;
+
         for engine in &engines {
             write_file(engine, "shop", "compose.yaml", FILE)?;
         }
-        write_file(two, "shop", "compose.override.yaml", OWN_OVERRIDE)?;
-        expect(two, "docker compose create db", &[])?;
+        write_file(second, "shop", "compose.override.yaml", OWN_OVERRIDE)?;
+        expect(second, "docker compose create db", &[])?;
 
         expect(
-            one,
+            first,
             "! weave-ctl compose setup db built",
             &["compose setup built db sidecar"],
         )?;
         expect(
-            one,
+            first,
             "weave-ctl compose setup db; docker compose up -d --build --wait",
             &["IPv6", "  built, sidecar\n"],
         )?;
-        wait_output(two, "weave-ctl status dns", &["shop-db-1"])?;
+        wait_output(second, "weave-ctl status dns", &["shop-db-1"])?;
         wait_output(
-            two,
+            second,
             "weave-ctl doctor",
             &["bridges in this host's Docker: shop_back"],
         )?;
         expect(
-            two,
+            second,
             "! weave-ctl compose setup",
             &["db (on h1)", "compose setup built sidecar web"],
         )?;
 
-        expect(two, "! weave-ctl compose setup web", &["--new-volumes db"])?;
+        expect(second, "! weave-ctl compose setup web", &["--new-volumes db"])?;
         expect(
-            two,
+            second,
             "! weave-ctl compose setup --new-volumes db web",
             &["docker compose -p shop down"],
         )?;
@@ -92,41 +93,42 @@ fn setup_places_a_project_and_doctor_finds_what_bypasses_it() {
         // The choice and the user's override file both stay, and no command starts a second database.
         let script =
             "docker compose down; weave-ctl compose setup --new-volumes db web; weave-ctl compose setup";
-        expect(two, script, &["a line in .env"])?;
-        expect(two, "docker compose up -d --wait; docker compose restart", &[])?;
+        expect(second, script, &["a line in .env"])?;
+        expect(second, "docker compose up -d --wait; docker compose restart", &[])?;
         let script = "docker compose run --rm -T web sh -c 'busybox hostname; ping -c1 -w20 db'";
-        expect(two, script, &["mine"])?;
+        expect(second, script, &["mine"])?;
         expect(
-            two,
+            second,
             "! docker compose run --rm -T db",
             &["db does not run on this host"],
         )?;
-        ensure!(two.sh("docker ps --all --format '{{.Names}}'")?.trim() == "shop-web-1");
+        ensure!(second.sh("docker ps --all --format '{{.Names}}'")?.trim() == "shop-web-1");
 
         // Nor does a service start that the choice didn't know.
         write_file(
-            two,
+            second,
             "shop",
             "compose.yaml",
             &FILE.replace("services:\n", "services:\n  cache: *box\n"),
         )?;
-        expect(two, "! docker compose up -d", &["\"cache\" is new"])?;
+        expect(second, "! docker compose up -d", &["\"cache\" is new"])?;
 
         // Another name of the project needs other networks, and so a file of its own.
         expect(
-            one,
+            first,
             "! docker compose -p staging up -d",
             &["staging/written-by-weave-compose-setup"],
         )?;
         expect(
-            two,
+            second,
             "! weave-ctl compose -p staging setup web",
             &["set up for the project shop"],
         )?;
-        write_file(one, "staging", "compose.yaml", FILE)?;
-        in_project(one, "staging", "weave-ctl compose setup db; docker compose up -d")?;
+
+        write_file(first, "staging", "compose.yaml", FILE)?;
+        in_project(first, "staging", "weave-ctl compose setup db; docker compose up -d")?;
         wait_for("an internal network for each project name", LIMIT, || {
-            let networks = two.host().report()?.networks;
+            let networks = second.host().report()?.networks;
             let exists = |name: &str| {
                 networks
                     .iter()
@@ -134,35 +136,37 @@ fn setup_places_a_project_and_doctor_finds_what_bypasses_it() {
             };
             Ok((exists("shop_back") && exists("staging_back")).then_some(()))
         })?;
+
         expect(
-            one,
+            first,
             r#"found=$(weave-ctl doctor --json || [ $? = 1 ]) && ! echo "$found" | grep volume-split"#,
             &[],
         )?;
 
         // The database moves.
-        expect(two, "! weave-ctl compose setup db", &["Volumes don't follow"])?;
+        expect(second, "! weave-ctl compose setup db", &["Volumes don't follow"])?;
         expect(
-            two,
+            second,
             "weave-ctl compose setup --new-volumes db db; docker compose up -d",
             &[],
         )?;
-        wait_output(one, "weave-ctl doctor --json", &["volume-split", "shop_data"])?;
+        wait_output(first, "weave-ctl doctor --json", &["volume-split", "shop_data"])?;
+
         expect(
-            one,
+            first,
             "weave-ctl compose setup db debug; docker compose up -d debug",
             &[],
         )?;
-        expect(one, "! weave-ctl compose setup --none", &["leave data behind"])?;
+        expect(first, "! weave-ctl compose setup --none", &["leave data behind"])?;
         expect(
-            one,
+            first,
             "weave-ctl compose setup --none --new-volumes db; docker compose up -d",
             &[],
         )?;
-        ensure!(one.sh("docker ps --all --format '{{.Names}}'")?.trim() == "staging-db-1");
+        ensure!(first.sh("docker ps --all --format '{{.Names}}'")?.trim() == "staging-db-1");
 
         let left = in_project(
-            two,
+            second,
             "shop",
             "{ docker compose down; weave-ctl compose undo; } >&2; ls -A; cat compose.override.yaml",
         )?;
@@ -197,67 +201,67 @@ fn running(engine: &Engine<'_>) -> Result<String> {
 fn a_placed_project_is_safe_to_copy_and_to_run_with_its_own_file() {
     Plan::mesh(3).test("copied", |lab| {
         let engines = start_engines(&lab.hosts()[..2])?;
-        let (one, two) = (&engines[0], &engines[1]);
+        let (first, second) = (&engines[0], &engines[1]);
         create_cluster(lab.host(3)?, &engines)?;
 
-        write_file(one, "shop", "compose.yaml", PLACED)?;
-        expect(one, "weave-ctl compose setup; docker compose up -d", &[])?;
-        ensure!(running(one)?.starts_with("shop-db-1"));
+        write_file(first, "shop", "compose.yaml", PLACED)?;
+        expect(first, "weave-ctl compose setup; docker compose up -d", &[])?;
+        ensure!(running(first)?.starts_with("shop-db-1"));
 
         // A copy starts nothing before `setup`, and the host's own services after it.
-        let written = in_project(one, "shop", "cat compose.override.yaml")?;
-        write_file(two, "shop", "compose.yaml", PLACED)?;
-        write_file(two, "shop", "compose.override.yaml", &written)?;
-        expect(two, "! docker compose up -d", &["written-by-weave-compose-setup"])?;
-        ensure!(running(two)?.is_empty());
+        let written = in_project(first, "shop", "cat compose.override.yaml")?;
+        write_file(second, "shop", "compose.yaml", PLACED)?;
+        write_file(second, "shop", "compose.override.yaml", &written)?;
+        expect(second, "! docker compose up -d", &["written-by-weave-compose-setup"])?;
+        ensure!(running(second)?.is_empty());
 
-        expect(two, "weave-ctl compose setup; docker compose up -d", &[])?;
-        ensure!(in_project(two, "shop", "cat compose.override.yaml")? == written);
+        expect(second, "weave-ctl compose setup; docker compose up -d", &[])?;
+        ensure!(in_project(second, "shop", "cat compose.override.yaml")? == written);
 
         // A script with -f leaves the running service on weave, and starts no second database.
-        let before = running(two)?;
+        let before = running(second)?;
         expect(
-            two,
+            second,
             "! docker compose -f compose.yaml up -d",
             &["belongs on another host"],
         )?;
-        expect(two, "docker compose exec -T web ping -c1 -w20 db", &[])?;
-        ensure!(running(two)? == before);
+        expect(second, "docker compose exec -T web ping -c1 -w20 db", &[])?;
+        ensure!(running(second)? == before);
 
         // Neither does it after taking the project down, nor with `run`.
         let script = "docker compose -f compose.yaml down; ! docker compose -f compose.yaml run -d db";
-        expect(two, script, &["belongs on another host"])?;
+        expect(second, script, &["belongs on another host"])?;
 
         // Another file with variables still replaces `.env`.
         write_file(
-            two,
+            second,
             "shop",
             "compose.yaml",
             &PLACED.replace("sleep 1000", "'sleep ${TIME-1000}'"),
         )?;
         let script = "echo TIME=7 >.env; touch other.env; docker compose --env-file other.env config";
-        expect(two, script, &["1000"])?;
+        expect(second, script, &["1000"])?;
 
-        // Edits don't pass in silence.
+        // `setup` refuses edits that would leave a service without a host, or start a second database.
         let edited = PLACED.replace("services:\n", "services:\n  cache: *box\n");
-        write_file(two, "shop", "compose.yaml", &edited)?;
-        expect(two, "! weave-ctl compose setup", &["No host would run cache"])?;
+        write_file(second, "shop", "compose.yaml", &edited)?;
+        expect(second, "! weave-ctl compose setup", &["No host would run cache"])?;
 
         write_file(
-            two,
+            second,
             "shop",
             "compose.yaml",
             &PLACED.replace("[web]}", "[web, db]}"),
         )?;
-        expect(two, "! weave-ctl compose setup", &["--new-volumes db"])?;
+        expect(second, "! weave-ctl compose setup", &["--new-volumes db"])?;
 
         // Nor does the database leave its data under another name.
         let renamed = PLACED
             .replace("[db], h2: [web]", "[], h2: [db, web]")
             .replace("db", "store");
-        write_file(one, "shop", "compose.yaml", &renamed)?;
+        write_file(first, "shop", "compose.yaml", &renamed)?;
         expect(
-            one,
+            first,
             "! weave-ctl compose setup",
             &["store would leave data behind"],
         )?;
@@ -267,7 +271,7 @@ fn a_placed_project_is_safe_to_copy_and_to_run_with_its_own_file() {
             "echo >$WEAVE_DATA_DIR-compose/shop/placement.json; ! docker compose -f compose.yaml run -d db
             ! weave-ctl compose setup";
         expect(
-            two,
+            second,
             script,
             &["belongs on another host", "If the file is damaged"],
         )
@@ -304,23 +308,23 @@ fn a_cached_address_keeps_working_or_its_client_is_named() {
         engines[1].stop_dockerd()?;
         engines[1].start_dockerd()?;
 
-        let (one, two) = (&engines[0], &engines[1]);
-        wait_output(one, &ping, &["1 packets received"])?;
+        let (first, second) = (&engines[0], &engines[1]);
+        wait_output(first, &ping, &["1 packets received"])?;
 
-        expect(two, "docker compose up -d --force-recreate app", &[])?;
-        wait_output(one, &ping, &["1 packets received"])?;
+        expect(second, "docker compose up -d --force-recreate app", &[])?;
+        wait_output(first, &ping, &["1 packets received"])?;
         let script = "docker exec shop-app-1 busybox ip -4 -o address show eth0 | wc -l";
-        ensure!(two.sh(script)?.trim() == "1");
+        ensure!(second.sh(script)?.trim() == "1");
 
         // A move can't keep the address.
-        let cached = two.sh(show_address)?;
+        let cached = second.sh(show_address)?;
         expect(
-            one,
+            first,
             "weave-ctl compose setup proxy app; docker compose up -d",
             &[],
         )?;
         expect(
-            two,
+            second,
             "weave-ctl compose setup worker; docker compose up -d",
             &["app loses its address", "proxy"],
         )?;
@@ -330,7 +334,7 @@ fn a_cached_address_keeps_working_or_its_client_is_named() {
             cached.trim()
         );
         wait_output(
-            one,
+            first,
             &format!("set +e; {script}"),
             &[
                 "reach shop-app-1 at its former",
@@ -338,7 +342,7 @@ fn a_cached_address_keeps_working_or_its_client_is_named() {
             ],
         )?;
         expect(
-            one,
+            first,
             "docker restart shop-proxy-1; ! weave-ctl doctor | grep stale-address",
             &[],
         )

@@ -37,6 +37,7 @@ impl Member {
             .pop()
             .context("no address")?;
         let socket = Sender::open(container.netns(), "ethwe")?;
+
         Ok(Self {
             network,
             container,
@@ -56,6 +57,7 @@ impl Member {
                 payloads.push((IPV4, packets::udp(source, target, 9, "attack")));
             }
         }
+
         for (ether_type, payload) in payloads {
             for tags in [&[][..], &[TAG, TAG]] {
                 for to in [victim.socket.mac, BROADCAST] {
@@ -64,14 +66,19 @@ impl Member {
                 }
             }
         }
+
         Ok(())
     }
 
     /// Reads the capture until all other members of the network have broadcast `last`.
     fn check_capture(&self, all: &[Self], last: &str) -> Result<()> {
-        let own = all.iter().filter(|other| other.network == self.network);
-        let mut awaited = BTreeSet::from_iter(own.map(|other| other.address));
+        let mut awaited: BTreeSet<_> = all
+            .iter()
+            .filter(|other| other.network == self.network)
+            .map(|other| other.address)
+            .collect();
         awaited.remove(&self.address);
+
         while !awaited.is_empty() {
             let frame = self.socket.receive()?;
             let Some(sender) = all.iter().find(|other| frame[6..12] == other.socket.mac) else {
@@ -87,6 +94,7 @@ impl Member {
                 awaited.remove(&sender.address);
             }
         }
+
         Ok(())
     }
 }
@@ -101,11 +109,13 @@ fn check(all: &[Member], phase: &str) -> Result<()> {
             }
         }
     }
+
     for from in all {
         let packet = packets::udp(from.address, Ipv4Addr::BROADCAST, 9, phase);
         from.socket
             .send(BROADCAST, &packets::tagged(&[], IPV4, &packet))?;
     }
+
     all.iter()
         .try_for_each(|member| member.check_capture(all, phase))
 }
@@ -119,12 +129,14 @@ fn raw_frames_stay_in_their_network() {
         let second = lab.host(2)?;
         first.wait_connection_to(second, &["established", "fastdp"])?;
         second.wait_connection_to(first, &["established", "fastdp"])?;
+
         for host in lab.hosts() {
             host.weave(&["network", "create", "shop", "--subnet=172.22.1.0/24"])?
                 .ok()?;
             host.weave(&["network", "create", "vault", "--internal"])?
                 .ok()?;
         }
+
         let mut all = Vec::new();
         for host in lab.hosts() {
             for network in [DEFAULT, "shop", "vault"] {
@@ -150,14 +162,24 @@ fn raw_frames_stay_in_their_network() {
     });
 }
 
+/// Returns the MAC address of a container's first Ethernet interface.
+fn mac_of(engine: &Engine<'_>, name: &str) -> Result<String> {
+    let links = engine.sh(&format!("docker exec {name} busybox ip link"))?;
+    let mut words = links
+        .split_whitespace()
+        .skip_while(|word| *word != "link/ether");
+    words.nth(1).map(str::to_owned).context("no interface")
+}
+
 #[test]
 #[ignore = "needs root"]
 fn a_chosen_mac_address_disturbs_no_other_network() {
     Plan::mesh(2).trusted().dual_stack().test("netmacs", |lab| {
-        let one = Engine::start(lab.host(1)?)?;
-        let two = Engine::start(lab.host(2)?)?;
-        one.launch(&[POOL])?;
-        two.launch(&[POOL, &one.host().address().to_string()])?;
+        let first = Engine::start(lab.host(1)?)?;
+        let second = Engine::start(lab.host(2)?)?;
+        first.launch(&[POOL])?;
+        second.launch(&[POOL, &first.host().address().to_string()])?;
+
         // A newer client refuses `--mac-address` with an engine before API 1.44.
         let docker = matching_client()?.display().to_string();
         let run = |engine: &Engine<'_>, name: &str, options: &str| {
@@ -165,23 +187,19 @@ fn a_chosen_mac_address_disturbs_no_other_network() {
                 "'{docker}' run -d --name {name} --stop-timeout 0 {options} box sleep 9999"
             ))
         };
-        let mac_of = |engine: &Engine<'_>, name: &str| {
-            let links = engine.sh(&format!("docker exec {name} busybox ip link"))?;
-            let mut words = links
-                .split_whitespace()
-                .skip_while(|word| *word != "link/ether");
-            words.nth(1).map(str::to_owned).context("no interface")
-        };
-        for engine in [&one, &two] {
+
+        for engine in [&first, &second] {
             engine.sh("weave-ctl network create shop; weave-ctl network create wiki")?;
         }
-        run(&one, "victim", "--net shop")?;
-        run(&two, "client", "--net shop")?;
-        let mac = mac_of(&one, "victim")?;
+
+        run(&first, "victim", "--net shop")?;
+        run(&second, "client", "--net shop")?;
+        let mac = mac_of(&first, "victim")?;
+
         for (engine, name, network) in [
-            (&one, "near", "wiki"),
-            (&two, "far", "wiki"),
-            (&one, "plain", DEFAULT),
+            (&first, "near", "wiki"),
+            (&second, "far", "wiki"),
+            (&first, "plain", DEFAULT),
         ] {
             run(
                 engine,
@@ -190,10 +208,11 @@ fn a_chosen_mac_address_disturbs_no_other_network() {
             )?;
             ensure!(mac_of(engine, name)? == mac);
         }
+
         // The host's frames take the bridge.
-        one.sh("weave-ctl expose")?;
-        one.sh("busybox ping -c1 -w20 $(weave-ctl dns-lookup plain | head -1)")?;
-        for (engine, from, to) in [(&one, "near", "far"), (&two, "client", "victim")] {
+        first.sh("weave-ctl expose")?;
+        first.sh("busybox ping -c1 -w20 $(weave-ctl dns-lookup plain | head -1)")?;
+        for (engine, from, to) in [(&first, "near", "far"), (&second, "client", "victim")] {
             for family in ["-4", "-6"] {
                 let ping = format!("docker exec {from} busybox ping {family} -c1 -W1 {to}");
                 wait_for(&ping, LIMIT, || engine.sh(&ping).map(Some))?;

@@ -24,14 +24,13 @@ fn run(engine: &Engine<'_>, name: &str, network: &str, options: &str) -> Result<
 fn wait_answer(engine: &Engine<'_>, name: &str, expected: &[&str]) -> Result<()> {
     wait_for(&format!("{expected:?} for {name}"), LIMIT, || {
         let answer = engine.docker(&["exec", "client", "busybox", "nslookup", "-type=a", name])?;
-        let found = answer
+        let found: BTreeSet<_> = answer
             .stdout
             .lines()
-            .filter_map(|line| line.strip_prefix("Address: "));
-        ensure!(
-            BTreeSet::from_iter(found) == BTreeSet::from_iter(expected.iter().copied()),
-            "{answer}"
-        );
+            .filter_map(|line| line.strip_prefix("Address: "))
+            .collect();
+        let expected: BTreeSet<_> = expected.iter().copied().collect();
+        ensure!(found == expected, "{answer}");
         Ok(Some(()))
     })
 }
@@ -40,61 +39,66 @@ fn wait_answer(engine: &Engine<'_>, name: &str, expected: &[&str]) -> Result<()>
 #[ignore = "needs root"]
 fn names_follow_networks_and_health() {
     Plan::mesh(2).test("netnames", |lab: &Lab| {
-        let one = Engine::start(lab.host(1)?)?;
-        let two = Engine::start(lab.host(2)?)?;
+        let first = Engine::start(lab.host(1)?)?;
+        let second = Engine::start(lab.host(2)?)?;
         let options = [
             "--ipalloc-init=consensus=2",
             "--ipalloc-default-subnet=10.32.0.0/13",
             "--resolv-conf=/dev/null",
         ];
-        one.launch(&options)?;
-        two.launch(&[
+        first.launch(&options)?;
+        second.launch(&[
             options[0],
             options[1],
             options[2],
-            &one.host().address().to_string(),
+            &first.host().address().to_string(),
         ])?;
-        for (engine, name) in [(&one, "back"), (&two, "back"), (&two, "other")] {
+
+        for (engine, name) in [(&first, "back"), (&second, "back"), (&second, "other")] {
             engine.weave(&["network", "create", name])?.ok()?;
         }
+
         let stranger = run(
-            &two,
+            &second,
             "stranger",
             "other",
             "--network-alias api --stop-timeout 0",
         )?;
-        let near = run(&one, "near", "back", REPLICA)?;
-        let far = run(&two, "far", "back", REPLICA)?;
+        let near = run(&first, "near", "back", REPLICA)?;
+        let far = run(&second, "far", "back", REPLICA)?;
         run(
-            &one,
+            &first,
             "client",
             "back",
             "--link far:database --stop-timeout 0",
         )?;
 
         // No replica is healthy yet.
-        wait_answer(&one, "api.", &[&near, &far])?;
-        wait_answer(&one, "database.", &[&far])?;
-        wait_answer(&one, "far.back.", &[&far])?;
-        wait_answer(&one, "stranger.weave.local.", &[])?;
-        let of_host = one.weave(&["dns-lookup", "api.other.weave.local"])?.ok()?;
+        wait_answer(&first, "api.", &[&near, &far])?;
+        wait_answer(&first, "database.", &[&far])?;
+        wait_answer(&first, "far.back.", &[&far])?;
+        wait_answer(&first, "stranger.weave.local.", &[])?;
+        let of_host = first
+            .weave(&["dns-lookup", "api.other.weave.local"])?
+            .ok()?;
         ensure!(of_host.trim() == stranger, "{of_host}");
-        let reverse = one.docker(&["exec", "client", "busybox", "nslookup", &far])?;
+        let reverse = first.docker(&["exec", "client", "busybox", "nslookup", &far])?;
         ensure!(reverse.stdout.contains("far.back"), "{reverse}");
 
         // A member needs no grant for a name with dots, but the name is only for the network, and opens no sandbox.
-        wait_answer(&one, "api.example.com.", &[&near, &far])?;
-        let of_host = one
+        wait_answer(&first, "api.example.com.", &[&near, &far])?;
+        let of_host = first
             .weave(&["dns-lookup", "api.example.com.back.weave.local"])?
             .ok()?;
         ensure!(!of_host.contains(&far), "{of_host}");
+
         run(
-            &one,
+            &first,
             "job",
             "back",
             "--cap-drop NET_RAW --label weave.egress=api.example.com,client --stop-timeout 0",
         )?;
-        let lookup = |name| one.docker(&["exec", "job", "busybox", "nslookup", "-type=a", name]);
+        let lookup = |name| first.docker(&["exec", "job", "busybox", "nslookup", "-type=a", name]);
         wait_for("the sandbox's names", LIMIT, || {
             lookup("client.")?.ok().map(Some)
         })?;
@@ -103,19 +107,19 @@ fn names_follow_networks_and_health() {
             ensure!(!answer.stdout.contains("Address: "), "{answer}");
         }
 
-        two.sh("docker kill -s HUP far; docker exec far busybox touch /ok")?;
-        wait_answer(&one, "api.", &[&far])?;
-        wait_answer(&one, "near.", &[&near])?;
-        one.sh("docker exec near busybox touch /ok")?;
-        wait_answer(&one, "api.", &[&near, &far])?;
-        two.sh("docker kill -s QUIT far")?;
-        wait_answer(&one, "api.", &[&near])?;
+        second.sh("docker kill -s HUP far; docker exec far busybox touch /ok")?;
+        wait_answer(&first, "api.", &[&far])?;
+        wait_answer(&first, "near.", &[&near])?;
+        first.sh("docker exec near busybox touch /ok")?;
+        wait_answer(&first, "api.", &[&near, &far])?;
+        second.sh("docker kill -s QUIT far")?;
+        wait_answer(&first, "api.", &[&near])?;
 
         // The new name shows that the next daemon has inspected the container.
-        two.weave(&["stop", "--keep-traffic"])?.ok()?;
-        two.launch(&["--resume"])?;
-        two.sh("docker rename far renamed")?;
-        wait_answer(&one, "renamed.", &[&far])?;
-        wait_answer(&one, "api.", &[&near])
+        second.weave(&["stop", "--keep-traffic"])?.ok()?;
+        second.launch(&["--resume"])?;
+        second.sh("docker rename far renamed")?;
+        wait_answer(&first, "renamed.", &[&far])?;
+        wait_answer(&first, "api.", &[&near])
     });
 }

@@ -39,6 +39,7 @@ fn seeds() -> Result<BTreeSet<u64>> {
         let (first, last) = part.split_once('-').unwrap_or((part, part));
         seeds.extend(first.parse::<u64>()?..=last.parse::<u64>()?);
     }
+
     ensure!(!seeds.is_empty(), "{text} contains no seed");
     Ok(seeds)
 }
@@ -50,8 +51,10 @@ fn serve_outside(outside: &Host, engines: &[Engine<'_>]) -> Result<()> {
         Ok(TcpListener::bind((address, OUTSIDE_PORT))?)
     })?;
     thread::spawn(move || listener.incoming().for_each(drop));
+
     let socket = netns::inside(outside.netns(), || Ok(UdpSocket::bind((address, 53))?))?;
     dns::serve(socket, address);
+
     for engine in engines {
         let file = directory(engine.host())?.join("resolv.conf");
         fs::write(&file, format!("nameserver {address}\n"))?;
@@ -60,6 +63,7 @@ fn serve_outside(outside: &Host, engines: &[Engine<'_>]) -> Result<()> {
             file.display()
         ))?;
     }
+
     Ok(())
 }
 
@@ -118,15 +122,19 @@ fn remove_projects(engine: &Engine<'_>) -> Result<()> {
     Ok(())
 }
 
+/// Returns the lookups that were answered with a container of another project, or those answered within the client's own.
+fn lookups(facts: &BTreeSet<Fact>, is_foreign: bool) -> BTreeSet<String> {
+    facts
+        .iter()
+        .filter_map(|fact| fact.answer.as_ref())
+        .filter(|answer| answer.is_of_other_project == is_foreign)
+        .map(|answer| answer.lookup.clone())
+        .collect()
+}
+
 /// Removes the lookups in which weave differs on purpose: where the bridges answer with another project's container, and weave has
 /// preferred the client's own project. `measured` has the facts of the bridges, and then those of weave.
 fn ignore_preferred_names(measured: &mut [BTreeSet<Fact>]) {
-    let lookups = |facts: &BTreeSet<Fact>, is_foreign: bool| -> BTreeSet<String> {
-        let answers = facts.iter().filter_map(|fact| fact.answer.as_ref());
-        let selected = answers.filter(|answer| answer.is_of_other_project == is_foreign);
-        selected.map(|answer| answer.lookup.clone()).collect()
-    };
-
     let only_own_on_weave = &lookups(&measured[1], false) - &lookups(&measured[1], true);
     let preferred = &lookups(&measured[0], true) & &only_own_on_weave;
 
@@ -152,6 +160,7 @@ fn wait_agreement(bridges: &Deployment, weave: &Deployment, scenario: &Scenario)
                 [("on bridges", bridges), ("on weave", weave)],
                 |(place, deployment)| deployment.measure(scenario, window).context(place),
             )?;
+
             ignore_preferred_names(&mut measured);
 
             let mut diff = String::new();
@@ -164,6 +173,7 @@ fn wait_agreement(bridges: &Deployment, weave: &Deployment, scenario: &Scenario)
                     has_leak |= fact.crosses_networks;
                 }
             }
+
             ensure!(
                 !has_leak,
                 Fatal(format!("networks are not isolated:{diff}"))
@@ -242,8 +252,9 @@ fn compare_with_docker(name: &str, set_up: fn(&Host, &[Engine<'_>]) -> Result<()
     let plan = Plan::mesh(HOSTS as u8 + 3).without_firewall();
     plan.underlay(Underlay::Ipv4).test(name, |lab| {
         let seeds = seeds().with_context(|| format!("{SEEDS_VARIABLE} must look like 7,20-29"))?;
-        let scenarios = Vec::from_iter(seeds.into_iter().map(Scenario::generate));
+        let scenarios: Vec<_> = seeds.into_iter().map(Scenario::generate).collect();
         let (hosts, [admin, outside]) = lab.hosts().split_last_chunk().context("no host")?;
+
         let mut engines = start_engines(hosts)?;
         serve_outside(outside, &engines)?;
         set_up(admin, &engines[..HOSTS])?;

@@ -53,6 +53,7 @@ fn check_gwbridge(engine: &Engine) -> Result<()> {
     let gateway = host.sh("docker exec forger ip route | awk '/^default/ {print $3}'")?;
     let gateway: Ipv4Addr = gateway.trim().parse()?;
     engine.wait_ping("forger", gateway)?;
+
     let forged = Ipv4Addr::from_bits(gateway.to_bits() + 99);
     host.sh(&format!(
         "docker exec forger ip address add {forged}/32 dev eth0"
@@ -65,127 +66,136 @@ fn check_gwbridge(engine: &Engine) -> Result<()> {
 #[ignore = "needs root"]
 fn docker_networks_are_named_networks() {
     Plan::mesh(2).trusted().test("netplugin", |lab: &Lab| {
-        let one = Engine::start(lab.host(1)?)?;
-        let two = Engine::start(lab.host(2)?)?;
-        one.launch(&OPTIONS)?;
-        let peer = one.host().address().to_string();
-        let launch_two = || two.launch(&[OPTIONS[0], OPTIONS[1], &peer]);
-        launch_two()?;
+        let first = Engine::start(lab.host(1)?)?;
+        let second = Engine::start(lab.host(2)?)?;
+        first.launch(&OPTIONS)?;
+        let peer = first.host().address().to_string();
+        let launch_second = || second.launch(&[OPTIONS[0], OPTIONS[1], &peer]);
+        launch_second()?;
+
         let back = "--internal --subnet=172.29.7.0/24 --gateway=172.29.7.1 --aux-address=a=172.29.7.2 \
                     --opt=works.weave.static-addresses=172.29.7.3,172.29.7.77";
-        one.sh(&format!("{CREATE} {back} back && weave-ctl network create front"))?;
-        wait_printed(&two, &["network", "ls"], |listed| listed.contains("front"))?;
-        two.sh(&format!(
+        first.sh(&format!("{CREATE} {back} back && weave-ctl network create front"))?;
+        wait_printed(&second, &["network", "ls"], |listed| listed.contains("front"))?;
+        second.sh(&format!(
             "{CREATE} {back} back && weave-ctl network create front && {CREATE} --subnet=10.41.0.0/24 spare"
         ))?;
 
-        one.run("web", "front")?;
-        one.host().sh("docker network connect back web")?;
+        first.run("web", "front")?;
+        first.host().sh("docker network connect back web")?;
         ensure!(
-            !["172.29.7.1", "172.29.7.2", "172.29.7.3"].contains(&address(&one, "web", "back")?.as_str())
+            !["172.29.7.1", "172.29.7.2", "172.29.7.3"].contains(&address(&first, "web", "back")?.as_str())
         );
-        two.run_with("box", &["--net=back", "--name=db", "--ip=172.29.7.77"])?;
-        two.run("client", "front")?;
-        two.sh("docker run --rm --net=spare box true")?;
-        one.wait_ping("web", "172.29.7.77")?;
-        two.wait_ping("client", address(&one, "web", "front")?)?;
+
+        second.run_with("box", &["--net=back", "--name=db", "--ip=172.29.7.77"])?;
+        second.run("client", "front")?;
+        second.sh("docker run --rm --net=spare box true")?;
+        first.wait_ping("web", "172.29.7.77")?;
+        second.wait_ping("client", address(&first, "web", "front")?)?;
 
         // Docker would give this subnet to its next bridge.
-        one.weave(&["network", "create", "--subnet=172.18.0.0/16", "usual"])?
+        first.weave(&["network", "create", "--subnet=172.18.0.0/16", "usual"])?
             .ok()?;
         wait_for("the reservation", LIMIT, || {
-            Ok(one.sh("ip route")?.contains("172.18.0.0 ").then_some(()))
+            Ok(first.sh("ip route")?.contains("172.18.0.0 ").then_some(()))
         })?;
         let chosen =
-            one.sh("docker network create later; docker network inspect later; docker network rm later")?;
+            first.sh("docker network create later; docker network inspect later; docker network rm later")?;
         ensure!(!chosen.contains("172.18."), "{chosen}");
-        one.weave(&["network", "rm", "usual"])?.ok()?;
+
+        first.weave(&["network", "rm", "usual"])?.ok()?;
         wait_for("the end of the reservation", LIMIT, || {
-            Ok((!one.sh("ip route")?.contains("172.18.0.0 ")).then_some(()))
+            Ok((!first.sh("ip route")?.contains("172.18.0.0 ")).then_some(()))
         })?;
-        check_gwbridge(&one)?;
+        check_gwbridge(&first)?;
 
         // Docker 20.10 gives even the containers of an internal bridge a default route.
         refuses(
-            &two,
+            &second,
             "docker exec db ping -c 1 -W 1 172.29.7.1",
             "100% packet loss",
         )?;
 
-        for engine in [&two, &one] {
+        for engine in [&second, &first] {
             refuses(
                 engine,
                 "docker run --rm --net=back --ip=172.29.7.77 box true",
                 "172.29.7.77",
             )?;
         }
-        refuses(&one, &format!("{CREATE} open"), "weave network create")?;
+
+        refuses(&first, &format!("{CREATE} open"), "weave network create")?;
         refuses(
-            &one,
+            &first,
             &format!("{CREATE} --subnet=172.29.7.0/24 other"),
             "belongs to the network back",
         )?;
         refuses(
-            &one,
+            &first,
             &format!("{CREATE} --ipv6 --subnet=10.41.1.0/24 --subnet=fd00:2::/64 six"),
             "run weave with --ipv6",
         )?;
         refuses(
-            &one,
+            &first,
             "docker network create -d weave --subnet=172.29.7.0/25 over",
             "the network back",
         )?;
-        one.host().sh("docker network create -d weave plain")?;
+        first.host().sh("docker network create -d weave plain")?;
         refuses(
-            &one,
+            &first,
             "docker run --rm --net=plain box true",
             "weave network create plain",
         )?;
+
         for options in [
             "-d weave --subnet=10.9.0.0/24",
             "-d weavemesh --ipam-driver weavemesh",
         ] {
             let create = format!("docker network create --internal {options} closed");
-            refuses(&one, &create, "weave network create --internal")?;
+            refuses(&first, &create, "weave network create --internal")?;
         }
-        for engine in [&one, &two] {
+
+        for engine in [&first, &second] {
             engine
                 .host()
                 .sh("docker network create -d weave --subnet=10.9.0.0/24 planned")?;
             lab.grant(engine.host(), "10.9.0.0/24")?;
             engine.run("twin", "planned")?;
         }
-        wait_printed(&one, &["doctor"], |found| {
+        wait_printed(&first, &["doctor"], |found| {
             found.contains("duplicate-address") && !found.contains("back is not isolated")
         })?;
 
         // A network that Docker removes while the daemon is away is released.
-        wait_printed(&one, &["network", "ls"], |listed| listed.contains("spare"))?;
-        two.host().kill_daemon()?;
-        two.host().sh("docker network rm spare")?;
-        launch_two()?;
-        wait_printed(&one, &["network", "ls"], |listed| {
+        wait_printed(&first, &["network", "ls"], |listed| listed.contains("spare"))?;
+        second.host().kill_daemon()?;
+        second.host().sh("docker network rm spare")?;
+        launch_second()?;
+        wait_printed(&first, &["network", "ls"], |listed| {
             listed.contains("front") && !listed.contains("spare")
         })?;
 
         // A container whose subnet is taken after a reset does not end up on the new network.
-        two.sh(&format!("{CREATE} --subnet=10.41.8.0/24 lone"))?;
-        two.run("stray", "lone")?;
-        wait_printed(&one, &["network", "ls"], |listed| listed.contains("lone"))?;
-        two.weave(&["reset"])?.ok()?;
-        ensure!(!two.host().sh("docker exec stray ip link")?.contains("eth0"));
-        wait_printed(&one, &["network", "ls"], |listed| !listed.contains("lone"))?;
-        one.weave(&["network", "create", "--subnet=10.41.8.0/24", "thief"])?
+        second.sh(&format!("{CREATE} --subnet=10.41.8.0/24 lone"))?;
+        second.run("stray", "lone")?;
+        wait_printed(&first, &["network", "ls"], |listed| listed.contains("lone"))?;
+
+        second.weave(&["reset"])?.ok()?;
+        ensure!(!second.host().sh("docker exec stray ip link")?.contains("eth0"));
+        wait_printed(&first, &["network", "ls"], |listed| !listed.contains("lone"))?;
+        first.weave(&["network", "create", "--subnet=10.41.8.0/24", "thief"])?
             .ok()?;
-        launch_two()?;
-        wait_printed(&two, &["doctor"], |found| {
+
+        launch_second()?;
+        wait_printed(&second, &["doctor"], |found| {
             found.contains("container stray is cut off")
         })?;
-        ensure!(!two.host().sh("docker exec stray ip link")?.contains("eth0"));
-        wait_printed(&two, &["doctor"], |found| found.contains("docker restart client"))?;
-        two.host().sh("docker restart --time 0 client")?;
-        two.wait_ping("client", address(&one, "web", "front")?)?;
-        wait_printed(&two, &["doctor"], |found| {
+        ensure!(!second.host().sh("docker exec stray ip link")?.contains("eth0"));
+
+        wait_printed(&second, &["doctor"], |found| found.contains("docker restart client"))?;
+        second.host().sh("docker restart --time 0 client")?;
+        second.wait_ping("client", address(&first, "web", "front")?)?;
+        wait_printed(&second, &["doctor"], |found| {
             !found.contains("docker restart client")
         })?;
         Ok(())

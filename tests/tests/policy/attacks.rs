@@ -45,6 +45,7 @@ fn a_forged_socket_does_not_make_a_packet_a_reply() {
     Plan::mesh(1).dual_stack().test("pol-forge", |lab| {
         let [evil, _, server] = App::launch_trio(lab)?;
         apply(lab.host(1)?, &[no_egress("client")])?;
+
         // The container connects to itself from the server's address, as it could with a SYN from a raw socket.
         let route = |action| {
             evil.container
@@ -59,6 +60,7 @@ fn a_forged_socket_does_not_make_a_packet_a_reply() {
                 ])?
                 .ok()
         };
+
         route("add")?;
         let (listener, local, remote) = (
             evil.listen(40000)?,
@@ -91,6 +93,7 @@ fn a_server_goes_on_sending_under_its_first_egress_rule() {
     Plan::mesh(1).dual_stack().test("pol-adopt", |lab| {
         let [client, _, server] = App::launch_trio(lab)?;
         let [mut idle, mut accepted] = client.connect(&server.listen(80)?)?;
+
         apply(lab.host(1)?, &[no_egress("server")])?;
         accepted.write_all(b"x")?;
         idle.read_exact(&mut [0])?;
@@ -108,12 +111,14 @@ fn an_address_of_this_host_does_not_open_another_host_that_has_it_too() {
         for host in [own, other] {
             host.sh("ip link add docker0 type bridge && ip address add 172.17.0.1/16 dev docker0 && ip link set docker0 up")?;
         }
+
         let [evil, ..] = App::launch_trio(lab)?;
         let send_to = |host: &weave_tests::lab::Host, port| send_frame(&evil, packets::mac(host.netns(), "weave")?, shared, port);
         for host in [own, other] {
             host.weave(&["expose"])?.ok()?;
             check_arrives(host.netns(), 1, || send_to(host, 1))?;
         }
+
         apply(own, &[no_egress("client")])?;
         check_dropped(lab, &receiver(own.netns(), 2)?, || send_to(own, 2))?;
         apply(own, &[network_policy("client", "client", json!({"egress": [{"to": [{"ipBlock": {"cidr": "172.17.0.1/32"}}]}]}))])?;
@@ -137,6 +142,7 @@ fn a_denial_holds_for_every_address_of_its_target() {
                 .container
                 .exec(&["ip", "address", "add", "172.17.0.2/16", "dev", "lo"])?
                 .ok()?;
+
             let (mac, group) = (
                 packets::mac(namespace, "ethwe")?,
                 Ipv4Addr::new(239, 1, 1, 1),
@@ -152,9 +158,11 @@ fn a_denial_holds_for_every_address_of_its_target() {
                 (mac, Ipv4Addr::BROADCAST),
                 (mac, second),
             ];
+
             for (port, (mac, ip)) in (100..).zip(destinations) {
                 check_arrives(namespace, port, || send_frame(&evil, mac, ip, port))?;
             }
+
             apply(lab.host(1)?, &[deny_egress("client", "server")])?;
             for (port, (mac, ip)) in (200..).zip(destinations) {
                 check_dropped(lab, &receiver(namespace, port)?, || {
@@ -177,12 +185,14 @@ fn a_container_does_not_push_out_the_flows_of_its_neighbour() {
             host,
             &["client", "stranger"].map(|app| network_policy(app, app, json!({}))),
         )?;
+
         let (asking, answering, flooding) = (client.udp(0)?, server.udp(53)?, noisy.udp(0)?);
         asking.send_to(b"?", (server.ip, 53))?;
         let from = policy::receive_sender_address(&answering)?;
         for port in 1000..21000 {
             flooding.send_to(b"", (server.ip, port))?;
         }
+
         answering.send_to(b"!", from)?;
         policy::receive_sender_address(&asking)?;
         let flows = policy::report(host)?.usage.flows;
@@ -210,6 +220,7 @@ fn udp_conversations_end_when_a_policy_forbids_them() {
                 json!({"ingress": [{}]}),
             )],
         )?;
+
         let mut conversations = Vec::new();
         for (app, port) in [
             (&client, 443),
@@ -222,6 +233,7 @@ fn udp_conversations_end_when_a_policy_forbids_them() {
             policy::receive_sender_address(&far)?;
             conversations.push((near, far));
         }
+
         let open_ingress = json!({"policyTypes": ["Ingress", "Egress"], "ingress": [{}]});
         apply(
             host,
@@ -230,6 +242,7 @@ fn udp_conversations_end_when_a_policy_forbids_them() {
                 network_policy("stranger", "stranger", open_ingress),
             ],
         )?;
+
         for (near, far) in &conversations {
             // Between two high ports, only the first seconds could tell a keepalive from a new request.
             if far.local_addr()?.port() == 51820 {
@@ -238,6 +251,7 @@ fn udp_conversations_end_when_a_policy_forbids_them() {
             far.send_to(b"keepalive", near.local_addr()?)?;
             policy::receive_sender_address(near)?;
         }
+
         for (near, far) in &conversations {
             check_dropped(lab, far, || near.send_to(b"x", far.local_addr()?))?;
         }

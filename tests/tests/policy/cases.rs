@@ -108,6 +108,7 @@ fn expected(step: &Value, pods: &[&Pod]) -> BTreeMap<Cell, bool> {
             }
         }
     }
+
     cells.into_iter().collect()
 }
 
@@ -130,6 +131,7 @@ impl<'a> Cluster<'a> {
             deleted: BTreeMap::new(),
             serial: 100,
         };
+
         for (name, namespace) in start["namespaces"].as_object().unwrap() {
             cluster.set_namespace(name, &namespace["labels"]);
         }
@@ -140,6 +142,7 @@ impl<'a> Cluster<'a> {
                 ["ip4", "ip6"].map(|family| text(&pod[family]).parse().unwrap()),
             );
         }
+
         cluster
     }
 
@@ -158,12 +161,14 @@ impl<'a> Cluster<'a> {
             NAMESPACE_LABEL.to_owned(),
             name.split('/').next().unwrap().to_owned(),
         );
+
         for port in items(&self.start["serves"]) {
             labels.insert(
                 format!("weave.port.{}", text(&port["name"])),
                 format!("{}/{}", port["port"], text(&port["protocol"])),
             );
         }
+
         self.state
             .pods
             .insert(name.to_owned(), Pod { labels, addresses });
@@ -183,6 +188,7 @@ impl<'a> Cluster<'a> {
             };
             filled = format!("{before}{value}{after}");
         }
+
         filled.parse().unwrap()
     }
 
@@ -192,6 +198,7 @@ impl<'a> Cluster<'a> {
             text(&action["namespace"]),
             &action["labels"],
         );
+
         match text(&action["op"]) {
             "apply" => {
                 let object = self.fill(&action["object"]);

@@ -43,7 +43,7 @@ fn list(host: &Host) -> Result<String> {
 #[ignore = "needs root"]
 fn denials_are_explained_counted_and_logged() {
     Plan::mesh(2).trusted().dual_stack().test("pol-why", |lab| {
-        let ([client, outsider, server], one, two) = (App::launch_trio(lab)?, lab.host(1)?, lab.host(2)?);
+        let ([client, outsider, server], first, second) = (App::launch_trio(lab)?, lab.host(1)?, lab.host(2)?);
         let listener = server.listen(8080)?;
 
         // A file with an invalid port in its second document is refused as a whole, with the line of the error.
@@ -51,32 +51,33 @@ fn denials_are_explained_counted_and_logged() {
             "{ALLOW_WEB}---\n{}",
             ALLOW_WEB.replace("allow-web", "second").replace("8080", "80800")
         );
-        let refused = run_with_file(one, &["apply"], &bad)?.fails_with(1)?;
+        let refused = run_with_file(first, &["apply"], &bad)?.fails_with(1)?;
         ensure!(
             refused.contains("policy.yaml:27: spec.ingress[0].ports[0].port: must be a number"),
             "{refused}"
         );
-        ensure!(list(one)?.starts_with("No policies"));
+        ensure!(list(first)?.starts_with("No policies"));
 
         // In audit mode, a forbidden connection works and is reported by `policy watch`.
-        let watch = two.spawn(&["weave-ctl", "policy", "watch"])?;
-        run_with_file(one, &["apply", "--audit"], ALLOW_WEB)?.ok()?;
+        let watch = second.spawn(&["weave-ctl", "policy", "watch"])?;
+        run_with_file(first, &["apply", "--audit"], ALLOW_WEB)?.ok()?;
         wait_text(&format!("audit TCP {}:", outsider.ip), || {
             outsider.connect(&listener).and_then(|_| watch.printed())
         })?;
 
         // Once enforced, denials appear in `policy watch`, in the log (in Weave Net's format) and in the metrics.
         ensure!(
-            run_with_file(one, &["apply"], ALLOW_WEB)?.ok()? == "NetworkPolicy default/allow-web applied\n"
+            run_with_file(first, &["apply"], ALLOW_WEB)?.ok()? == "NetworkPolicy default/allow-web applied\n"
         );
         client.connect(&listener)?;
         wait_text(&format!("denied TCP {}:", outsider.ip), || {
             outsider.cannot_connect(&listener).and_then(|()| watch.printed())
         })?;
         wait_text(&format!("to {}:8080 blocked by Weave NPC.\n", server.ip), || {
-            outsider.cannot_connect(&listener).map(|()| two.log())
+            outsider.cannot_connect(&listener).map(|()| second.log())
         })?;
-        let metrics = || two.exec(&["curl", "-s", "http://127.0.0.1:6784/metrics"])?.ok();
+
+        let metrics = || second.exec(&["curl", "-s", "http://127.0.0.1:6784/metrics"])?.ok();
         wait_text(
             "weavenpc_blocked_connections_total{dport=\"8080\",protocol=\"tcp\"} ",
             metrics,
@@ -126,39 +127,39 @@ fn denials_are_explained_counted_and_logged() {
         }
 
         // `policy show` lists a container's rules, and `policy check` refuses an unknown container.
-        let shown = one.weave(&["policy", "show", &server.container.id()])?.ok()?;
+        let shown = first.weave(&["policy", "show", &server.container.id()])?.ok()?;
         ensure!(
             shown.contains("allow 8080/tcp from containers with app=client in namespace default"),
             "{shown}"
         );
         ensure!(
-            one.weave(&["policy", "check", "nobody", "10.0.0.1:80"])?
+            first.weave(&["policy", "check", "nobody", "10.0.0.1:80"])?
                 .fails_with(1)?
                 .contains("no attached container")
         );
 
         // `apply` warns if an enforced policy is changed to audit mode, and if its selector matches no container.
         let weakened =
-            run_with_file(one, &["apply", "--audit"], &ALLOW_WEB.replace("server", "typo"))?.ok()?;
+            run_with_file(first, &["apply", "--audit"], &ALLOW_WEB.replace("server", "typo"))?.ok()?;
         ensure!(
             weakened.contains("NO LONGER ENFORCED") && weakened.contains("there are none yet"),
             "{weakened}"
         );
-        run_with_file(one, &["apply"], ALLOW_WEB)?.ok()?;
+        run_with_file(first, &["apply"], ALLOW_WEB)?.ok()?;
 
         // `attach` warns if a container loses a label.
-        let moved = one.weave(&["attach", "--namespace=shop", &client.container.id()])?;
+        let moved = first.weave(&["attach", "--namespace=shop", &client.container.id()])?;
         ensure!(
             moved.success() && moved.stderr.contains("no longer has app=client"),
             "{moved}"
         );
 
         // Only an admin can delete the policy, which lifts the restriction. Deleting it again fails.
-        two.weave(&["policy", "delete", "allow-web"])?.fails_with(1)?;
-        one.weave(&["policy", "delete", "allow-web"])?.ok()?;
+        second.weave(&["policy", "delete", "allow-web"])?.fails_with(1)?;
+        first.weave(&["policy", "delete", "allow-web"])?.ok()?;
         outsider.connect(&listener)?;
         ensure!(
-            one.weave(&["policy", "delete", "allow-web"])?
+            first.weave(&["policy", "delete", "allow-web"])?
                 .fails_with(1)?
                 .contains("there is no document")
         );
@@ -173,7 +174,7 @@ fn a_directory_publishes_and_withdraws_its_documents() {
         .trusted()
         .dual_stack()
         .test("pol-directory", |lab| {
-            let (one, two, dir) = (lab.host(1)?, lab.host(2)?, tempfile::tempdir()?);
+            let (first, second, dir) = (lab.host(1)?, lab.host(2)?, tempfile::tempdir()?);
             let (file, option) = (
                 dir.path().join("web.yaml"),
                 format!("--policy-dir={}", dir.path().display()),
@@ -181,9 +182,9 @@ fn a_directory_publishes_and_withdraws_its_documents() {
 
             // A file in the directory is published to the other host.
             std::fs::write(&file, ALLOW_WEB)?;
-            one.launch(&[&option])?;
-            two.launch(&[&one.address().to_string()])?;
-            wait_text("web.yaml on h1", || list(two))?;
+            first.launch(&[&option])?;
+            second.launch(&[&first.address().to_string()])?;
+            wait_text("web.yaml on h1", || list(second))?;
 
             // An invalid edit is reported, and the last valid version stays in force.
             // The file is not truncated first, because the daemon would take an empty file for a valid edit.
@@ -192,16 +193,16 @@ fn a_directory_publishes_and_withdraws_its_documents() {
                 .open(&file)?
                 .write_all(ALLOW_WEB.replace("- from", "- form").as_bytes())?;
             wait_text("web.yaml:9: spec.ingress[0].form: unknown field", || {
-                list(one)
+                list(first)
             })?;
             ensure!(
-                list(one)?.contains("web.yaml on h1"),
+                list(first)?.contains("web.yaml on h1"),
                 "a mistake has withdrawn the document"
             );
 
             // Removing the file withdraws the document.
             std::fs::remove_file(&file)?;
-            wait_text("No policies", || list(two))?;
+            wait_text("No policies", || list(second))?;
 
             // A document from `policy apply` overrides the one with the same name in the directory.
             std::fs::write(
@@ -211,18 +212,18 @@ fn a_directory_publishes_and_withdraws_its_documents() {
                     ALLOW_WEB.replace("allow-web", "second")
                 ),
             )?;
-            wait_text("default/second", || list(two))?;
-            policy::apply(one, &[network_policy("allow-web", "server", json!({}))])?;
+            wait_text("default/second", || list(second))?;
+            policy::apply(first, &[network_policy("allow-web", "server", json!({}))])?;
             wait_text(
                 "overridden NetworkPolicy default/allow-web in web.yaml on h1",
-                || list(one),
+                || list(first),
             )?;
 
             // A file that is removed while the daemon is stopped is withdrawn at the next launch. The applied document
             // stays.
-            one.weave(&["stop"])?.ok()?;
+            first.weave(&["stop"])?.ok()?;
             std::fs::remove_file(&file)?;
-            one.launch(&[&option, &two.address().to_string()])?;
+            first.launch(&[&option, &second.address().to_string()])?;
             for host in lab.hosts() {
                 wait_for("the withdrawal", LIMIT, || {
                     let listed = list(host)?;

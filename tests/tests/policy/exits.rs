@@ -32,6 +32,7 @@ fn rules_hold_on_dockers_interfaces_from_the_first_packet_and_without_the_daemon
         let engine = &site.engine;
         let host = engine.host();
         apply(lab.admin()?, &[only_site("db"), only_site("late"), only_site("plain")])?;
+
         let first = engine.sh(&format!(
             "docker run --rm -l app=db --net weave box sh -c '
              ping -c1 -W1 {OTHER} >/dev/null; echo $?; until ping -c1 -W1 {SITE} >/dev/null; do :; done'"
@@ -45,10 +46,12 @@ fn rules_hold_on_dockers_interfaces_from_the_first_packet_and_without_the_daemon
         let late = site.run("late", "")?;
         let plain = site.run("plain", "")?;
         engine.attach("late")?;
+
         for name in ["db", "late"] {
             site.expect(name, &[&allowed], &denied)?;
         }
         site.wait_printed("flows db", &[&format!("db {SITE} 443/tcp allowed"), &format!("db {METADATA} 443/tcp DENIED")])?;
+
         let late_on_bridge = format!("{}:80", site.address_of("late", "bridge")?);
         check_closed(&plain.netns, &[&late_on_bridge])?;
         for to in denied {
@@ -63,11 +66,13 @@ fn rules_hold_on_dockers_interfaces_from_the_first_packet_and_without_the_daemon
 
         site.launch()?;
         site.expect("late", &[&allowed], &denied)?;
+
         engine.weave(&["detach", "late"])?.ok()?;
         reach(&late.netns, denied[0])?;
         reach(&plain.netns, &late_on_bridge)?;
         engine.attach("late")?;
         check_closed(&late.netns, &denied)?;
+
         engine.sh("docker rm -f db")?;
         engine.weave(&["reset", "--force"])?.ok()?;
         reach(&late.netns, denied[0]).map(drop)
@@ -86,9 +91,11 @@ fn an_address_on_dockers_bridge_neither_lends_labels_nor_escapes_a_denial() {
         ];
         let on_weave = site.engine.attach("db")?;
         site.engine.attach("web")?;
+
         let from_web =
             json!({"ingress": [{"from": [{"podSelector": {"matchLabels": {"app": "web"}}}]}]});
         apply(lab.admin()?, &[network_policy("db", "db", from_web)])?;
+
         let [server, client] = [
             site.address_of("db", "bridge")?,
             site.address_of("web", "bridge")?,
@@ -102,6 +109,7 @@ fn an_address_on_dockers_bridge_neither_lends_labels_nor_escapes_a_denial() {
             socket.bind(&SocketAddr::new(client, 0).into())?;
             Ok(UdpSocket::from(socket))
         })?;
+
         wait_for("a denial", LIMIT, || {
             forger.send_to(b"x", (server, 9000))?;
             Ok(site
@@ -111,6 +119,7 @@ fn an_address_on_dockers_bridge_neither_lends_labels_nor_escapes_a_denial() {
                 .contains("9000/udp")
                 .then_some(()))
         })?;
+
         receiver.set_nonblocking(true)?;
         ensure!(
             receiver.recv(&mut [0]).is_err(),
@@ -131,11 +140,13 @@ fn an_interface_without_a_port_is_reported() {
         let site = Site::start(lab)?;
         apply(lab.admin()?, &[only_site("db")])?;
         let _guests = [site.run("db", "")?, site.run("router", "")?];
+
         // Like an overlay network of Swarm, whose bridge is in a namespace of its own.
         site.engine
             .sh("pid() { docker inspect --format '{{.State.Pid}}' $1; }
              ip link add lan0 netns $(pid db) type veth peer name lan0 netns $(pid router)
              nsenter -t $(pid db) -n ip link set lan0 up")?;
+
         site.engine.attach("db")?;
         site.wait_printed("doctor", &["can't be enforced on its interface lan0"])?;
         site.wait_printed(
@@ -158,6 +169,7 @@ fn published_ports_judge_the_real_client() {
         let _db = site.run("db", "--net=weave --publish=8080:80")?;
         let [web, job, stranger] = ["web", "job", "stranger"].map(|name| site.run(name, "--net=weave"));
         let guests = [web?, job?, stranger?, site.run("plain", "")?];
+
         let frontend = format!("{}:8080", host.address());
         for guest in &guests {
             reach(&guest.netns, &frontend)?;
@@ -168,8 +180,10 @@ fn published_ports_judge_the_real_client() {
         for name in ["job", "stranger"] {
             site.expect(name, &[], &[&frontend])?;
         }
+
         check_closed(&guests[3].netns, &[&frontend])?;
         reach(site.outside.netns(), &frontend)?;
+
         site.wait_printed("flows db", &[&format!("{} db 80/tcp allowed", site.outside.address())])?;
         for end in ["stranger", "db"] {
             site.wait_printed(&format!("flows --denied {end}"), &["stranger db 80/tcp DENIED"])?;
@@ -179,9 +193,11 @@ fn published_ports_judge_the_real_client() {
         apply(lab.admin()?, &[network_policy("db", "db", json!({}))])?;
         check_closed(site.outside.netns(), &[&frontend])?;
         reach(host.netns(), "127.0.0.1:8080")?;
+
         let other = lab.host(2)?;
         other.launch(&[&host.address().to_string()])?;
         wait_for("the denial on another host", LIMIT, || other.weave(&["policy", "check", OTHER, &frontend])?.fails_with(2).map(Some))?;
+
         site.engine.sh("docker rm -f db")?;
         let _successor = site.run("successor", "--publish=8080:80")?;
         reach(&guests[2].netns, &frontend)?;
@@ -316,6 +332,7 @@ fn check_chosen_port(site: &Site<'_>, other: &Engine<'_>) -> anyhow::Result<()> 
     let script = fs::read_to_string(&runtime)?;
     let stall = format!("case \" $* \" in *' start '*) kill -STOP {daemon} ;; esac; exec runc");
     fs::write(&runtime, script.replace("exec runc", &stall))?;
+
     other.run_with(
         "box",
         &[
@@ -326,6 +343,7 @@ fn check_chosen_port(site: &Site<'_>, other: &Engine<'_>) -> anyhow::Result<()> 
         ],
     )?;
     fs::write(&runtime, &script)?;
+
     let _server = Server::start(&other.netns_of("chosen")?, 80, "server")?;
     let binding = other.sh("docker port chosen 80 | head -1")?;
     let port = binding.trim().rsplit(':').next().unwrap_or_default();
@@ -353,6 +371,7 @@ fn a_denial_holds_at_a_port_that_another_host_publishes() {
             site.run("web", "--net=weave")?,
             site.run("job", "--net=weave")?,
         ];
+
         let other = Engine::start(lab.host(2)?)?;
         other.launch(&[&host.address().to_string()])?;
         // To the clients' host, the addresses of this network are not those of containers.
@@ -394,6 +413,7 @@ fn a_container_with_rules_does_not_start_if_the_daemon_dies_meanwhile() {
         let site = Site::start(lab)?;
         let host = site.engine.host();
         apply(lab.admin()?, &[only_site("db")])?;
+
         let runtime = engine::directory(host)?.join("runtime");
         let script = fs::read_to_string(&runtime)?;
         for label in ["app=db", "weave.egress=example.org"] {
@@ -412,6 +432,7 @@ fn a_container_with_rules_does_not_start_if_the_daemon_dies_meanwhile() {
             fs::write(&runtime, &script)?;
             site.launch()?;
         }
+
         Ok(())
     });
 }
@@ -424,17 +445,20 @@ fn a_suggestion_for_a_compose_project_keeps_what_was_seen_and_blocks_the_rest() 
         let engine = &site.engine;
         let host = engine.host();
         engine.install_compose()?;
+
         let service = json!({"image": "box", "command": "sleep 100000", "dns": site.outside.address(), "dns_search": "."});
         let mut file = json!({"services": {"web": service, "db": service}, "networks": {"default": {"name": "weave", "external": true}}});
         file["services"]["web"]["ports"] = json!(["8080:80"]);
         write_file(engine, "shop", "compose.yaml", &file.to_string())?;
         in_project(engine, "shop", "docker compose up -d")?;
+
         let [web, db] = ["shop-web-1", "shop-db-1"];
         let _servers = [Server::start(&engine.netns_of(web)?, 80, "server")?, Server::start(&engine.netns_of(db)?, 80, "server")?];
         let seen = ["db:80", "api.example.com:443", "private.example.com:443", &format!("{GATEWAY}:443")];
         site.expect(web, &seen, &[])?;
         ensure!(site.connects(web, "example.org:443")?, "no connection");
         let lasting = reach(&engine.netns_of(web)?, &format!("{SITE}:443"))?;
+
         let frontend = format!("{}:8080", host.address());
         reach(site.outside.netns(), &frontend)?;
         site.wait_printed("flows shop", &["shop/web api.example.com 443/tcp allowed"])?;
@@ -442,6 +466,7 @@ fn a_suggestion_for_a_compose_project_keeps_what_was_seen_and_blocks_the_rest() 
         let suggested = engine.weave(&["policy", "suggest", "shop"])?.ok()?;
         ensure!(suggested.contains("api.example.com:443,db:80") && !suggested.contains("198.19."), "{suggested}");
         run_with_file(lab.admin()?, &["apply"], &suggested)?.ok()?;
+
         lasting.request()?;
         site.expect(web, &seen, &["api.example.com:80", "other.example:443", "metadata.example.com:80"])?;
         site.expect(db, &[], &["api.example.com:443", "web:80"])?;

@@ -60,6 +60,7 @@ fn labels_of_an_image_grant_nothing_and_lift_no_restriction() {
                 .attach(&db, &["--namespace=shop", "--label=app=db"])?
                 .pop();
             let db_address = IpAddr::from(db_address.context("no address")?);
+
             let from_web =
                 json!({"ingress": [{"from": [{"podSelector": {"matchLabels": {"app": "web"}}}]}]});
             let mut shop = network_policy("db", "db", from_web);
@@ -77,6 +78,7 @@ fn labels_of_an_image_grant_nothing_and_lift_no_restriction() {
                 "built",
                 &["LABEL com.docker.compose.project=shop com.docker.compose.oneoff=False"],
             )?;
+
             let compose =
                 "-l com.docker.compose.project=shop -l com.docker.compose.config-hash=1 -l app=web";
             // Name, image, options, and whether the container reaches `db` and `open`. The name says how it is attached.
@@ -104,6 +106,7 @@ fn labels_of_an_image_grant_nothing_and_lift_no_restriction() {
                 ("plugin", "web", "--network=weave", [false, true]),
                 ("attach", "web", "", [false, true]),
             ];
+
             for (name, image, options, _) in cases {
                 match name {
                     "plugin" | "attach" => engine.docker(&run(name, image, options))?.ok()?,
@@ -111,6 +114,7 @@ fn labels_of_an_image_grant_nothing_and_lift_no_restriction() {
                 };
             }
             engine.attach("attach")?;
+
             for (name, _, _, expected) in cases {
                 wait_for("the labels on the other host", LIMIT, || {
                     other.weave(&["policy", "show", name])?.ok().map(Some)
@@ -132,10 +136,12 @@ fn labels_of_an_image_grant_nothing_and_lift_no_restriction() {
                             "{name} to {target}: {ping}"
                         );
                     }
+
                     let check = other.weave(&["policy", "check", name, &format!("{target}:80")])?;
                     ensure!(check.success() == is_allowed, "{check}");
                 }
             }
+
             let shown = engine.weave(&["policy", "show", "proxy-project"])?.ok()?;
             for part in [
                 "Namespace: guests",
@@ -157,9 +163,11 @@ fn all_addresses_that_an_image_asks_for_are_validated() {
         let server = host.container("server")?;
         let world = World::start(host)?;
         world.launch(&[])?;
+
         let target = *host.attach(&server, &["net:default", "192.168.0.1/16"])?.last().context("no address")?;
         let socket = netns::inside(server.netns(), || Ok(UdpSocket::bind((target, 9))?))?;
         socket.set_read_timeout(Some(LIMIT))?;
+
         let numbered = |count: u8| (1..=count).map(|n| format!("192.168.{n}.1/16")).collect::<Vec<_>>().join(" ");
         let start = |name: &str, addresses: &str| {
             import(&world.engine, name, &[&format!("ENV WEAVE_CIDR=\"{addresses}\"")])?;
@@ -186,6 +194,7 @@ fn all_addresses_that_an_image_asks_for_are_validated() {
             }
             Ok(())
         };
+
         world.engine.wait_ping("many", target)?;
         check(200, &[1, 16, 50, 90])?;
         world.engine.weave(&["detach", "192.168.60.1/16", "many"])?.ok()?;
@@ -193,9 +202,11 @@ fn all_addresses_that_an_image_asks_for_are_validated() {
             Ok((!host.weave(&["policy", "show", "192.168.60.1"])?.success()).then_some(()))
         })?;
         check(60, &[59, 61, 90])?;
+
         world.stop()?;
         world.launch(&[])?;
         check(201, &[1, 90])?;
+
         // Programs that list interfaces with a small buffer still can.
         host.exec(&["busybox", "ip", "link"])?.ok()?;
         world.docker(&["rm", "--force", "many"])?.ok()?;
@@ -230,6 +241,7 @@ fn an_image_does_not_get_out_of_a_sandbox_of_the_proxy() {
     plan(1).test("pol-hostile", |lab| {
         let site = Site::start(lab)?;
         let engine = &site.engine;
+
         let proxy = format!(
             "--host=unix://{}",
             engine.host().run_dir().join("weave.sock").display()
@@ -245,12 +257,15 @@ fn an_image_does_not_get_out_of_a_sandbox_of_the_proxy() {
             "hostile",
             &[&check, "ENV WEAVE_CIDR=none", "VOLUME /data"],
         )?;
+
         let options = format!("{label} --env=DOMAIN={}", unlisted("health"));
         proxied(&run("box", "hostile", &options))?.ok()?;
         site.wait_connects("box", "example.org:443")?;
+
         engine.weave(&["stop"])?.ok()?;
         let restarted = engine.docker(&["restart", "--time=0", "box"])?;
         ensure!(!restarted.success(), "the sandbox starts without weave");
+
         let sentinel = leaks::sentinel();
         engine
             .docker(&run(

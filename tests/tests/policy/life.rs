@@ -3,7 +3,7 @@
 use std::io::{ErrorKind, Read};
 use std::net::{SocketAddr, TcpStream};
 
-use anyhow::{Result, ensure};
+use anyhow::{Context as _, Result, ensure};
 use serde_json::json;
 use socket2::{Domain, Socket, Type};
 use weave_tests::lab::{Host, Options, Plan};
@@ -28,13 +28,12 @@ fn check_reset(ends: [TcpStream; 2]) -> Result<()> {
 /// Returns the bridge port of the only container of a host.
 fn port(host: &Host) -> Result<String> {
     let links = host.exec(&["ip", "-br", "link"])?.ok()?;
-    let mut names = links.lines().filter_map(|line| line.split('@').next());
-    anyhow::Context::context(
-        names
-            .find(|name| name.starts_with("vethwepl"))
-            .map(str::to_owned),
-        "no port",
-    )
+    links
+        .lines()
+        .filter_map(|line| line.split('@').next())
+        .find(|name| name.starts_with("vethwepl"))
+        .map(str::to_owned)
+        .context("no port")
 }
 
 #[test]
@@ -56,6 +55,7 @@ fn a_change_resets_the_connections_that_it_forbids_and_no_others() {
                 server.connect(&outsider.listen(90)?)?,
                 client.connect(&server.listen(81)?)?,
             );
+
             // The port numbers of the next two connections suggest the wrong direction: an incoming connection to a port in
             // the ephemeral range, and an outgoing one from a privileged port.
             let high_port = client.connect(&high)?;
@@ -146,6 +146,7 @@ fn a_reused_address_does_not_inherit_permissions() {
         .test("pol-reuse", |lab| {
             let ([client, _, server], host) = (App::launch_trio(lab)?, lab.host(1)?);
             apply(host, &only_between("client", "server", 80))?;
+
             let listener = server.listen(80)?;
             client.connect(&listener)?;
             host.detach(&client.container, &[])?;
@@ -156,6 +157,7 @@ fn a_reused_address_does_not_inherit_permissions() {
                 let cidr = format!("{}/12", client.ip);
                 let attached = host.weave(&["attach", &cidr, &container.id()])?;
                 ensure!(attached.success(), "{attached}");
+
                 let next = App {
                     container,
                     ip: client.ip,
@@ -215,6 +217,7 @@ fn the_policy_outlives_the_daemon_and_is_repaired() {
                 "bpftool map update pinned {} key 0 0 0 0 value 0 0 0 0 0 0 0 0",
                 settings.display()
             );
+
             for damage in [
                 switch_off,
                 format!("tc qdisc del dev {} clsact", port(host)?),
@@ -309,6 +312,7 @@ fn a_reused_address_is_in_quarantine_until_a_stalled_host_has_caught_up() {
         apply(first, &only_between("client", "server", 80))?;
         let (closed, open) = (server.listen(80)?, bystander.listen(80)?);
         client.connect(&closed)?;
+
         // Only the fast path forwards without the daemon.
         lab.hosts()
             .iter()
@@ -316,6 +320,7 @@ fn a_reused_address_is_in_quarantine_until_a_stalled_host_has_caught_up() {
 
         let daemon = lab.host(2)?.reported_pid()?.cast_signed();
         signal(daemon, libc::SIGSTOP);
+
         let during_stall = || {
             first.detach(&client.container, &[])?;
             let container = first.container("heir")?;
@@ -327,6 +332,7 @@ fn a_reused_address_is_in_quarantine_until_a_stalled_host_has_caught_up() {
                 container,
                 ip: client.ip,
             };
+
             heir.cannot_connect(&closed)?;
             let check = first.weave(&[
                 "policy",
@@ -341,6 +347,7 @@ fn a_reused_address_is_in_quarantine_until_a_stalled_host_has_caught_up() {
             heir.connect(&twin.listen(80)?)?;
             Ok(heir)
         };
+
         let heir = during_stall();
         signal(daemon, libc::SIGCONT);
         let heir = heir?;

@@ -205,18 +205,18 @@ fn an_interface_that_is_left_on_dockers_bridge_reaches_nothing() {
     });
 }
 
+fn restart_with_live_restore(site: &mut Site<'_>) -> Result<()> {
+    site.engine.stop_dockerd()?;
+    site.engine
+        .start_dockerd_with(&["--live-restore", "--userland-proxy=false"])
+}
+
 #[test]
 #[ignore = "needs root"]
 fn a_named_network_survives_a_live_restore() {
     plan(1).test("pol-restore", |lab| {
         let mut site = Site::start(lab)?;
-        let restart = |site: &mut Site<'_>| {
-            site.engine.stop_dockerd()?;
-            site.engine
-                .start_dockerd_with(&["--live-restore", "--userland-proxy=false"])
-        };
-
-        restart(&mut site)?;
+        restart_with_live_restore(&mut site)?;
         site.engine.sh(CREATE_SHOP)?;
         let _web = site.run("web", "--net=shop --publish=8080:80")?;
         let _old = site.run("old", "--net=weave --publish=8081:80")?;
@@ -225,7 +225,7 @@ fn a_named_network_survives_a_live_restore() {
             &["container-degraded", "for old,", "userland-proxy=false"],
         )?;
 
-        restart(&mut site)?;
+        restart_with_live_restore(&mut site)?;
         let _new = site.run("new", "--net=shop")?;
         site.wait_connects("new", "web:80")?;
         site.wait_connects("web", &format!("{SITE}:443"))?;

@@ -1,4 +1,4 @@
-//! A member with Docker and a way out. The host before the admin plays all outside servers.
+//! Test fixture: a member with Docker and a route to the outside. The last host before the admin plays all outside servers.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -60,7 +60,8 @@ fn records(name: &str) -> Vec<Ipv4Addr> {
         }
         _ => "",
     };
-    Vec::from_iter(fixed.parse().ok())
+
+    fixed.parse().ok().into_iter().collect()
 }
 
 impl<'a> Site<'a> {
@@ -75,6 +76,7 @@ impl<'a> Site<'a> {
             "ip route replace default via {}",
             outside.address()
         ))?;
+
         let site = Self {
             engine: Engine::start(host)?,
             outside,
@@ -99,7 +101,8 @@ impl<'a> Site<'a> {
         let options =
             format!("--name={name} --label=app={name} --stop-signal=KILL --dns-search=. {options}");
         self.engine
-            .run_with("box", &Vec::from_iter(options.split_whitespace()))?;
+            .run_with("box", &options.split_whitespace().collect::<Vec<_>>())?;
+
         let netns = self.engine.netns_of(name)?;
         let _server = Server::start(&netns, 80, "server")?;
         Ok(Guest { netns, _server })
@@ -134,41 +137,49 @@ impl<'a> Site<'a> {
 
     /// Checks that `weave policy check`, `weave ping` and the wire all give the expected verdicts, in this order.
     pub(super) fn expect(&self, container: &str, allowed: &[&str], denied: &[&str]) -> Result<()> {
-        let check_tools = |to: &str, status| {
-            for tool in [&["policy", "check"][..], &["ping"]] {
-                wait_for(
-                    &format!("status {status} of {tool:?} {container} {to}"),
-                    LIMIT,
-                    || {
-                        let output = self.engine.weave(&[tool, &[container, to]].concat())?;
-                        if status == 0 {
-                            output.ok()
-                        } else {
-                            output.fails_with(status)
-                        }
-                        .map(Some)
-                    },
-                )?;
-            }
-            anyhow::Ok(())
-        };
         for to in allowed {
-            check_tools(to, 0)?;
+            self.wait_tools(container, to, 0)?;
             self.wait_connects(container, to)?;
         }
-        let check_denied = |to: &&str| {
-            check_tools(to, 2)?;
+
+        in_parallel(denied, |to: &&str| {
+            self.wait_tools(container, to, 2)?;
             ensure!(!self.connects(container, to)?, "{container} reaches {to}");
             Ok(())
-        };
-        in_parallel(denied, check_denied).map(drop)
+        })
+        .map(drop)
+    }
+
+    /// Waits until `weave policy check` and `weave ping` exit with `status` for a connection.
+    fn wait_tools(&self, container: &str, to: &str, status: i32) -> Result<()> {
+        for tool in [&["policy", "check"][..], &["ping"]] {
+            wait_for(
+                &format!("status {status} of {tool:?} {container} {to}"),
+                LIMIT,
+                || {
+                    let output = self.engine.weave(&[tool, &[container, to]].concat())?;
+                    let printed = if status == 0 {
+                        output.ok()
+                    } else {
+                        output.fails_with(status)
+                    };
+                    printed.map(Some)
+                },
+            )?;
+        }
+
+        Ok(())
     }
 
     /// Waits until a weave command prints all of these texts. Runs of white space count as one space.
     pub(super) fn wait_printed(&self, command: &str, texts: &[&str]) -> Result<()> {
         wait_for(&format!("{texts:?} from 'weave {command}'"), LIMIT, || {
-            let output = self.engine.weave(&Vec::from_iter(command.split(' ')))?;
-            let printed = Vec::from_iter(output.to_string().split_whitespace()).join(" ");
+            let output = self.engine.weave(&command.split(' ').collect::<Vec<_>>())?;
+            let printed = output
+                .to_string()
+                .split_whitespace()
+                .collect::<Vec<_>>()
+                .join(" ");
             ensure!(texts.iter().all(|text| printed.contains(text)), "{output}");
             Ok(Some(()))
         })

@@ -1,6 +1,7 @@
 //! Containers of Docker's plugin, which is not told whose interface it makes.
 
 use std::fs;
+use std::path::Path;
 
 use anyhow::{Result, ensure};
 use serde_json::json;
@@ -33,6 +34,7 @@ fn plugin_containers_have_their_rules_from_the_first_packet() {
         engine.launch(&["--ipalloc-init=consensus=1"])?;
         other.launch(&["--ipalloc-init=consensus=1", &engine.host().address().to_string()])?;
         engine.host().wait_connection_to(other, &["established"])?;
+
         let db = App::attach(other, "db")?;
         let open = App::attach(other, "open")?;
         let app = |name: &str| json!([{"podSelector": {"matchLabels": {"app": name}}}]);
@@ -49,6 +51,7 @@ fn plugin_containers_have_their_rules_from_the_first_packet() {
             ))?;
         }
         check_run(&engine, 0)?;
+
         // A container that has its name is also saved.
         engine.wait_ping("job", "job.weave.local")?;
         engine.wait_ping("web", "web.weave.local")?;
@@ -65,6 +68,14 @@ const SLOW_RUNTIME: &str = r#"#!/bin/sh
 while echo "$*" | grep -qsf "${0%/*}/slow"; do sleep 0.1; done
 "#;
 
+/// Waits until a file in `directory` has content, and returns it.
+fn wait_file(directory: &Path, name: &str) -> Result<String> {
+    wait_for(name, LIMIT, || {
+        let text = fs::read_to_string(directory.join(name));
+        Ok(text.ok().filter(|text| !text.is_empty()))
+    })
+}
+
 #[test]
 #[ignore = "needs root"]
 fn the_first_rules_of_a_host_dont_cut_off_a_starting_container() {
@@ -72,17 +83,12 @@ fn the_first_rules_of_a_host_dont_cut_off_a_starting_container() {
         let engine = Engine::start(lab.host(1)?)?;
         engine.launch(&[])?;
         let server = App::attach(engine.host(), "server")?.ip;
+
         let files = engine::directory(engine.host())?;
         fs::copy(files.join("runtime"), files.join("runtime.real"))?;
         fs::write(files.join("runtime"), SLOW_RUNTIME)?;
-        let shared = files.join("shared");
-        let read = |name: &str| {
-            wait_for(name, LIMIT, || {
-                let text = fs::read_to_string(shared.join(name));
-                Ok(text.ok().filter(|text| !text.is_empty()))
-            })
-        };
 
+        let shared = files.join("shared");
         let id = engine.sh(&format!(
             "docker create --name job --net weave -v {}:/shared -w /shared box sh -c '
              echo >started; until [ -e go ]; do sleep 0.1; done
@@ -91,11 +97,12 @@ fn the_first_rules_of_a_host_dont_cut_off_a_starting_container() {
         ))?;
         fs::write(files.join("slow"), format!("start {}", id.trim()))?;
         engine.sh("docker start job >/dev/null 2>&1 &")?;
-        read("started")?;
+        wait_file(&shared, "started")?;
+
         engine
             .sh("docker run -d --net weave --cap-drop NET_RAW -l weave.egress= box sleep 9999")?;
         fs::write(shared.join("go"), "")?;
-        let status = read("status")?;
+        let status = wait_file(&shared, "status")?;
         fs::remove_file(files.join("slow"))?;
         ensure!(status.trim() == "0", "a first packet was lost");
         Ok(())

@@ -26,34 +26,39 @@ struct Sockets {
 
 impl Sockets {
     fn open(container: &Container, ip: IpAddr) -> Result<Self> {
-        let open = |kind: i32, protocol: u8, port| -> Result<Socket> {
-            let address = SocketAddr::new(ip, port);
-            let socket = Socket::new(
-                Domain::for_address(address),
-                kind.into(),
-                Some(i32::from(protocol).into()),
-            )?;
-            socket.set_nonblocking(true)?;
-            socket.bind(&address.into())?;
-            if protocol == TCP {
-                socket.listen(1000)?;
-            }
-            Ok(socket)
-        };
-        let (tcp, udp) = (
-            |port| open(libc::SOCK_STREAM, TCP, port),
-            |port| open(libc::SOCK_DGRAM, UDP, port),
-        );
         netns::inside(container.netns(), || {
             Ok(Self {
                 container: container.clone(),
-                listeners: vec![tcp(80)?.into(), tcp(81)?.into()],
-                servers: vec![udp(80)?.into(), udp(81)?.into()],
-                client: udp(0)?.into(),
-                sctp: open(libc::SOCK_RAW, SCTP, 0)?.into(),
+                listeners: vec![
+                    open_socket(ip, libc::SOCK_STREAM, TCP, 80)?.into(),
+                    open_socket(ip, libc::SOCK_STREAM, TCP, 81)?.into(),
+                ],
+                servers: vec![
+                    open_socket(ip, libc::SOCK_DGRAM, UDP, 80)?.into(),
+                    open_socket(ip, libc::SOCK_DGRAM, UDP, 81)?.into(),
+                ],
+                client: open_socket(ip, libc::SOCK_DGRAM, UDP, 0)?.into(),
+                sctp: open_socket(ip, libc::SOCK_RAW, SCTP, 0)?.into(),
             })
         })
     }
+}
+
+/// Opens and binds a non-blocking socket. A TCP socket also listens.
+fn open_socket(ip: IpAddr, kind: i32, protocol: u8, port: u16) -> Result<Socket> {
+    let address = SocketAddr::new(ip, port);
+    let socket = Socket::new(
+        Domain::for_address(address),
+        kind.into(),
+        Some(i32::from(protocol).into()),
+    )?;
+    socket.set_nonblocking(true)?;
+    socket.bind(&address.into())?;
+    if protocol == TCP {
+        socket.listen(1000)?;
+    }
+
+    Ok(socket)
 }
 
 /// Returns the queued probes of a step with their senders. Those of earlier steps, sent under other rules, are skipped.
@@ -65,6 +70,17 @@ fn received(socket: &UdpSocket, step: u8) -> impl Iterator<Item = ([u8; 12], Soc
     };
     // A probe is the last 12 bytes, as a raw IPv4 socket also returns the IP header. See `send` for its layout.
     std::iter::from_fn(next).filter(move |(probe, _)| probe[0] == 200 && probe[4] == step)
+}
+
+fn cidrs([ipv4, ipv6]: [IpAddr; 2]) -> Vec<String> {
+    vec![format!("{ipv4}/16"), format!("{ipv6}/64")]
+}
+
+/// Runs `weave COMMAND ARGS CONTAINER`.
+fn run_for(host: &Host, command: &str, args: Vec<String>, container: &Container) -> Result<String> {
+    let args: Vec<_> = args.iter().map(String::as_str).collect();
+    host.weave(&[&[command], &args[..], &[&container.id()]].concat())?
+        .ok()
 }
 
 /// Containers that represent the pods of the current step.
@@ -85,12 +101,6 @@ impl Cluster<'_> {
 
     /// Detaches the pods that are gone or have new addresses, then attaches those that are new or changed.
     fn change_pods(&mut self, wanted: &State) -> Result<()> {
-        let cidrs = |[ipv4, ipv6]: [IpAddr; 2]| vec![format!("{ipv4}/16"), format!("{ipv6}/64")];
-        let run = |host: &Host, command, args: Vec<String>, container: &Container| {
-            let args = Vec::from_iter(args.iter().map(String::as_str));
-            host.weave(&[&[command], &args[..], &[&container.id()]].concat())?
-                .ok()
-        };
         for (name, pod) in &self.state.pods {
             if wanted
                 .pods
@@ -98,7 +108,7 @@ impl Cluster<'_> {
                 .is_none_or(|new| new.addresses != pod.addresses)
             {
                 let [sockets, _] = pod.addresses.map(|ip| self.sockets.remove(&ip).unwrap());
-                run(
+                run_for(
                     self.host_of(name)?,
                     "detach",
                     cidrs(pod.addresses),
@@ -106,6 +116,7 @@ impl Cluster<'_> {
                 )?;
             }
         }
+
         for (name, pod) in wanted
             .pods
             .iter()
@@ -120,16 +131,18 @@ impl Cluster<'_> {
                 || self.host_of(name)?.container(&format!("p{}", self.created)),
                 Ok,
             )?;
+
             let labels = pod
                 .labels
                 .iter()
                 .map(|(key, value)| format!("--label={key}={value}"));
-            run(
+            run_for(
                 self.host_of(name)?,
                 "attach",
                 labels.chain(cidrs(pod.addresses)).collect(),
                 &container,
             )?;
+
             if known.is_none() {
                 for ip in pod.addresses {
                     self.sockets.insert(
@@ -144,6 +157,7 @@ impl Cluster<'_> {
                 policy::wait_known(self.lab, pod.addresses[0])?;
             }
         }
+
         Ok(())
     }
 
@@ -152,20 +166,23 @@ impl Cluster<'_> {
         self.change_pods(&wanted)?;
         policy::apply(
             self.lab.admin()?,
-            &Vec::from_iter(wanted.documents.values().cloned()),
+            &wanted.documents.values().cloned().collect::<Vec<_>>(),
         )?;
-        let deleted = self
+
+        let deleted: Vec<_> = self
             .state
             .documents
             .keys()
-            .filter(|name| !wanted.documents.contains_key(*name));
-        let deleted = Vec::from_iter(deleted.map(String::as_str));
+            .filter(|name| !wanted.documents.contains_key(*name))
+            .map(String::as_str)
+            .collect();
         if !deleted.is_empty() {
             self.lab
                 .admin()?
                 .weave(&[&["policy", "delete"], &deleted[..]].concat())?
                 .ok()?;
         }
+
         self.state = wanted;
         Ok(())
     }
@@ -176,6 +193,7 @@ impl Cluster<'_> {
         let drops = policy::denied(self.lab)? + forbidden;
         let (mut arrived, mut working, mut streams) =
             (BTreeSet::new(), BTreeSet::new(), BTreeMap::new());
+
         // A forbidden packet ends the wait at once (inner `Err`). Missing packets and drops are retried (outer `Err`).
         wait_for("all verdicts", LIMIT, || {
             for (ip, sockets) in &self.sockets {
@@ -188,6 +206,7 @@ impl Cluster<'_> {
                 })?;
                 self.receive(step, &mut arrived, &mut working)?;
             }
+
             let dropped = policy::denied(self.lab)?;
             self.receive(step, &mut arrived, &mut working)?;
             working.extend(
@@ -196,12 +215,14 @@ impl Cluster<'_> {
                     .filter(|(_, stream)| stream.peer_addr().is_ok())
                     .map(|(cell, _)| *cell),
             );
+
             let leaked = arrived.union(&working).find(|cell| !expected[cell]);
             if let Some(cell) = leaked {
                 return Ok(Some(Err(anyhow::anyhow!(
                     "{cell:?} is forbidden, but has passed"
                 ))));
             }
+
             let missing = expected
                 .iter()
                 .find(|(cell, is_allowed)| **is_allowed && !working.contains(*cell));
@@ -232,6 +253,7 @@ impl Cluster<'_> {
                     server.send_to(&probe, from)?;
                 }
             }
+
             working.extend(
                 received(&sockets.sctp, step)
                     .map(|(probe, from)| (from.ip(), *ip, port(SCTP, probe))),
@@ -240,12 +262,14 @@ impl Cluster<'_> {
                 received(&sockets.client, step)
                     .map(|(probe, from)| (*ip, from.ip(), port(UDP, probe))),
             );
+
             while sockets
                 .listeners
                 .iter()
                 .any(|listener| listener.accept().is_ok())
             {}
         }
+
         Ok(())
     }
 }
@@ -280,14 +304,17 @@ fn run(name: &str, plan: Plan, overlay: &str) {
         for host in lab.hosts() {
             host.wait_connections(1, overlay)?;
         }
+
         lab.grant_all("10.32.0.0/16")?;
         lab.grant_all("fd00:32::/32")?;
+
         let mut cluster = Cluster {
             lab,
             state: State::default(),
             sockets: BTreeMap::new(),
             created: 0,
         };
+
         for (
             number,
             Step {
@@ -302,6 +329,7 @@ fn run(name: &str, plan: Plan, overlay: &str) {
                 .and_then(|()| cluster.check(number, &expected))
                 .context(name)?;
         }
+
         // Make sure that the cases ran: their initial cluster alone has nine pods.
         ensure!(cluster.created > 9);
         Ok(())

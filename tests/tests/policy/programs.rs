@@ -45,6 +45,7 @@ impl Kernel {
         for source in state.documents.values() {
             world.documents.push(Arc::new(Document::parse(source)?));
         }
+
         for (ifindex, (name, pod)) in (100..).zip(&state.pods) {
             let workload = Arc::new(Workload::of_container(name, pod.labels.clone()).unwrap());
             let holder = Holder {
@@ -61,6 +62,7 @@ impl Kernel {
                 },
             );
         }
+
         let world = world.finish();
         let flags = Settings::ENABLED | Settings::CLOSE_UNKNOWN | Settings::ALLOW_MULTICAST;
         self.0.set_rules(&world, &self.1.compile(&world), flags)?;
@@ -73,17 +75,14 @@ impl Kernel {
         let mut count = 0;
         for step in cases::steps(file, "") {
             let world = self.enforce(&step.state)?;
-            let side = |(ip, holder): (&IpAddr, _)| {
-                let Holder { workload, .. }: &Holder = holder;
-                (
-                    *ip,
-                    (
-                        world.port_of(*ip).unwrap(),
-                        Direction::BOTH.map(|direction| RuleSet::new(&world, workload, direction)),
-                    ),
-                )
-            };
-            let sides: BTreeMap<_, _> = world.holders.iter().map(side).collect();
+            let mut sides = BTreeMap::new();
+            for (ip, Holder { workload, .. }) in &world.holders {
+                let ifindex = world.port_of(*ip).unwrap();
+                let rules =
+                    Direction::BOTH.map(|direction| RuleSet::new(&world, workload, direction));
+                sides.insert(*ip, (ifindex, rules));
+            }
+
             for ((source, destination, port), expected) in step.expected {
                 let passes = [
                     (Egress, source, destination),
@@ -100,6 +99,7 @@ impl Kernel {
                         port,
                         is_from_host: false,
                     };
+
                     let is_denied =
                         self.0.test(direction, &(&probe).into()).unwrap().action == Verdict::DENY;
                     let explained = rules[direction as usize].decide(other, port);
@@ -111,6 +111,7 @@ impl Kernel {
                     );
                     !is_denied
                 });
+
                 ensure!(
                     passes == expected,
                     "{}: {source} to {destination} {port}\n{}",
@@ -214,43 +215,55 @@ fn patched(mut frame: Vec<u8>, at: usize, bytes: &[u8]) -> Vec<u8> {
     frame
 }
 
+/// Returns a UDP packet from the client to a port of the server.
+///
+/// Offsets in the frame: EtherType at 12, IPv4 header at 14 (total length at 16), transport header at 34.
+fn udp(port: u16) -> Vec<u8> {
+    packet(UDP, "10.0.0.1:40000", &format!("10.0.0.2:{port}"))
+}
+
+/// Sets the IPv4 identification and the fragment offset field, in which 0x2000 is "more fragments".
+fn fragment(frame: Vec<u8>, id: u8, offset: u16) -> Vec<u8> {
+    patched(frame, 18, [[0, id], offset.to_be_bytes()].as_flattened())
+}
+
+/// Returns a UDP packet to `port` whose four bytes of IPv4 options look like UDP ports, with the allowed port 80.
+fn with_options(port: u16) -> Vec<u8> {
+    let payload = [&udp(80)[34..38], &udp(port)[34..]].concat();
+    // 0x46 declares a header of 24 bytes.
+    patched(
+        frame(UDP, ip("10.0.0.1"), ip("10.0.0.2"), &payload),
+        14,
+        &[0x46],
+    )
+}
+
+/// Returns a UDP packet to `port` behind IPv6 destination options headers (protocol 60). Each of these has 80 where UDP has its destination port.
+fn behind_headers(count: usize, port: u16) -> Vec<u8> {
+    let headers = [
+        [60, 0, 0, 80, 0, 0, 0, 0].repeat(count - 1),
+        vec![UDP, 0, 0, 80, 0, 0, 0, 0],
+    ]
+    .concat();
+    frame(
+        60,
+        ip("fd00::1"),
+        ip("fd00::2"),
+        &[&headers, &udp(port)[34..]].concat(),
+    )
+}
+
+/// Returns a TCP segment that belongs to no connection. Byte 47 has the flags.
+fn stray(flags: u8) -> Vec<u8> {
+    patched(packet(TCP, "10.0.0.1:80", "10.0.0.2:81"), 47, &[flags])
+}
+
 #[test]
 #[ignore = "needs root"]
 fn unusual_frames_do_not_get_around_the_rules() {
     with_kernel("pol-odd", |kernel| {
         kernel.enforce(&pair())?;
-        // Offsets in a frame: EtherType at 12, IPv4 header at 14 (total length at 16), transport header at 34.
-        let udp = |port| packet(UDP, "10.0.0.1:40000", &format!("10.0.0.2:{port}"));
-        // Sets the IPv4 identification and the fragment offset field, in which 0x2000 is "more fragments".
-        let fragment = |frame, id: u8, offset: u16| {
-            patched(frame, 18, [[0, id], offset.to_be_bytes()].as_flattened())
-        };
-        let with_options = |port| {
-            // 0x46 declares a header of 24 bytes. Its four bytes of options look like UDP ports, with the allowed port
-            // 80.
-            let payload = [&udp(80)[34..38], &udp(port)[34..]].concat();
-            patched(
-                frame(UDP, ip("10.0.0.1"), ip("10.0.0.2"), &payload),
-                14,
-                &[0x46],
-            )
-        };
-        let behind_headers = |count: usize, port| {
-            // IPv6 destination options headers (protocol 60), each with 80 where UDP has its destination port.
-            let headers = [
-                [60, 0, 0, 80, 0, 0, 0, 0].repeat(count - 1),
-                vec![UDP, 0, 0, 80, 0, 0, 0, 0],
-            ]
-            .concat();
-            frame(
-                60,
-                ip("fd00::1"),
-                ip("fd00::2"),
-                &[&headers, &udp(port)[34..]].concat(),
-            )
-        };
-        // TCP segment that belongs to no connection. Byte 47 has the flags.
-        let stray = |flags| patched(packet(TCP, "10.0.0.1:80", "10.0.0.2:81"), 47, &[flags]);
+
         let cases = [
             ("allowed port", udp(80), true),
             ("other port", udp(81), false),
@@ -331,9 +344,11 @@ fn unusual_frames_do_not_get_around_the_rules() {
                 false,
             ),
         ];
+
         for (name, frame, expected) in cases {
             ensure!(kernel.passes(SERVER, Ingress, frame) == expected, "{name}");
         }
+
         ensure!(
             !kernel.passes(999, Ingress, udp(80)),
             "a port without rules is open"
@@ -414,6 +429,7 @@ fn a_link_local_source_does_not_escape_a_denial_by_labels() {
             documents: [(String::new(), denial)].into(),
             ..pair()
         })?;
+
         // The sources are the client, a link-local address, and an address outside the cluster.
         let passes = ["[fd00::1]:1", "[fe80::1]:1", "[fd00::9]:1"]
             .map(|from| kernel.passes(SERVER, Ingress, packet(UDP, from, "[fd00::2]:80")));

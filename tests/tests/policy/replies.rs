@@ -5,9 +5,14 @@ use std::net::{IpAddr, TcpListener, TcpStream, UdpSocket};
 
 use anyhow::{Result, ensure};
 use serde_json::json;
-use weave_tests::lab::{Lab, Options, Plan, netns};
+use weave_tests::lab::{Host, Lab, Options, Plan, netns};
 use weave_tests::policy::{self, App, apply, check_dropped, network_policy, only_between};
 use weave_tests::process::{LIMIT, wait_for};
+
+/// Exposes a host, and returns its address on the weave network.
+fn expose(host: &Host) -> Result<IpAddr> {
+    Ok(host.weave(&["expose"])?.ok()?.trim().parse()?)
+}
 
 /// Runs all scenarios with a client that may only reach port 80 of a server, and an outsider on the client's host.
 fn check_replies(lab: &Lab) -> Result<()> {
@@ -19,6 +24,7 @@ fn check_replies(lab: &Lab) -> Result<()> {
     let refused =
         client.inside(|| Ok(TcpStream::connect_timeout(&(server.ip, 80).into(), LIMIT)))?;
     ensure!(refused.is_err_and(|error| error.kind() == ErrorKind::ConnectionRefused));
+
     let connected = client.udp(0)?;
     connected.connect((server.ip, 80))?;
     connected.send(b"x")?;
@@ -66,22 +72,15 @@ fn check_replies(lab: &Lab) -> Result<()> {
     drop(waiting);
 
     // A host reaches its own container, but not the other way round; packets from another host are dropped.
-    let expose = |number| {
-        anyhow::Ok(
-            lab.host(number)?
-                .weave(&["expose"])?
-                .ok()?
-                .trim()
-                .parse::<IpAddr>()?,
-        )
-    };
-    let (own, other) = (expose(2)?, expose(1)?);
+    let (own, other) = (expose(host)?, expose(lab.host(1)?)?);
     let to = listener.local_addr()?;
     netns::inside(host.netns(), || Ok(TcpStream::connect_timeout(&to, LIMIT)?))?;
+
     host.open_port("tcp", 7000)?;
     server.cannot_connect(&netns::inside(host.netns(), || {
         Ok(TcpListener::bind((own, 7000))?)
     })?)?;
+
     let (echo, far) = (
         server.udp(80)?,
         netns::inside(lab.host(1)?.netns(), || Ok(UdpSocket::bind((other, 0))?))?,
@@ -113,6 +112,7 @@ fn check_replies(lab: &Lab) -> Result<()> {
             "lo",
         ])?
         .ok()?;
+
     let spoofed = outsider.inside(|| Ok(UdpSocket::bind((client.ip, 0))?))?;
     // The second, unforged packet provides the denial to wait for, even if the forged one is dropped without a count.
     check_dropped(lab, &echo, || {

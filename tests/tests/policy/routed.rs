@@ -41,25 +41,30 @@ fn all_but(machine: &Host) -> Result<Value> {
 
 /// Waits until connections that were open have ended: those of TCP by a reset, not by a timeout.
 fn wait_ended(open: &[Client]) -> Result<()> {
-    let wait = |client: &Client| {
-        let error = wait_for(&format!("the end of {client:?}"), LIMIT, || {
-            Ok(client.request().err())
-        })?;
-        let is_timeout = error
-            .downcast_ref::<Error>()
-            .is_some_and(|error| error.kind() == ErrorKind::WouldBlock);
-        ensure!(
-            matches!(client, Client::Udp(_)) || !is_timeout,
-            "{client:?} was not reset"
-        );
-        Ok(())
-    };
     std::thread::scope(|scope| {
-        let threads = Vec::from_iter(open.iter().map(|client| scope.spawn(move || wait(client))));
+        let threads: Vec<_> = open
+            .iter()
+            .map(|client| scope.spawn(move || wait_end_of(client)))
+            .collect();
         threads
             .into_iter()
             .try_for_each(|thread| thread.join().unwrap())
     })
+}
+
+fn wait_end_of(client: &Client) -> Result<()> {
+    let error = wait_for(&format!("the end of {client:?}"), LIMIT, || {
+        Ok(client.request().err())
+    })?;
+
+    let is_timeout = error
+        .downcast_ref::<Error>()
+        .is_some_and(|error| error.kind() == ErrorKind::WouldBlock);
+    ensure!(
+        matches!(client, Client::Udp(_)) || !is_timeout,
+        "{client:?} was not reset"
+    );
+    Ok(())
 }
 
 /// Checks the verdict of `policy check`.
@@ -81,16 +86,19 @@ fn services_and_masquerading_do_not_hide_the_client() {
         let [host, other, lan] = lab.hosts() else {
             unreachable!()
         };
+
         host.enable_forwarding()?;
         host.launch(&[])?;
         other.launch(&[&host.address().to_string()])?;
         route_to_containers(lan, host)?;
+
         let (near, far, evil) = (
             App::attach(host, "db1")?,
             App::attach(other, "db2")?,
             App::attach(host, "evil")?,
         );
         let _servers = [&near, &far].map(|db| Server::start(db.container.netns(), 5432, "db").unwrap());
+
         // The kernel forwards IPv4 to these targets, and the daemon relays IPv6 and the clients on this host.
         host.sh(&format!(
             "weave-ctl expose && weave-ctl service export --masquerade eth0:1 {}:5432 && \
@@ -98,6 +106,7 @@ fn services_and_masquerading_do_not_hide_the_client() {
             near.ip, far.ip
         ))?;
         set_gateway(&evil.container, bridge_address(host)?)?;
+
         let exported = [on_lan(host, 1)?, on_lan(host, 2)?].concat();
         let all = [
             &exported[..],
@@ -114,6 +123,7 @@ fn services_and_masquerading_do_not_hide_the_client() {
         check_denied()?;
         wait_ended(&open)?;
         reach(other.netns(), &exported, "db")?;
+
         for to in [exported[0], exported[2]] {
             check_verdict(host, &lan.ipv4()?.to_string(), to, false)?;
             check_verdict(host, &evil.ip.to_string(), to, false)?;
@@ -155,6 +165,7 @@ fn reassembled_fragments_do_not_count_as_sent_by_the_host() {
         route_to_containers(lan, host)?;
         let db = App::attach(host, "db")?;
         host.weave(&["expose"])?.ok()?;
+
         let bind =
             |namespace, port| netns::inside(namespace, || Ok(UdpSocket::bind(("::", port))?));
         let (receiver, outside, local) = (
@@ -164,6 +175,7 @@ fn reassembled_fragments_do_not_count_as_sent_by_the_host() {
         );
         receiver.set_read_timeout(Some(LIMIT / 100))?;
         let to = port_at(db.ipv4()?, 53);
+
         // Sends large datagrams until one with the number `awaited` arrives, and checks that none has the number 3.
         let send_until = |senders: &[(&UdpSocket, u8)], awaited: u8| -> Result<()> {
             for to in to {
@@ -185,6 +197,7 @@ fn reassembled_fragments_do_not_count_as_sent_by_the_host() {
             }
             Ok(())
         };
+
         send_until(&[(&outside, 1)], 1)?;
         apply(host, &[network_policy("db", "db", json!({}))])?;
         send_until(&[(&outside, 3), (&local, 2)], 2)?;
@@ -204,20 +217,24 @@ fn egress_rules_hold_behind_imports_and_published_ports() {
         host.enable_forwarding()?;
         host.launch(&[])?;
         let (client, db) = (App::attach(host, "client")?, App::attach(host, "db")?);
+
         let _servers = [
             Server::start(lan.netns(), 80, "lan")?,
             Server::start(host.netns(), 80, "host")?,
             Server::start(db.container.netns(), 80, "db")?,
         ];
+
         host.sh(&format!("weave-ctl expose && weave-ctl service import 3322 {}:80", lan.ipv4()?))?;
         let bridge = bridge_address(host)?;
         set_gateway(&client.container, bridge)?;
+
         // As the CNI plugin `portmap` publishes a port.
         host.sh(&format!(
             "nft 'table ip published {{ chain a {{ type nat hook prerouting priority -100; th dport 8080 meta l4proto {{ tcp, udp }} dnat to {}:80; }}; \
              chain b {{ type nat hook postrouting priority 90; ct status dnat masquerade; }}; }}'",
             db.ip
         ))?;
+
         let (from, published) = (client.container.netns(), &port_at(bridge, 8080)[..1]);
         let outside = [port_at(bridge, 3322), on_lan(lan, 80)?].concat();
         let mut open = reach(from, &outside, "lan")?;

@@ -40,6 +40,7 @@ fn ask_everywhere(site: &Site<'_>, container: &str, name: &str) -> Result<()> {
                 .context("no port")?;
             servers.push(format!("127.0.0.11:{}", u16::from_str_radix(port, 16)?));
         }
+
         for server in servers {
             let _ = socket.send_to(&query(name), server);
         }
@@ -62,10 +63,12 @@ fn a_sandbox_reaches_what_its_label_lists_and_nothing_else() {
         let _neighbours = [site.run("db", "--net=weave")?, site.run("web", "--net=weave")?];
         let sandbox = site.run("box", &format!("{label} --dns={}", site.outside.address()))?;
         site.expect("box", &[], &[&format!("{SITE}:443")])?;
+
         let by_address = [format!("{}:80", site.address_of("web", "weave")?), format!("{GATEWAY}:443"), format!("{METADATA}:80")];
         site.expect("box", &["example.org:443", "a.b.example.com:443", "db:80"], &by_address.each_ref().map(String::as_str))?;
         let by_name = ["example.org:80", "example.com:443", "secret.example.org:443", "web:80", "private.example.com:443", "metadata.example.com:443"];
         site.expect("box", &[], &by_name)?;
+
         host.sh("ip route add local 198.18.1.0/24 dev lo")?;
         site.expect("box", &[], &["many.example.com:443"])?;
         let rows = ["box secret.example.org 53/udp DENIED", "box example.org 80/tcp DENIED", "names don't open private"];
@@ -80,10 +83,12 @@ fn a_sandbox_reaches_what_its_label_lists_and_nothing_else() {
 
         ask_everywhere(&site, &sandbox.netns, "secret.other.example")?;
         let lasting = reach(&sandbox.netns, &format!("{SITE}:443"))?;
+
         site.engine.weave(&["stop"])?.ok()?;
         ask_everywhere(&site, &sandbox.netns, "secret.other.example")?;
         check_closed(&sandbox.netns, &[&format!("{OTHER}:443")])?;
         lasting.request()?;
+
         site.launch()?;
         site.expect("box", &["new.example.com:443"], &["other.example:443"])?;
         lasting.request()?;
@@ -94,6 +99,7 @@ fn a_sandbox_reaches_what_its_label_lists_and_nothing_else() {
         apply(lab.admin()?, &[deny_egress("box", "db")])?;
         site.expect("box", &["example.org:443"], &["db:80"])?;
         lasting.request()?;
+
         let _typo = site.run("typo", "--net=weave --cap-drop=NET_RAW --label=weave.egress=example.org:443,https://example.com")?;
         site.expect("typo", &[], &["example.org:443", &format!("{SITE}:443")])?;
         let _loose = site.run("loose", "--cap-drop=NET_RAW --label=weave.egress=")?;
@@ -149,6 +155,7 @@ fn the_tools_take_a_name_for_what_the_source_gets() {
             .map(|name| site.run(name, "--net=weave"))
             .into_iter()
             .collect::<Result<Vec<_>>>()?;
+
         let label =
             format!("--label=weave.egress=wiki.example.com:443,mail.example.com:443,example.org:443,cache:80,{OTHER}:443");
         let hosts = format!("--add-host=db:{OTHER}");
@@ -168,6 +175,7 @@ fn the_tools_take_a_name_for_what_the_source_gets() {
             "policy check box wiki:443",
             &["wiki means wiki.example.com", "write default/wiki"],
         )?;
+
         site.engine.weave(&["policy", "check", "box", "example.org:443"])?.ok()?;
         check_closed(&site.engine.netns_of("box")?, &[&format!("{SITE}:443")])?;
         site.engine.weave(&["policy", "check", "box", "secret.example.org:443"])?.fails_with(2)?;
@@ -175,6 +183,7 @@ fn the_tools_take_a_name_for_what_the_source_gets() {
         site.wait_printed("flows box", &["later.example.org"])?;
         let flows = site.engine.weave(&["flows", "box"])?.ok()?;
         ensure!(!flows.contains("wiki") && !flows.contains("secret"), "a check has counted as traffic: {flows}");
+
         site.expect(
             "box",
             &["wiki:443", "mail:443", "db:443", "cache:80"],
@@ -201,6 +210,7 @@ fn the_tools_take_a_name_for_what_the_source_gets() {
         let _mixed = site.run("mixed", "--net=side")?;
         site.engine.sh("docker network connect weave mixed")?;
         let _apart = site.run("apart", "--net=own")?;
+
         apply(lab.admin()?, &[network_policy("db", "db", json!({"policyTypes": ["Ingress"]}))])?;
         site.wait_printed("policy check linked default/db:80", &["denied"])?;
         for client in ["linked", "mixed", "apart"] {
@@ -222,12 +232,14 @@ fn an_admin_denial_keeps_queries_on_the_host() {
             let document = json!({"apiVersion": "policy.networking.k8s.io/v1alpha2", "kind": "ClusterNetworkPolicy", "metadata": {"name": "closed"}, "spec": spec});
             apply(lab.admin()?, &[document])
         };
+
         let plain = site.run("plain", "--net=weave")?;
         deny_after(json!({"domainNames": ["example.org"]}))?;
         let _sandbox = site.run("box", "--net=weave --cap-drop=NET_RAW --label=weave.egress=example.org,*.example.com")?;
         for client in ["plain", "box"] {
             site.expect(client, &["example.org:443", "localhost:80"], &["secret.example.com:443"])?;
         }
+
         site.wait_printed("policy check plain secret.example.com:443", &["DNS query is blocked", "closed"])?;
         ask_everywhere(&site, &plain.netns, "secret.example.com")?;
         site.engine.weave(&["stop"])?.ok()?;
@@ -248,6 +260,7 @@ fn the_tools_judge_all_addresses_and_ask_only_the_servers_of_the_source() {
         let host = site.engine.host();
         let _db = site.run("db", "--net=weave")?;
         let _web = site.run("web", &format!("--net=weave --add-host=fixed.example.com:{SITE}"))?;
+
         let allow = |rule| {
             apply(
                 lab.admin()?,
@@ -258,6 +271,7 @@ fn the_tools_judge_all_addresses_and_ask_only_the_servers_of_the_source() {
                 )],
             )
         };
+
         allow(json!({}))?;
         site.expect("web", &["db:80", "example.org:443"], &[])?;
         // `ping` has also sent ICMP, to try large packets.
@@ -272,6 +286,7 @@ fn the_tools_judge_all_addresses_and_ask_only_the_servers_of_the_source() {
                 &[verdict, "85 of the 100 addresses"],
             )?;
         }
+
         let latin1 = r"for file in hosts resolv.conf; do echo -e '# caf\0351' >>/etc/$file; done";
         site.engine.docker(&["exec", "web", "sh", "-c", latin1])?.ok()?;
         site.expect("web", &["fixed.example.com:443", "example.org:443"], &[])?;
@@ -284,6 +299,7 @@ fn the_tools_judge_all_addresses_and_ask_only_the_servers_of_the_source() {
                 .ok()
                 .map(Some)
         })?;
+
         site.engine
             .docker(&[
                 "exec",
@@ -296,6 +312,7 @@ fn the_tools_judge_all_addresses_and_ask_only_the_servers_of_the_source() {
         other
             .weave(&["policy", "check", "web", "secret.example.com:443"])?
             .fails_with(1)?;
+
         let server = site.outside.address();
         let _own = site.run("own", &format!("--net=weave --label=app=web --dns={server}"))?;
         site.wait_printed(
@@ -315,12 +332,14 @@ fn look_up_and_connect(socket: &UdpSocket, name: &str) -> Result<()> {
     let mut answer = [0; 512];
     socket.send(&query(name))?;
     let length = wait_for("an answer", LIMIT, || Ok(Some(socket.recv(&mut answer)?)))?;
+
     let address = Ipv4Addr::from(*answer[..length].last_chunk::<4>().context("no answer")?);
     ensure!(
         address.octets()[0] == 198,
         "{name} has no address: {:?}",
         &answer[..length]
     );
+
     let stream = TcpStream::connect_timeout(&(address, 443).into(), LIMIT)?;
     Ok(SockRef::from(&stream).set_linger(Some(Duration::ZERO))?)
 }
@@ -337,6 +356,7 @@ fn no_connection_is_denied_however_often_the_addresses_of_a_name_change() {
             "busy",
             "--net=weave --cap-drop=NET_RAW --label=weave.egress=*.example.com:443,example.org:443",
         )?;
+
         site.expect("quiet", &["many.example.com:443"], &[])?;
         site.expect("busy", &["example.org:443"], &[])?;
         let lasting = reach(&busy.netns, &format!("{SITE}:443"))?;
@@ -350,6 +370,7 @@ fn no_connection_is_denied_however_often_the_addresses_of_a_name_change() {
                 look_up_and_connect(&socket, &format!("n{number}.example.com"))
             })
         })?;
+
         let flows = site.engine.weave(&["flows", "--denied"])?.ok()?;
         ensure!(!flows.contains("DENIED"), "{flows}");
         let denied = report(host)?.usage.denied;
@@ -386,22 +407,30 @@ fn apt_and_git_work_in_a_sandbox() {
         ["apt-get", "git"].into_iter().try_for_each(need)?;
         let mut site = Site::start(lab)?;
         site.servers.clear();
+
         let files = tempfile::tempdir()?;
         let directory = files.path().display().to_string();
         site.outside.sh(&format!("cd {directory}\n{PUBLISH}"))?;
         let _server = site
             .outside
             .spawn(&["busybox", "httpd", "-f", "-p", "80", "-h", &directory])?;
-        let shared = ["/usr", "/lib", "/lib64"]
+
+        let mounts: String = ["/usr", "/lib", "/lib64"]
             .into_iter()
-            .filter(|path| std::fs::exists(path).unwrap_or(false));
-        let mounts = String::from_iter(shared.map(|path| format!(" --volume={path}:{path}:ro")));
+            .filter(|path| std::fs::exists(path).unwrap_or(false))
+            .map(|path| format!(" --volume={path}:{path}:ro"))
+            .collect();
         let fetch = |options: &str| {
             let options =
                 format!("run --rm --net=weave --dns-search=. {mounts} {options} box sh -c");
-            site.engine
-                .docker(&Vec::from_iter(options.split_whitespace().chain([FETCH])))
+            site.engine.docker(
+                &options
+                    .split_whitespace()
+                    .chain([FETCH])
+                    .collect::<Vec<_>>(),
+            )
         };
+
         // Without the label apt follows an SRV record, as it does at Debian's archive.
         fetch(&format!("--name=first --dns={}", site.outside.address()))?.ok()?;
         let suggested =
@@ -410,6 +439,7 @@ fn apt_and_git_work_in_a_sandbox() {
             "policy suggest",
             &[&format!("{suggested},other.example:80 ")],
         )?;
+
         for label in [suggested, "weave.egress=deb.example.com:80,example.org:80"] {
             let output = fetch(&format!("--cap-drop=NET_RAW --label={label}"))?;
             ensure!(output.stdout == "contents\ncloned\nrefused\n", "{output}");
@@ -453,6 +483,7 @@ fn the_tools_follow_the_resolver_of_each_kind_of_sandbox() {
         wait_for("the end of the finding", LIMIT, || Ok((!engine.weave(&["doctor"])?.findings()?.contains("weave.egress")).then_some(())))?;
         engine.sh("docker network create -o com.docker.network.container_iface_prefix=net odd")?;
         let _plain = site.run("plain", "--net=odd")?;
+
         engine.weave(&["stop"])?.ok()?;
         engine.sh("docker network connect odd proxied")?;
         check_closed(&engine.netns_of("proxied")?, &[&format!("{}:80", site.address_of("plain", "odd")?)])
@@ -467,6 +498,7 @@ fn a_sandbox_does_not_reach_a_server_that_takes_port_53_of_its_host() {
         let host = engine.host();
         engine.weave(&["init", "--no-restart"])?.ok()?;
         engine.run("db", "weave")?;
+
         engine.run_with(
             "box",
             &[

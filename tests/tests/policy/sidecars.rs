@@ -37,10 +37,12 @@ fn connections_to_a_sidecar_are_judged_by_their_real_port() {
         let redirect = "table ip mesh { chain in { type nat hook prerouting priority -100; tcp dport 8080 redirect to :15006; }; }";
         server.container.exec(&["nft", redirect])?.ok()?;
         let (_application, sidecar) = (server.listen(8080)?, server.listen(15006)?);
+
         let only_port = |port: u16, types: &[&str]| {
             let spec = json!({"policyTypes": types, "ingress": [{"ports": [{"port": port}]}]});
             apply(host, &[network_policy("server", "server", spec)])
         };
+
         let early = connect(&client, &server, &sidecar)?;
         only_port(8080, &["Ingress", "Egress"])?;
         server_speaks(&early).context("a connection that is older than the policy")?;
@@ -56,6 +58,7 @@ fn connections_to_a_sidecar_are_judged_by_their_real_port() {
                 drop(closer);
                 let _end_or_reset = other.read(&mut [0]);
             }
+
             only_port(8080, &["Ingress", "Egress"])?;
             server_speaks(&idle).with_context(|| format!("an idle connection, with rules for {types:?}"))?;
         }

@@ -35,6 +35,7 @@ impl Traffic {
             }
             Ok(())
         });
+
         self.0.push(Flow {
             name,
             steps,
@@ -67,6 +68,7 @@ impl Traffic {
         sender.set_nonblocking(true)?;
         receiver.set_nonblocking(true)?;
         let port = receiver.local_addr()?.port();
+
         self.repeat(name, move || {
             let _refused = sender.send_to(b"x", (address, port));
             if receiver.recv(&mut [0]).is_ok() {
@@ -90,6 +92,7 @@ impl Traffic {
                 let has_ended = thread.as_ref().is_some_and(JoinHandle::is_finished);
                 Ok((has_ended || steps.load(Ordering::Relaxed) > before + 1).then_some(()))
             })?;
+
             if let Some(ended) = thread.take_if(|thread| thread.is_finished()) {
                 ended.join().unwrap().context(name.clone())?;
             }

@@ -65,6 +65,7 @@ impl<'a> Machine<'a> {
             "cp --sparse=always '{}/disk.img' {path}",
             prepared(suite).display()
         ))?;
+
         let addresses = host.sh(HAND_OVER)?.replace('\n', " ");
         let mut machine = Self {
             name,
@@ -83,6 +84,7 @@ impl<'a> Machine<'a> {
             "{KERNEL_OPTIONS} systemd.hostname={} {} systemd.setenv=LAB_DNS={OUTSIDE}",
             self.name, self.addresses
         );
+
         let mut qemu = self.host.command("sh")?;
         qemu.arg(prepared("qemu"))
             .current_dir(self.directory.path());
@@ -98,6 +100,7 @@ impl<'a> Machine<'a> {
             .arg(prepared(self.suite).join("vmlinuz"));
         qemu.arg("-initrd")
             .arg(prepared(self.suite).join("initrd.img"));
+
         let mut qemu = Background::start(qemu.args(["-append", &options]))?;
         let booted = wait_for("the boot", SLOW_LIMIT, || {
             ensure!(qemu.is_running()?, Fatal(qemu.printed()?));
@@ -108,6 +111,7 @@ impl<'a> Machine<'a> {
             fs::read_to_string(self.directory.path().join("console")).unwrap_or_default()
         })?;
         self.qemu = Some(qemu);
+
         let stopped = self.sh(STOP_STRAY_UDEV)?;
         if !stopped.is_empty() {
             eprintln!("{}: left over from the initramfs: {stopped}", self.name);

@@ -15,17 +15,10 @@ struct Types(Vec<Value>);
 impl Types {
     /// Describes a type by the names, positions and sizes of its fields. A map's numbers are encoded as lengths of arrays.
     fn describe(&self, id: &Value) -> String {
-        let Some(found) = self.0.iter().find(|one| one["id"] == *id) else {
+        let Some(found) = self.0.iter().find(|btf_type| btf_type["id"] == *id) else {
             return "void".to_owned();
         };
-        let field = |member: &Value| {
-            let name = member["name"].as_str().unwrap();
-            format!(
-                "{name}@{}: {}",
-                member["bits_offset"],
-                self.describe(&member["type_id"])
-            )
-        };
+
         match found["kind"].as_str().unwrap() {
             "INT" | "ENUM" => format!("{}B", found["size"]),
             "ARRAY" => format!(
@@ -34,15 +27,24 @@ impl Types {
                 found["nr_elems"]
             ),
             "STRUCT" | "UNION" => {
-                let fields = found["members"].as_array().unwrap().iter().map(field);
-                format!(
-                    "{}B {{{}}}",
-                    found["size"],
-                    Vec::from_iter(fields).join(", ")
-                )
+                let members = found["members"].as_array().unwrap();
+                let fields: Vec<_> = members
+                    .iter()
+                    .map(|member| self.describe_field(member))
+                    .collect();
+                format!("{}B {{{}}}", found["size"], fields.join(", "))
             }
             _ => self.describe(&found["type_id"]),
         }
+    }
+
+    fn describe_field(&self, member: &Value) -> String {
+        let name = member["name"].as_str().unwrap();
+        format!(
+            "{name}@{}: {}",
+            member["bits_offset"],
+            self.describe(&member["type_id"])
+        )
     }
 }
 
@@ -57,11 +59,12 @@ fn the_recorded_sample_of_the_pinned_maps_is_unchanged() {
             .sh("bpftool --json btf dump file $WEAVE_RUN_DIR/object")?
             .parse()?;
         let types = Types(serde_json::from_value(dump["types"].take())?);
+
         let fast_path = format!("v{}", weave_common::MAP_VERSION);
         let policy = format!("policy-v{}", weave_common::policy::MAP_VERSION);
         for directory in [fast_path, policy] {
             let mut today = BTreeMap::new();
-            for variable in types.0.iter().filter(|one| one["kind"] == "VAR") {
+            for variable in types.0.iter().filter(|btf_type| btf_type["kind"] == "VAR") {
                 let name = variable["name"].as_str().unwrap();
                 if host.bpf_dir().join(&directory).join(name).exists() {
                     today.insert(name.to_owned(), types.describe(&variable["id"]));

@@ -33,7 +33,7 @@ const ICMP_TYPE: usize = 20;
 pub struct Sentinels {
     vault: Pod,
     jailed: Pod,
-    /// Address of the Service before `vault`.
+    /// Address of the Service in front of `vault`.
     vault_service: SocketAddr,
     is_stopped: Arc<AtomicBool>,
     probes: Vec<JoinHandle<Result<()>>>,
@@ -143,7 +143,7 @@ fn policies() -> [Value; 2] {
     .map(in_namespace)
 }
 
-/// Starts a pod's server, and returns the address of a new Service before it.
+/// Starts a pod's server, and returns the address of a new Service in front of it.
 fn serve(cluster: &Cluster, pod: &Pod) -> Result<SocketAddr> {
     pod.serve()?;
 
@@ -202,7 +202,7 @@ struct Attempt {
 }
 
 impl Attempt {
-    /// Sends the first packets, and a ping. An error means that a packet was refused, and so is no failure.
+    /// Sends the first packets, and a ping. An error means that a packet was refused, which is expected, so it is ignored.
     fn start(to: SocketAddr, icmp: &Socket) -> Result<Self> {
         let tcp = Socket::new(Domain::IPV4, Type::STREAM.nonblocking(), None)?;
         let udp = UdpSocket::bind("0.0.0.0:0")?;

@@ -41,6 +41,7 @@ fn addresses_in(response: &[u8]) -> Option<Vec<Ipv4Addr>> {
     let mut addresses = Vec::new();
     let mut rest = after_question(response).unwrap_or_default();
     let answer_count = *response.get(7)?;
+
     for _ in 0..answer_count {
         let (fields, tail) = after_name(rest)?.split_first_chunk::<10>()?;
         let length = u16::from_be_bytes([fields[8], fields[9]]);
@@ -49,6 +50,7 @@ fn addresses_in(response: &[u8]) -> Option<Vec<Ipv4Addr>> {
         }
         rest = tail.get(usize::from(length)..)?;
     }
+
     Some(addresses)
 }
 
@@ -60,6 +62,7 @@ pub fn ask(names: &[String]) -> Result<UdpSocket> {
         query.extend(question(name));
         socket.send_to(&query, "127.0.0.11:53")?;
     }
+
     socket.set_nonblocking(true)?;
     Ok(socket)
 }
@@ -80,6 +83,7 @@ fn respond(query: &[u8], address: Ipv4Addr) -> Option<Vec<u8>> {
     let asked = &query[HEADER_LENGTH..end];
     let mut response = vec![query[0], query[1], 0x81, 0x80, 0, 1, 0, 0, 0, 0, 0, 0];
     response.extend(asked);
+
     if asked.eq_ignore_ascii_case(&question(OUTSIDE_NAME)) {
         // One answer: a pointer to the question's name, A, IN, a TTL of 1 s, and four bytes.
         response[7] = 1;
@@ -88,6 +92,7 @@ fn respond(query: &[u8], address: Ipv4Addr) -> Option<Vec<u8>> {
     } else {
         response[3] |= NXDOMAIN;
     }
+
     Some(response)
 }
 

@@ -67,6 +67,7 @@ impl Container {
         let replicas = earlier
             .iter()
             .filter(|other| other.name.starts_with(&prefix));
+
         let netns = engine.netns_of_process(&details["State"]["Pid"]);
         let mut networks = BTreeMap::new();
         let endpoints = details["NetworkSettings"]["Networks"].as_object();
@@ -74,6 +75,7 @@ impl Container {
             let address = endpoint["IPAddress"].as_str().context("no address")?;
             networks.insert(address.parse()?, network.clone());
         }
+
         let listed = netns::ip(&[
             "-n", &netns, "-4", "-brief", "address", "show", "scope", "global",
         ])?;
@@ -81,11 +83,14 @@ impl Container {
         let routes = netns::ip(&[
             "-n", &netns, "-4", "route", "show", "table", "local", "type", "local",
         ])?;
-        let addresses =
-            BTreeSet::<Ipv4Addr>::from_iter(routes.split(' ').filter_map(|word| word.parse().ok()));
+        let addresses: BTreeSet<Ipv4Addr> = routes
+            .split(' ')
+            .filter_map(|word| word.parse().ok())
+            .collect();
         let addresses = addresses
             .into_iter()
             .filter(|address| !address.is_loopback());
+
         Ok(Self {
             name: format!("{prefix}{}", replicas.count() + 1),
             project: project.to_owned(),
@@ -154,7 +159,11 @@ impl Deployment {
                     containers.push(container);
                 }
             }
-            let names = Vec::from_iter(containers.iter().map(|container| container.name.clone()));
+
+            let names: Vec<_> = containers
+                .iter()
+                .map(|container| container.name.clone())
+                .collect();
             ensure!(names.len() == count, "these run: {names:?}");
             Ok(Some(Self {
                 containers,
@@ -166,14 +175,15 @@ impl Deployment {
 
     /// Returns all that the containers of a scenario resolve and reach within `window`.
     pub fn measure(&self, scenario: &Scenario, window: Duration) -> Result<BTreeSet<Fact>> {
-        let mut members = Vec::from_iter(&self.containers);
+        let mut members: Vec<_> = self.containers.iter().collect();
         members.retain(|member| {
             scenario
                 .projects
                 .iter()
                 .any(|project| project.name == member.project)
         });
-        let names = Vec::from_iter(scenario.names());
+        let names: Vec<_> = scenario.names().into_iter().collect();
+
         // The kernel completes the handshakes, so nothing needs to accept them.
         let _listeners = in_parallel(&members, |member| {
             netns::inside(&member.netns, || {
@@ -185,13 +195,14 @@ impl Deployment {
                 self.probe(member, &members, &names, window)
             })
         })?;
+
         Ok(rows.into_iter().flatten().collect())
     }
 
     /// Sends all probes of a container at once, from its network namespace.
     fn probe(
         &self,
-        asker: &Container,
+        client: &Container,
         members: &[&Container],
         names: &[String],
         window: Duration,
@@ -200,64 +211,71 @@ impl Deployment {
         let exit = connect(self.outside, OUTSIDE_PORT)?;
         let mut attempts = Vec::new();
         for other in members {
-            for address in asker.targets_at(other) {
+            for address in client.targets_at(other) {
                 attempts.push((
                     connect(address, other.port)?,
-                    asker.observes_at("reaches", other, address),
+                    client.observes_at("reaches", other, address),
                 ));
             }
         }
+
         // A dropped packet causes no event to wait for.
         thread::sleep(window);
         attempts.retain(|(socket, _)| socket.peer_addr().is_ok());
-        let mut facts = Vec::from_iter(attempts.into_iter().map(|(_, fact)| fact));
+        let mut facts: Vec<_> = attempts.into_iter().map(|(_, fact)| fact).collect();
+
         let has_exit = exit.peer_addr().is_ok();
         if has_exit {
-            facts.push(asker.observes("reaches the outside"));
+            facts.push(client.observes("reaches the outside"));
         }
-        for (way, address) in asker.own.find(has_exit.then_some(self.outside))? {
-            let kind = if asker.networks.contains_key(&address) {
+
+        for (way, address) in client.own.find(has_exit.then_some(self.outside))? {
+            let kind = if client.networks.contains_key(&address) {
                 "its own"
             } else {
                 "another"
             };
-            facts.push(asker.observes(&format!("finds {kind} address by {way}")));
+            facts.push(client.observes(&format!("finds {kind} address by {way}")));
         }
-        if let Some(client) = asker.own.visit(&self.outside_netns, window)? {
-            facts.push(asker.observes(&format!("sees {client} at its published port")));
+        if let Some(visitor) = client.own.visit(&self.outside_netns, window)? {
+            facts.push(client.observes(&format!("sees {visitor} at its published port")));
         }
-        for address in asker.networks.keys() {
+
+        for address in client.networks.keys() {
             match address.octets() {
-                [172, 16, _, ..128] => facts.push(asker.observes(&format!("has {address}"))),
+                [172, 16, _, ..128] => facts.push(client.observes(&format!("has {address}"))),
                 [172, 16, subnet, _] => {
-                    facts.push(asker.observes(&format!("is in the ip_range of subnet {subnet}")))
+                    facts.push(client.observes(&format!("is in the ip_range of subnet {subnet}")))
                 }
                 _ => {}
             }
         }
+
         let responses = dns::responses(&resolver)?;
         // Also keeps two broken measurements from agreeing.
         ensure!(
             responses.values().any(|found| !found.is_empty()),
             "{} does not even resolve its own name",
-            asker.name
+            client.name
         );
+
         for (index, name) in names.iter().enumerate() {
             let response = responses.get(&index);
             // Older engines forward unknown names even from internal networks, and wait in vain.
             ensure!(
                 response.is_some() || !has_exit,
                 "{} gets no response for {name}",
-                asker.name
+                client.name
             );
             for address in response.into_iter().flatten() {
-                facts.push(self.describe_answer(asker, name, *address));
+                facts.push(self.describe_answer(client, name, *address));
             }
         }
+
         Ok(facts)
     }
 
-    fn describe_answer(&self, asker: &Container, name: &str, address: Ipv4Addr) -> Fact {
+    fn describe_answer(&self, client: &Container, name: &str, address: Ipv4Addr) -> Fact {
         let what = format!("resolves {name} to");
         match self
             .containers
@@ -266,12 +284,12 @@ impl Deployment {
         {
             Some(owner) => Fact {
                 answer: Some(NameAnswer {
-                    lookup: format!("{} {name}", asker.name),
-                    is_of_other_project: owner.project != asker.project,
+                    lookup: format!("{} {name}", client.name),
+                    is_of_other_project: owner.project != client.project,
                 }),
-                ..asker.observes_at(&what, owner, address)
+                ..client.observes_at(&what, owner, address)
             },
-            None => asker.observes(&format!("{what} {address}")),
+            None => client.observes(&format!("{what} {address}")),
         }
     }
 }

@@ -31,6 +31,7 @@ impl OwnAddress {
                 .as_str();
         let port = port.map(str::parse::<u16>).transpose()?;
         let host = engine.host().ipv4()?;
+
         Ok(Self {
             of_host_name: first_address(&hosts, name)?,
             of_eth0: first_address(interfaces, "eth0@")?,
@@ -58,6 +59,7 @@ impl OwnAddress {
         let Some(published) = self.published else {
             return Ok(None);
         };
+
         let listener = TcpListener::bind((self.of_host_name, PUBLISHED_PORT))?;
         SockRef::from(&listener).set_read_timeout(Some(limit))?;
         let _client = netns::inside(client_netns, || {

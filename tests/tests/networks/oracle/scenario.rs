@@ -72,6 +72,7 @@ impl Scenario {
         let mut random = Random::new(seed);
         // Docker's resolver prefers networks by name. One of these sorts before the projects' own, and one after.
         let external = format!("{PREFIX}{seed}-{}", pick(&mut random, &["edge", "zone"]));
+
         let mut projects = Vec::new();
         for (index, name) in (0..).zip(PROJECTS) {
             // Docker takes no subnets of its own from this block.
@@ -85,6 +86,7 @@ impl Scenario {
                 subnet,
             ));
         }
+
         Self {
             seed,
             external,
@@ -103,6 +105,7 @@ impl Scenario {
         let mut names = BTreeSet::from([LINK_ALIAS.to_owned()]);
         names.extend(SERVICES.map(str::to_owned));
         names.extend(ALIASES.map(str::to_owned));
+
         for project in &self.projects {
             for service in &project.services {
                 for key in service.networks.keys() {
@@ -119,6 +122,7 @@ impl Scenario {
                 }
             }
         }
+
         names
     }
 }
@@ -131,10 +135,12 @@ impl Project {
                 internal.insert(key);
             }
         }
+
         let mut names = SERVICES.to_vec();
         if random.chance(50) {
             names.remove(index_below(random, SERVICES.len()));
         }
+
         let mut services = Vec::new();
         for name in names {
             let mut service = Service::generate(random, name, &services);
@@ -144,11 +150,13 @@ impl Project {
                     .as_ref()
                     .map(|subnet| format!("{subnet}.{}", 10 + services.len()));
             }
+
             // With several networks, Docker itself may publish at another address than that of the host name.
             service.publishes = service.networks.len() == 1
                 && service.networks.keys().all(|key| !internal.contains(key));
             services.push(service);
         }
+
         Self {
             name,
             external: external.to_owned(),
@@ -175,7 +183,11 @@ impl Project {
 
     /// Returns the command that starts a host's part of the project; `None` if it has none.
     pub fn command_on(&self, host: usize) -> Option<String> {
-        let names = Vec::from_iter(self.services_on(host).map(|service| service.name)).join(" ");
+        let names = self
+            .services_on(host)
+            .map(|service| service.name)
+            .collect::<Vec<_>>()
+            .join(" ");
         (!names.is_empty())
             .then(|| format!("weave-ctl compose setup {names}; docker compose up -d"))
     }
@@ -193,18 +205,18 @@ impl Project {
 
     /// Returns the command that starts the replicas of all hosts on one engine.
     pub fn command_on_bridges(&self) -> String {
-        let scale =
-            |service: &Service| format!(" --scale {}={}", service.name, service.hosts.len());
-        format!(
-            "docker compose up -d{}",
-            String::from_iter(self.services.iter().map(scale))
-        )
+        let mut command = "docker compose up -d".to_owned();
+        for service in &self.services {
+            command += &format!(" --scale {}={}", service.name, service.hosts.len());
+        }
+        command
     }
 
     /// Returns the names and texts of the Compose files.
     pub fn files(&self) -> Vec<(&'static str, String)> {
         let mut services = "services:\n".to_owned();
         services.extend(self.services.iter().map(Service::to_string));
+
         let mut networks = "networks:\n".to_owned();
         for key in NETWORKS {
             let internal = format!("internal: {}", self.internal.contains(key));
@@ -219,6 +231,7 @@ impl Project {
             };
             networks += &format!("  {key}: {{{fields}}}\n");
         }
+
         if self.has_override {
             vec![
                 ("compose.yaml", services),
@@ -238,10 +251,12 @@ impl Service {
             let alias = pick(random, &ALIASES);
             networks.insert(key, random.chance(30).then_some(alias));
         }
+
         let mut hosts = vec![index_below(random, HOSTS)];
         if random.chance(25) {
             hosts.push(index_below(random, HOSTS));
         }
+
         // Docker resolves a link to several replicas to an arbitrary one of them, which cannot be compared.
         let target = earlier.iter().find(|other| other.hosts.len() == 1);
         let link = if random.chance(40) {
@@ -249,6 +264,7 @@ impl Service {
         } else {
             None
         };
+
         Self {
             name,
             networks,
@@ -277,6 +293,7 @@ impl fmt::Display for Scenario {
                 writeln!(f, "# {}/{name}\n{text}", project.name)?;
             }
         }
+
         Ok(())
     }
 }
@@ -293,6 +310,7 @@ impl fmt::Display for Service {
             "    deploy: {{replicas: {}}}",
             self.replicas_on(self.hosts[0])
         )?;
+
         if let Some(other) = self.depends_on {
             writeln!(f, "    depends_on: [{other}]")?;
         }
@@ -302,9 +320,11 @@ impl fmt::Display for Service {
         if let Some(target) = self.link {
             writeln!(f, "    links: ['{target}:{LINK_ALIAS}']")?;
         }
+
         if self.networks == BTreeMap::from([("default", None)]) {
             return Ok(());
         }
+
         writeln!(f, "    networks:")?;
         for (key, alias) in &self.networks {
             writeln!(
@@ -316,6 +336,7 @@ impl fmt::Display for Service {
                 writeln!(f, "        ipv4_address: {address}")?;
             }
         }
+
         Ok(())
     }
 }

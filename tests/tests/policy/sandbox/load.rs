@@ -38,17 +38,23 @@ impl Flood {
         }
     }
 
+    fn next_query(&self) -> Vec<u8> {
+        let number = self.queries.fetch_add(1, Ordering::Relaxed);
+        tcp_query(&format!("{number}.many.example.com"))
+    }
+
+    /// Returns the number of answers that have arrived.
+    fn answered(&self) -> usize {
+        self.bytes_received.load(Ordering::Relaxed) / ANSWER_SIZE
+    }
+
     fn send(&self) -> Result<()> {
         let mut stream = TcpStream::connect_timeout(&DOCKER_DNS.parse()?, LIMIT)?;
         stream.set_read_timeout(Some(LIMIT))?;
-        let next = |_| {
-            tcp_query(&format!(
-                "{}.many.example.com",
-                self.queries.fetch_add(1, Ordering::Relaxed)
-            ))
-        };
-        stream.write_all(&Vec::from_iter((0..FLOOD_SIZE).flat_map(next)))?;
+        let queries: Vec<_> = (0..FLOOD_SIZE).flat_map(|_| self.next_query()).collect();
+        stream.write_all(&queries)?;
         stream.shutdown(Shutdown::Write)?;
+
         let mut answers = [0; 1 << 14];
         while !self.is_stopped.load(Ordering::Relaxed) {
             let length = stream.read(&mut answers)?;
@@ -64,6 +70,7 @@ fn look_up(container: &str, name: &str) -> Result<()> {
     let socket = netns::inside(container, || Ok(UdpSocket::bind("0.0.0.0:0")?))?;
     socket.set_read_timeout(Some(LIMIT))?;
     socket.send_to(&query(name), DOCKER_DNS)?;
+
     let mut answer = [0; 512];
     let length = socket
         .recv(&mut answer)
@@ -73,6 +80,27 @@ fn look_up(container: &str, name: &str) -> Result<()> {
         answer[6..8] != [0, 0],
         "{name} has no address: {:?}",
         &answer[..length]
+    );
+    Ok(())
+}
+
+/// Checks that a lookup of `container` does not have to wait for the queries of a running flood.
+fn check_not_starved(container: &str, flood: &Flood) -> Result<()> {
+    wait_for("answers to the flood", LIMIT, || {
+        Ok((flood.answered() > 10).then_some(()))
+    })?;
+
+    // Hundreds of queries of the flood are waiting at any time. The fastest lookup is the least disturbed by others.
+    let mut overtaken_by = Vec::new();
+    for _ in 0..3 {
+        let before = flood.answered();
+        look_up(container, "before.example.com")?;
+        overtaken_by.push(flood.answered() - before);
+    }
+
+    ensure!(
+        overtaken_by.iter().any(|answers| *answers < FLOOD_SIZE),
+        "the lookups have waited for {overtaken_by:?} answers to the flood"
     );
     Ok(())
 }
@@ -89,31 +117,14 @@ fn a_flood_of_lookups_does_not_starve_another_sandbox() {
         }
 
         let flood = Flood::default();
-        let look_up_meanwhile = || {
-            let answered = || flood.bytes_received.load(Ordering::Relaxed) / ANSWER_SIZE;
-            wait_for("answers to the flood", LIMIT, || {
-                Ok((answered() > 10).then_some(()))
-            })?;
-            // Hundreds of queries of the flood are waiting at any time. The fastest lookup is the least disturbed by others.
-            let mut overtaken_by = Vec::new();
-            for _ in 0..3 {
-                let before = answered();
-                look_up(&quiet.netns, "before.example.com")?;
-                overtaken_by.push(answered() - before);
-            }
-            ensure!(
-                overtaken_by.iter().any(|answers| *answers < FLOOD_SIZE),
-                "the lookups have waited for {overtaken_by:?} answers to the flood"
-            );
-            Ok(())
-        };
+
         // Threads inherit their namespace.
         netns::inside(&noisy.netns, || {
             thread::scope(|scope| {
                 for _ in 0..FLOOD_SIZE {
                     scope.spawn(|| flood.run());
                 }
-                let outcome = look_up_meanwhile();
+                let outcome = check_not_starved(&quiet.netns, &flood);
                 flood.is_stopped.store(true, Ordering::Relaxed);
                 outcome
             })
@@ -134,6 +145,7 @@ fn containers_and_networks_start_while_the_daemon_has_a_twentieth_of_a_core() {
             "--net=weave --cap-drop=NET_RAW --label=weave.egress=example.org:443",
         )?;
         check_closed(&sandbox.netns, &[&other])?;
+
         let ordinary = site.run("ordinary", "--net=weave")?;
         reach(&ordinary.netns, &other)?;
         site.engine.sh("weave-ctl network create own")?;

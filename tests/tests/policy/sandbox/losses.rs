@@ -6,7 +6,7 @@ use std::net::{IpAddr, TcpStream, UdpSocket};
 use anyhow::{Context as _, Result, ensure};
 use serde_json::json;
 use weave_tests::compose::in_parallel;
-use weave_tests::lab::netns;
+use weave_tests::lab::{Host, netns};
 use weave_tests::leaks::{self, HOST_DNS, Intruder, unlisted, wait_sentinels, ways_to};
 use weave_tests::name_server::{query, tcp_query};
 use weave_tests::policy::{apply, network_policy};
@@ -35,11 +35,13 @@ fn queue(
     count: usize,
     hidden: impl Fn(usize) -> String,
 ) -> Result<()> {
-    let name = |number| match number % 10 {
-        9 => hidden(number),
-        _ => format!("{number}.{domain}.slow.example.com"),
-    };
-    let queries = Vec::from_iter((0..count).flat_map(|number| tcp_query(&name(number))));
+    let queries: Vec<_> = (0..count)
+        .map(|number| match number % 10 {
+            9 => hidden(number),
+            _ => format!("{number}.{domain}.slow.example.com"),
+        })
+        .flat_map(|name| tcp_query(&name))
+        .collect();
     Ok(stream.write_all(&queries)?)
 }
 
@@ -65,6 +67,12 @@ fn replace(site: &Site<'_>, sandbox: &str, address: IpAddr) -> Result<String> {
     Ok(successor.netns)
 }
 
+fn signal_daemon(host: &Host, number: i32) {
+    for pid in host.daemon_pids() {
+        signal(pid, number);
+    }
+}
+
 #[test]
 #[ignore = "needs root"]
 fn queries_that_a_sandbox_leaves_behind_stay_on_the_host() {
@@ -88,6 +96,7 @@ fn queries_that_a_sandbox_leaves_behind_stay_on_the_host() {
                 .success())
             .then_some(()))
         })?;
+
         // These take their turns with the queries of the sandbox.
         let mut later = connect(&witness.netns)?;
         queue(&mut later, "b", 50, |number| {
@@ -96,33 +105,31 @@ fn queries_that_a_sandbox_leaves_behind_stay_on_the_host() {
         wait_for("the end of a later queue", LIMIT, || {
             Ok(site.dns.has_seen("sentinel-49").then_some(()))
         })?;
+
         replace(&site, "busy", source)?;
         wait_sentinel()?;
 
         // The daemon reads the queries only after another container has got the address.
         let sandbox = start("stalled")?;
         let mut stream = connect(&sandbox.netns)?;
-        let signal_daemon = |number| {
-            host.daemon_pids()
-                .into_iter()
-                .for_each(|pid| signal(pid, number))
-        };
-        signal_daemon(libc::SIGSTOP);
+
+        signal_daemon(host, libc::SIGSTOP);
         stream.write_all(&tcp_query(&unlisted("tcp.stalled")))?;
         let source = send_datagrams(&sandbox.netns, "udp.stalled")?;
         replace(&site, "stalled", source)?;
-        signal_daemon(libc::SIGCONT);
+        signal_daemon(host, libc::SIGCONT);
         wait_sentinel()?;
 
         // The next daemon has never known the sandbox.
         let sandbox = start("orphan")?;
-        signal_daemon(libc::SIGSTOP);
+        signal_daemon(host, libc::SIGSTOP);
         send_datagrams(&sandbox.netns, "udp.dying")?;
         host.kill_daemon()?;
         let source = send_datagrams(&sandbox.netns, "udp.dead")?;
         let successor = replace(&site, "orphan", source)?;
         site.launch()?;
         wait_sentinel()?;
+
         // The successor has not inherited the restriction.
         reach(&successor, &format!("{OTHER}:443"))?;
         leaks::check_none(&site.dns)
@@ -139,6 +146,7 @@ fn a_sandbox_stays_closed_without_its_weave_network_the_daemon_and_the_pins() {
         engine.sh("docker network create side")?;
         let witness = site.run("witness", "--net=weave")?;
         let ordinary = site.run("ordinary", "--net=weave")?;
+
         // `early` joins the bridge before it loses weave, and `late` afterwards. `kept` stays on weave.
         let (mut sandboxes, mut intruders) = (Vec::new(), Vec::new());
         for name in ["early", "late", "kept"] {
@@ -148,6 +156,7 @@ fn a_sandbox_stays_closed_without_its_weave_network_the_daemon_and_the_pins() {
             intruders.push(Intruder::start(&netns, name, &site.dns)?);
             sandboxes.push(netns);
         }
+
         let other = format!("{OTHER}:443");
         let check = |intruders: &[Intruder]| {
             for netns in &sandboxes {
@@ -168,6 +177,7 @@ fn a_sandbox_stays_closed_without_its_weave_network_the_daemon_and_the_pins() {
         site.wait_connects("ordinary", "other.example:443")?;
         check(&intruders).context("after the disconnection")?;
         site.wait_printed("doctor", &["early is cut off", "late is cut off"])?;
+
         let policies =
             "docker inspect --format '{{.HostConfig.RestartPolicy.Name}}' early late kept";
         wait_for("the end of restarts without weave", LIMIT, || {
@@ -208,11 +218,13 @@ fn a_policy_outlasts_the_last_weave_network_until_the_container_is_back() {
         let other = format!("{OTHER}:443");
         let subject = site.run("subject", "--net=weave --label=app=subject")?;
         let witness = site.run("witness", "--net=weave")?;
+
         let deny_all = json!({"policyTypes": ["Egress"]});
         apply(
             lab.admin()?,
             &[network_policy("closed", "subject", deny_all)],
         )?;
+
         engine.sh("docker network create side; docker network disconnect weave subject")?;
         site.wait_printed("doctor", &["subject is cut off"])?;
         engine.sh("docker network connect side subject")?;
@@ -235,6 +247,7 @@ fn a_sandbox_that_is_started_again_without_weave_is_cut_off() {
         let other = format!("{OTHER}:443");
         site.run("box", &format!("--net=weave {LABEL}"))?;
         site.wait_connects("box", "example.org:443")?;
+
         engine.sh("docker network connect bridge box; docker kill box")?;
         engine.sh("docker network disconnect weave box; docker start box")?;
         site.wait_printed("doctor", &["box is cut off"])?;
@@ -335,12 +348,14 @@ fn an_entry_for_a_container_does_not_open_its_address_outside() {
         engine
             .weave(&["network", "create", "own", "--subnet=192.168.76.0/23"])?
             .ok()?;
+
         let _db = site.run("db", &format!("--net=own --ip={PRIVATE}"))?;
         let sandbox = site.run(
             "box",
             "--net=own --cap-drop=NET_RAW --label=weave.egress=db:80,example.org:80",
         )?;
         site.wait_connects("box", "db:80")?;
+
         engine.sh("docker network connect weave box; docker network disconnect own box")?;
         site.wait_connects("box", "example.org:80")?;
         check_closed(&sandbox.netns, &[&twin])
