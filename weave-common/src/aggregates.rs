@@ -45,13 +45,13 @@ impl AggregateKey {
             .swap_bytes()
             .wrapping_mul(0x9e37_79b9_7f4a_7c15)
             >> 58) as u32;
-        self.ifindex << 8
-            | if self.flags & Self::OUTBOUND == 0 {
-                group << 2
-            } else {
-                0
-            }
-            | self.flags as u32
+        let group_bits = if self.flags & Self::OUTBOUND == 0 {
+            group << 2
+        } else {
+            0
+        };
+
+        (self.ifindex << 8) | group_bits | self.flags as u32
     }
 
     /// Returns the maximum number of entries of its quota.
@@ -72,11 +72,11 @@ impl AggregateKey {
 pub struct AggregateCounts {
     /// Number of attempts to connect: TCP SYNs, and first packets of other flows.
     pub connections: u64,
-    /// Number of the client's later packets that have shown the aggregate to be in use: at least one of each flow in ten seconds.
+    /// Number of sampled packets from the client. Each active flow is sampled at least once in ten seconds.
     pub samples: u32,
     /// The same for the server's packets, including its first answer in each flow. Simultaneous ones may count as one.
     pub accepted: u32,
-    /// Length of the frames in both directions, while somebody watches.
+    /// Length of the frames in both directions, counted only while `WATCHED` is set.
     pub bytes: u64,
 }
 

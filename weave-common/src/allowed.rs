@@ -13,7 +13,7 @@ pub const MAX_PREFIXES: u32 = 1 << 17;
 const UNSPECIFIED: Ipv6 = [0; 2];
 /// Number of VLAN tags that are skipped. A frame with more is invalid.
 const MAX_TAGS: usize = 3;
-/// Number of options from which on a message of neighbour discovery is invalid. Ordinary ones have at most two.
+/// A neighbour discovery message with this many options or more is invalid. Ordinary ones have at most two.
 const MAX_OPTIONS: usize = 4;
 
 // Lengths of headers, in bytes.
@@ -159,7 +159,7 @@ pub enum Admission {
     Granted,
 }
 
-/// Way of a frame that leaves this host.
+/// Where a frame that leaves this host is sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Route<Host> {
     /// As without host keys: to the host of the destination MAC address, or else to all.
@@ -222,7 +222,7 @@ impl Authority {
     #[must_use]
     #[inline(always)]
     pub fn takes_remote(self, was_granted: bool) -> bool {
-        self.takes_local() || self == Self::Direct && !was_granted
+        self.takes_local() || (self == Self::Direct && !was_granted)
     }
 }
 
@@ -251,6 +251,7 @@ impl Packet {
     fn read_frame(&mut self, frame: &(impl Frame + ?Sized)) -> Option<Kind> {
         let [first, _, _, mac @ .., ether_type] = frame.read::<[u16; 7]>(0)?;
         self.has_group_mac = u16::from_be(first) & 0x100 != 0;
+
         let mut ether_type = u16::from_be(ether_type);
         let mut at = ETH_LEN;
         for _ in 0..MAX_TAGS {
@@ -260,6 +261,7 @@ impl Packet {
             ether_type = u16::from_be(frame.read(at + 2)?);
             at += TAG_LEN;
         }
+
         match ether_type {
             IPV4 => {
                 let [source, destination] = frame.read::<[u32; 2]>(at + 12)?;
@@ -292,10 +294,12 @@ impl Packet {
         if is_ipv4(self.source) || is_ipv4(self.destination) {
             return None;
         }
+
         let [.., next, hop_limit] = start.to_ne_bytes();
         if hop_limit != DISCOVERY_HOP_LIMIT {
             return Some(Kind::Ip);
         }
+
         let at = at + IPV6_LEN;
         match next {
             ICMPV6 => self.read_icmpv6(frame, at, mac),
@@ -321,11 +325,13 @@ impl Packet {
             NEIGHBOUR_SOLICITATION | NEIGHBOUR_ADVERTISEMENT => Kind::Claim,
             _ => return Some(Kind::Ip),
         };
+
         let mut options = at + ICMPV6_LEN;
         if kind != Kind::RouterSolicitation {
             self.target = frame.read(options).filter(|target| !is_ipv4(*target))?;
             options += size_of::<Ipv6>();
         }
+
         names_only(frame, options, mac).then_some(kind)
     }
 
@@ -357,7 +363,8 @@ impl Packet {
             self.destination
         };
         let is_on_link =
-            is_unspecified(ip) || is_multicast(ip) || self.is_discovery() && is_link_local(ip);
+            is_unspecified(ip) || is_multicast(ip) || (self.is_discovery() && is_link_local(ip));
+
         (self.kind != Kind::Invalid && !self.has_group_mac && !is_on_link).then_some(ip)
     }
 
@@ -368,6 +375,7 @@ impl Packet {
         if !self.has_group_mac {
             return None;
         }
+
         Some(match self.kind {
             Kind::Invalid | Kind::Other | Kind::Ip => return None,
             Kind::Arp if self.is_gratuitous() => Audience::Clients(self.source),
@@ -387,18 +395,21 @@ impl Packet {
     pub fn admit<T: Table>(&self, table: &T, origin: T::Host, is_relayed: bool) -> Admission {
         let is_flood = self.is_flood(table);
         let may_be_relayed = is_flood && self.audience().is_none();
-        if self.kind == Kind::Invalid || is_relayed && !may_be_relayed {
+        if self.kind == Kind::Invalid || (is_relayed && !may_be_relayed) {
             return Admission::Refused;
         }
+
         if self.kind == Kind::Other {
             return Admission::Anonymous;
         }
+
         let may_be_anonymous = is_flood || self.kind == Kind::Arp || self.is_discovery();
         let by_source = admit_address(table, origin, self.source, may_be_anonymous);
-        // Ports keep networks apart by source address, which a granted one could pass as that of a router's client.
+        // Ports keep networks apart by source address. A granted address could belong to a router's client, so check the destination as well.
         if by_source == Admission::Granted && table.is_foreign(origin, self.destination) {
             return Admission::Refused;
         }
+
         match self.kind {
             Kind::Router if by_source != Admission::Granted => Admission::Refused,
             Kind::Claim if by_source != Admission::Refused => {
@@ -408,18 +419,20 @@ impl Packet {
         }
     }
 
-    /// Returns the way of a frame from this host. `by_mac` is the host at which its destination MAC address was learnt.
+    /// Returns where to send a frame from this host. `by_mac` is the host at which its destination MAC address was learnt.
     #[must_use]
     #[inline(always)]
     pub fn route<T: Table>(&self, table: &T, by_mac: Option<T::Host>) -> Route<T::Host> {
-        if self.kind == Kind::Invalid || self.has_group_mac && !self.is_flood(table) {
+        if self.kind == Kind::Invalid || (self.has_group_mac && !self.is_flood(table)) {
             return Route::Refused;
         }
         let Some(ip) = self.addressee() else {
             return Route::ByMac;
         };
-        let holds = |host: &T::Host| table.owns(*host, ip) || table.is_granted(*host, ip);
-        let host = by_mac.filter(holds).or_else(|| table.holder(ip));
+
+        let host = by_mac
+            .filter(|host| table.owns(*host, ip) || table.is_granted(*host, ip))
+            .or_else(|| table.holder(ip));
         host.map_or(Route::Refused, Route::To)
     }
 
@@ -469,6 +482,7 @@ fn admit_address<T: Table>(
 fn names_only(frame: &(impl Frame + ?Sized), mut at: usize, mac: [u16; 3]) -> bool {
     const SOURCE_MAC: u8 = 1;
     const TARGET_MAC: u8 = 2;
+
     for _ in 0..MAX_OPTIONS {
         // Receivers discard messages with incomplete options or ones of length zero (RFC 4861 section 4.6).
         let Some([start, named @ ..]) = frame.read::<[u16; 4]>(at) else {
@@ -483,6 +497,7 @@ fn names_only(frame: &(impl Frame + ?Sized), mut at: usize, mac: [u16; 3]) -> bo
         }
         at += usize::from(len) * 8;
     }
+
     false
 }
 
@@ -529,5 +544,6 @@ fn is_multicast(ip: Ipv6) -> bool {
         u64::from_be(ip[1]) as u32,
         0xe000_0000..=0xefff_ffff | u32::MAX
     );
-    u64::from_be(ip[0]) >> 56 == 0xff || is_ipv4(ip) && is_ipv4_group
+
+    u64::from_be(ip[0]) >> 56 == 0xff || (is_ipv4(ip) && is_ipv4_group)
 }

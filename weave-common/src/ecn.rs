@@ -40,6 +40,7 @@ pub const fn may_mark(outer: u8) -> bool {
 pub const fn decapsulate(start: u16, is_ipv6: bool, outer: u8) -> Option<u16> {
     let shift = shift(is_ipv6);
     let outer = outer & MASK;
+
     match ((start >> shift) as u8 & MASK, outer) {
         (NOT_ECT, CE) => None,
         (_, CE) | (ECT_0, ECT_1) => {

@@ -1,4 +1,4 @@
-//! Filters that keep multicast from the ports and neighbours behind which nobody listens (wire.md 6.12).
+//! Filters that keep multicast from the ports and neighbours that have no listener for its group (wire.md 6.12).
 
 use bytemuck::{Pod, Zeroable};
 
@@ -7,7 +7,7 @@ use crate::{Ipv6, ip_bytes, ipv4_mapped, ipv6};
 /// Maximum number of entries of `LISTENERS`.
 pub const MAX_LISTENERS: u32 = 32768;
 
-/// Key of `LISTENERS`: somebody behind a port or a neighbour listens to a group.
+/// Key of `LISTENERS`: a group has a listener behind a port or a neighbour.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Pod, Zeroable)]
 pub struct Listener {
@@ -45,6 +45,7 @@ pub fn group(frame: &[u8]) -> Option<Ipv6> {
     const IGMP: u8 = 2;
     /// Extension header with which all messages of MLD begin.
     const HOP_BY_HOP: u8 = 0;
+
     let ([first, .., high, low], ip) = frame.split_first_chunk::<14>()?;
     let address = match [*high, *low] {
         _ if first & 1 == 0 => return None,
@@ -52,5 +53,6 @@ pub fn group(frame: &[u8]) -> Option<Ipv6> {
         [0x86, 0xdd] if *ip.get(6)? != HOP_BY_HOP => ipv6(*ip.get(24..)?.first_chunk()?),
         _ => return None,
     };
+
     is_filtered(address).then_some(address)
 }
