@@ -3,8 +3,12 @@
 
 fn main() {
     println!("cargo::rerun-if-changed=build.rs");
-    let has = |name, value: &str| std::env::var(name).is_ok_and(|found| found == value);
-    if has("PROFILE", "debug") && has("CARGO_CFG_TARGET_ENV", "gnu") {
+
+    if env_is("PROFILE", "debug") && env_is("CARGO_CFG_TARGET_ENV", "gnu") {
         println!("cargo::rustc-link-arg-bins=-no-pie");
     }
+}
+
+fn env_is(name: &str, value: &str) -> bool {
+    std::env::var(name).is_ok_and(|found| found == value)
 }

@@ -29,6 +29,7 @@ unsafe impl GlobalAlloc for WipingAllocator {
             // SAFETY: the block has this size, and nobody uses it any more.
             unsafe { libc::explicit_bzero(block.cast(), layout.size()) };
         }
+
         // SAFETY: the caller has the same obligations.
         unsafe { System.dealloc(block, layout) }
     }
@@ -38,6 +39,7 @@ unsafe impl GlobalAlloc for WipingAllocator {
             // SAFETY: the caller has the same obligations.
             return unsafe { System.realloc(block, layout, size) };
         }
+
         // SAFETY: the caller guarantees that the size is valid for this alignment, and that the block has this layout. The
         // blocks are distinct, and both have room for what is copied.
         unsafe {

@@ -89,10 +89,13 @@ fn split(args: &[String]) -> Result<(Requested, &str), Failure> {
 
 pub(super) async fn attach(args: AttachArgs, env: &Env) -> Outcome {
     need_root()?;
+
     let (mut wanted, container) = split(&args.args)?;
     wanted.extend(args.network);
+
     // Other attachments need no grant, and are not slowed by the check.
     let may_need_grant = args.args.len() > 1 || args.allow_source.is_some();
+
     let settings = Settings {
         multicast_route: !args.no_multicast_route,
         dns: !args.without_dns,
@@ -105,8 +108,10 @@ pub(super) async fn attach(args: AttachArgs, env: &Env) -> Outcome {
         allow_source: args.allow_source,
         timeout: args.timeout,
     };
+
     let addresses = attach::attach(container, wanted, settings, env).await?;
     out(&address::line(&addresses));
+
     if may_need_grant {
         crate::grant::warn_if_refused(env, |refused| {
             addresses
@@ -115,6 +120,7 @@ pub(super) async fn attach(args: AttachArgs, env: &Env) -> Outcome {
         })
         .await;
     }
+
     Ok(())
 }
 
@@ -122,6 +128,7 @@ pub(super) async fn detach(args: DetachArgs, env: &Env) -> Outcome {
     need_root()?;
     let (mut wanted, container) = split(&args.args)?;
     wanted.extend(args.network);
+
     let addresses = attach::detach(container, wanted, env).await?;
     out(&address::line(&addresses));
     Ok(())

@@ -44,6 +44,7 @@ pub(crate) fn restore(args: &RestoreArgs, env: &Env) -> Outcome {
     if let Some(file) = &args.file {
         backup::restore(file, env)?;
     }
+
     let confirmation = if args.force {
         Confirmation::MembersAndLosses
     } else if args.confirm {

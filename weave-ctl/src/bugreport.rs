@@ -28,6 +28,7 @@ pub(crate) struct BugreportArgs {
 
 pub(super) async fn bugreport(args: BugreportArgs, env: &Env) -> Outcome {
     need_root()?;
+
     let path = args.file.unwrap_or_else(default_name);
     let is_stdout = path == Path::new("-");
     if is_stdout && io::stdout().is_terminal() {
@@ -36,6 +37,7 @@ pub(super) async fn bugreport(args: BugreportArgs, env: &Env) -> Outcome {
     if !is_stdout && path.exists() {
         bail!("{} already exists: name another file.", path.display());
     }
+
     note("Collecting...");
     let report = weave_facts::bugreport::collect(args.timeout.0, env).await?;
     if !report.gaps.is_empty() {
@@ -44,6 +46,7 @@ pub(super) async fn bugreport(args: BugreportArgs, env: &Env) -> Outcome {
             report.gaps.join("\n  ")
         ));
     }
+
     let failed = |error| failure!("cannot write to {}: {error}", path.display());
     if is_stdout {
         io::stdout().write_all(&report.archive).map_err(failed)?;
@@ -52,6 +55,7 @@ pub(super) async fn bugreport(args: BugreportArgs, env: &Env) -> Outcome {
         create_private(&path, &report.archive).map_err(failed)?;
         out(&format!("{}\n", path.display()));
     }
+
     note("The archive shows names, addresses and firewall rules. Review it before you share it.");
     Ok(())
 }

@@ -1,4 +1,6 @@
 //! `weave compose` (docs/reference/compose.md).
+//!
+//! This module only defines the command line and prints the results. The crate `weave_compose` sets up a project on one host, and deploys it to several.
 
 use std::path::PathBuf;
 
@@ -216,6 +218,7 @@ pub(super) async fn compose(args: ComposeArgs, env: &Env) -> Outcome {
             }
         }
     }
+
     Ok(())
 }
 
@@ -223,12 +226,20 @@ fn list(names: &Services) -> String {
     if names.is_empty() {
         return "none".to_owned();
     }
-    Vec::from_iter(names.iter().map(String::as_str)).join(", ")
+    names
+        .iter()
+        .map(String::as_str)
+        .collect::<Vec<_>>()
+        .join(", ")
 }
 
 fn describe(done: &Setup) -> String {
-    let compose =
-        Vec::from_iter(done.compose.iter().map(|word| shell::quote_argument(word))).join(" ");
+    let compose = done
+        .compose
+        .iter()
+        .map(|word| shell::quote_argument(word))
+        .collect::<Vec<_>>()
+        .join(" ");
     let mut text = match &done.file {
         Some(file) if done.is_env_file => format!(
             "Wrote a line in {}, which is the same on all hosts. Run Compose in the project's directory, not below it.\n",
@@ -240,6 +251,7 @@ fn describe(done: &Setup) -> String {
         ),
         None => "Saved this host's placement.\n".to_owned(),
     };
+
     if !done.networks.is_empty() {
         text += &format!("  Networks on weave: {}\n", done.networks.join(", "));
     }
@@ -247,6 +259,7 @@ fn describe(done: &Setup) -> String {
     if !done.excluded.is_empty() {
         text += &format!("  Not on this host:  {}\n", list(&done.excluded));
     }
+
     if !done.groups.is_empty() {
         text += "Services that must stay together, because they share volumes or namespaces:\n";
         text.extend(
@@ -255,6 +268,7 @@ fn describe(done: &Setup) -> String {
                 .map(|group| format!("  {}\n", list(group))),
         );
     }
+
     text += "Next:\n";
     text.extend(
         done.preparations

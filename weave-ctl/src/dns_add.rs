@@ -59,12 +59,14 @@ impl RawArgs {
             [container] => Some(container.as_str()),
             _ => return Err(crate::usage::error("more than one container")),
         };
-        let parse = |text: &String| {
+
+        let addresses = addresses.iter().map(|text| {
             text.parse()
                 .map_err(|_| failure!("invalid IP Address: {text}"))
-        };
+        });
+
         Ok(NameArgs {
-            addresses: addresses.iter().map(parse).collect::<Result<_, _>>()?,
+            addresses: addresses.collect::<Result<_, _>>()?,
             container,
             name: self.name.as_deref(),
         })
@@ -73,8 +75,12 @@ impl RawArgs {
 
 /// Returns whether the text has the form of an address: four groups of one to three digits, or an IPv6 address.
 fn is_address(text: &str) -> bool {
-    let group = |t: &str| (1..=3).contains(&t.len()) && t.bytes().all(|b| b.is_ascii_digit());
-    text.split('.').count() == 4 && text.split('.').all(group) || text.parse::<IpAddr>().is_ok()
+    let is_dotted_quad = text.split('.').count() == 4
+        && text.split('.').all(|group| {
+            (1..=3).contains(&group.len()) && group.bytes().all(|b| b.is_ascii_digit())
+        });
+
+    is_dotted_quad || text.parse::<IpAddr>().is_ok()
 }
 
 pub(super) async fn dns_add(args: DnsAddArgs, env: &Env) -> Outcome {
@@ -83,12 +89,16 @@ pub(super) async fn dns_add(args: DnsAddArgs, env: &Env) -> Outcome {
     let Some(name) = dns_add::add(args, env).await? else {
         return Ok(());
     };
-    let is_added = |refused: &Refused| {
-        let has_address =
-            given.is_empty() || given.iter().any(|one| refused.addresses.contains(one));
+
+    crate::grant::warn_if_refused(env, |refused: &Refused| {
+        let has_address = given.is_empty()
+            || given
+                .iter()
+                .any(|address| refused.addresses.contains(address));
         has_address && refused.name.as_deref() == name.strip_suffix('.')
-    };
-    crate::grant::warn_if_refused(env, is_added).await;
+    })
+    .await;
+
     Ok(())
 }
 

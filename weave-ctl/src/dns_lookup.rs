@@ -47,18 +47,23 @@ pub(super) async fn dns_lookup(args: DnsLookupArgs, env: &Env) -> Outcome {
             .map(|a| format!("{a}\n"))
             .collect::<String>(),
     );
+
     if addresses.is_empty()
         && let Ok(Report { dns: Some(dns), .. }) = env.client().report().await
     {
         let short =
             strip_domain(&args.name, &dns.domain).unwrap_or(args.name.trim_end_matches('.'));
-        let full = Vec::from_iter(full_names(&dns, short)).join(", ");
+        let full = full_names(&dns, short)
+            .into_iter()
+            .collect::<Vec<_>>()
+            .join(", ");
         if !full.is_empty() {
             note(&format!(
                 "{short} is a name within projects or networks; ask for one of: {full}"
             ));
         }
     }
+
     Ok(())
 }
 
@@ -66,6 +71,7 @@ pub(super) async fn dns_lookup(args: DnsLookupArgs, env: &Env) -> Outcome {
 fn full_names(dns: &Dns, short: &str) -> BTreeSet<String> {
     let domain = dns.domain.trim_end_matches('.');
     let mut full = BTreeSet::new();
+
     for entry in dns.entries.iter().filter(|entry| entry.tombstone == 0) {
         if strip_domain(&entry.hostname, domain)
             .is_some_and(|name| name.eq_ignore_ascii_case(short))
@@ -74,6 +80,7 @@ fn full_names(dns: &Dns, short: &str) -> BTreeSet<String> {
             full.insert(format!("{short}.{suffix}.{domain}"));
         }
     }
+
     full
 }
 
@@ -88,6 +95,7 @@ pub(super) async fn dns_args(format: Format, env: &Env) -> Outcome {
         let address = given_or_get(&env.dns_address, "/dns-address").await?;
         Ok((address, domain))
     };
+
     match both.await {
         Ok((address, domain)) => {
             match reachable(address.trim(), env).await {

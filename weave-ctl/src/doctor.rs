@@ -41,8 +41,10 @@ pub(super) async fn doctor(args: &DoctorArgs, env: &Env) -> Outcome {
     if args.fix {
         super::need_root().map_err(|failure| failure.with_code(UNKNOWN))?;
     }
+
     let checked = tokio::time::timeout(TIMEOUT, checked_twice(env)).await;
     let mut checked = checked.map_err(|_| Failure::new(UNKNOWN, "The checks timed out."))?;
+
     let mut steps = Vec::new();
     if args.fix {
         let (_, findings) = &checked;
@@ -54,10 +56,12 @@ pub(super) async fn doctor(args: &DoctorArgs, env: &Env) -> Outcome {
             }
             steps.push(step);
         }
+
         if !fixes.is_empty() {
             checked = after_repairs(env).await;
         }
     }
+
     let (observations, findings) = checked;
     let text = if args.format.json {
         text::for_scripts(&findings, args.fix.then_some(&steps))
@@ -69,6 +73,7 @@ pub(super) async fn doctor(args: &DoctorArgs, env: &Env) -> Outcome {
         out("\n");
     }
     out(&text);
+
     match observations.facts.answer {
         Answer::Timeout | Answer::Other(_) => Err(Failure::silent(UNKNOWN)),
         _ if text::is_healthy(&findings) => Ok(()),

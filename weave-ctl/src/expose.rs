@@ -57,6 +57,7 @@ fn addresses(args: &[String], networks: Requested) -> Result<Requested, Failure>
     if args.is_empty() && !networks.is_empty() {
         return Ok(networks);
     }
+
     match address::leading(args)? {
         (addresses, []) => Ok([addresses, networks].concat()),
         (_, rest @ [left, ..]) => Err(crate::usage::error(&address::unexpected_arguments(

@@ -49,28 +49,36 @@ fn script(shell: Shell) -> String {
         Shell::Zsh => clap_complete::Shell::Zsh,
         Shell::Fish => clap_complete::Shell::Fish,
     };
-    let generated = |name: &str| {
-        let mut text = Vec::new();
-        clap_complete::generate(generator, &mut complete(), name, &mut text);
-        String::from_utf8_lossy(&text).into_owned()
-    };
     let [short, long] = NAMES;
+
     match shell {
         // One function serves both names, which zsh reads from the first line.
-        Shell::Zsh => {
-            generated(short).replacen("#compdef weave", &format!("#compdef {short} {long}"), 1)
-        }
-        Shell::Bash => NAMES.map(generated).concat(),
+        Shell::Zsh => generate(generator, short).replacen(
+            "#compdef weave",
+            &format!("#compdef {short} {long}"),
+            1,
+        ),
+        Shell::Bash => NAMES.map(|name| generate(generator, name)).concat(),
         // The generator for fish omits the values of positional arguments.
         Shell::Fish => {
-            let pages = Vec::from_iter(query::status_pages()).join(" ");
-            let with_pages = |name: &str| {
+            let pages = query::status_pages().collect::<Vec<_>>().join(" ");
+            let scripts = NAMES.map(|name| {
                 let on = format!("__fish_{}_using_subcommand status", name.replace('-', "_"));
-                generated(name) + &format!("complete -c {name} -n \"{on}\" -f -a \"{pages}\"\n")
-            };
-            NAMES.map(with_pages).concat()
+                generate(generator, name)
+                    + &format!("complete -c {name} -n \"{on}\" -f -a \"{pages}\"\n")
+            });
+
+            scripts.concat()
         }
     }
+}
+
+/// Returns clap's completion script for the command with this name.
+fn generate(generator: clap_complete::Shell, name: &str) -> String {
+    let mut text = Vec::new();
+    clap_complete::generate(generator, &mut complete(), name, &mut text);
+
+    String::from_utf8_lossy(&text).into_owned()
 }
 
 /// Returns the definition of the command line with the names of the status pages added. Only completion needs the
@@ -95,18 +103,22 @@ pub(super) fn man(args: &ManArgs) -> Outcome {
 /// Adds the examples to a manual page under a heading of their own, which the generator does not support.
 fn examples(directory: &Path) -> io::Result<()> {
     let command = Command::command();
+
     for command in command.get_subcommands().filter(|c| !c.is_hide_set()) {
         let page = directory.join(format!("weave-{}.1", command.get_name()));
         let text = fs::read_to_string(&page)?;
+
         let mut text = text.replacen(".SH EXTRA\n", ".SH NOTES\n", 1);
         for title in ["Examples:\n", "Example:\n"] {
             text = text.replacen(&format!("\n{title}"), "\n.SH EXAMPLES\n.nf\n", 1);
         }
+
         fs::write(
             &page,
             text.replacen(".SH NOTES\n.SH EXAMPLES", ".SH EXAMPLES", 1),
         )?;
     }
+
     Ok(())
 }
 

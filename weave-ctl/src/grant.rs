@@ -70,6 +70,7 @@ pub(super) async fn scope(args: ScopeArgs, env: &Env) -> Outcome {
     } else {
         change.projects = Some(args.projects);
     }
+
     out(&env.client().send(&change).await?.to_string());
     Ok(())
 }
@@ -81,6 +82,7 @@ pub(super) async fn grant(args: GrantArgs, env: &Env) -> Outcome {
         networks: args.network,
         no_quota: args.no_quota,
     };
+
     let mut change = ChangeGrants {
         host: args.host,
         ..ChangeGrants::default()
@@ -90,6 +92,7 @@ pub(super) async fn grant(args: GrantArgs, env: &Env) -> Outcome {
     } else {
         change.add = grants;
     }
+
     out(&env.client().send(&change).await?.to_string());
     Ok(())
 }
@@ -102,10 +105,11 @@ pub(crate) async fn warn_if_refused(env: &Env, is_added: impl Fn(&Refused) -> bo
         .ok()
         .and_then(|report| report.cluster)
         .unwrap_or_default();
+
     let added = cluster
         .refused
         .into_iter()
-        .filter(|one| cluster.locked && is_added(one));
+        .filter(|refused| cluster.locked && is_added(refused));
     for Refused { what, command, .. } in added {
         let advice = match command {
             Some(command) => format!("To allow it, run '{command}' on an admin."),

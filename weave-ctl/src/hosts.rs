@@ -121,15 +121,19 @@ async fn cluster(client: &Client) -> Result<(Cluster, Router), Failure> {
 
 pub(super) async fn invite(args: InviteArgs, env: &Env) -> Outcome {
     let client = env.client();
+
     if let Some(text) = args.withdraw {
         trust::withdraw(text, env).await?;
         out("The token is withdrawn.\n");
         return Ok(());
-    } else if args.list {
+    }
+
+    if args.list {
         let list = within(READ_TIMEOUT, client.send(&ListInvitations)).await?;
         args.format.show(&list);
         return Ok(());
     }
+
     let (cluster, router) = cluster(&client).await?;
     let uses = args.uses;
     let is_admin = args.admin;
@@ -138,6 +142,7 @@ pub(super) async fn invite(args: InviteArgs, env: &Env) -> Outcome {
         [] => String::new(),
         projects => format!(", limited to {}", projects.join(" and ")),
     };
+
     let invitation = Invitation {
         projects: args.project,
         networks: args.network,
@@ -153,9 +158,11 @@ pub(super) async fn invite(args: InviteArgs, env: &Env) -> Outcome {
         has_only_private_addresses,
         unresolved,
     } = trust::invite(invitation, &cluster, &router, env).await?;
+
     let command = if args.token_only { "" } else { "weave join " };
     let json = serde_json::json!({"id": id, "token": token});
     args.format.print(&json, &format!("{command}{token}\n"));
+
     let hosts = match uses {
         1 => "one host".to_owned(),
         _ => format!("{uses} hosts"),
@@ -173,6 +180,7 @@ pub(super) async fn invite(args: InviteArgs, env: &Env) -> Outcome {
         units::duration(args.expires.as_secs())
     );
     progress(&valid);
+
     for name in unresolved {
         note(&format!(
             "WARNING: the token names {name}, which this host cannot resolve."
@@ -183,6 +191,7 @@ pub(super) async fn invite(args: InviteArgs, env: &Env) -> Outcome {
             "NOTE: the token has only private addresses. For a host elsewhere, add --address PUBLIC_ADDRESS.",
         );
     }
+
     Ok(())
 }
 
@@ -190,9 +199,11 @@ pub(super) async fn revoke(args: RevokeArgs, env: &Env) -> Outcome {
     if let Some(record) = args.apply {
         return apply_revocation(record, env).await;
     }
+
     let host = args.host.unwrap_or_default();
     let revoked = trust::revoke(host, args.recovery_key_file.as_deref(), env).await?;
     out(&revoked.to_string());
+
     if revoked.unconfirmed.is_empty() {
         Ok(())
     } else {
@@ -204,6 +215,7 @@ async fn apply_revocation(mut record: String, env: &Env) -> Outcome {
     if record == "-" {
         record = std::io::read_to_string(std::io::stdin()).map_err(Failure::error)?;
     }
+
     out(&env
         .client()
         .send(&ApplyRevocation { record })

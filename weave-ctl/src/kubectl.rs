@@ -59,6 +59,7 @@ pub(crate) fn run(args: &[String]) -> Outcome {
 
     let command = parse_query(&words)?;
     let forward = Forward::start(&options)?;
+
     // Variables are meant for a daemon on the workstation itself.
     let env =
         Env::from_lookup(|name| (name == "WEAVE_HTTP_ADDR").then(|| forward.address.to_string()));
@@ -94,9 +95,11 @@ fn through_kubectl(text: &str) -> String {
 /// Returns the options for kubectl, and the words of the command.
 fn split(args: &[String]) -> (Vec<String>, Vec<String>) {
     const OPTIONS: [&str; 2] = ["--context", "--kubeconfig"];
+
     let mut options = Vec::new();
     let mut words = Vec::new();
     let mut args = args.iter().cloned();
+
     while let Some(arg) = args.next() {
         match arg.split_once('=') {
             Some((name, _)) if OPTIONS.contains(&name) => options.push(arg),
@@ -120,19 +123,15 @@ fn parse_query(words: &[String]) -> Result<Command, Failure> {
         }
         _ => return Err(Failure::error(USAGE)),
     }
-    let names_namespace = |word: &String| {
-        matches!(
-            word.split('=').next(),
-            Some("-n" | "--namespace" | "-A" | "--all-namespaces")
-        )
-    };
+
     let mut command = match parse(words) {
-        Err(_) if words.iter().any(names_namespace) => bail!(
+        Err(_) if words.iter().any(|word| is_namespace_option(word)) => bail!(
             "'kubectl weave' covers all namespaces. To choose one, make it part of the name, as in 'kubectl weave ls shop' or \
              'kubectl weave ping shop/client web:80'."
         ),
         parsed => parsed?,
     };
+
     match &mut command {
         Command::Doctor(args) if args.fix => {
             bail!(
@@ -147,7 +146,15 @@ fn parse_query(words: &[String]) -> Result<Command, Failure> {
         }
         _ => {}
     }
+
     Ok(command)
+}
+
+fn is_namespace_option(word: &str) -> bool {
+    matches!(
+        word.split('=').next(),
+        Some("-n" | "--namespace" | "-A" | "--all-namespaces")
+    )
 }
 
 /// `kubectl port-forward` to the relay. It ends with this process.
@@ -176,6 +183,7 @@ impl Forward {
             "pod/weave-reader-0",
         ]);
         command.arg(format!(":{PORT}")).stdout(Stdio::piped());
+
         // SAFETY: one system call, which is safe between fork and exec.
         unsafe {
             command.pre_exec(
@@ -185,10 +193,12 @@ impl Forward {
                 },
             );
         }
+
         let spawned = command
             .spawn()
             .map_err(|error| failure!("cannot run kubectl: {error}"))?;
         let mut kubectl = KilledOnDrop(spawned);
+
         let address = kubectl.0.stdout.take().and_then(|output| {
             let mut lines = BufReader::new(output).lines().map_while(Result::ok);
             let address = lines.find_map(|line| forwarded_from(&line));
@@ -199,6 +209,7 @@ impl Forward {
         let address = address.ok_or_else(|| {
             failure!("Cannot reach the pod kube-system/weave-reader-0. Apply weave-kubernetes-reader.yaml (Helm: --set reader=true), and bind the role 'weave-reader' to your account.")
         })?;
+
         Ok(Self {
             _kubectl: kubectl,
             address,
@@ -218,15 +229,18 @@ fn forwarded_from(line: &str) -> Option<SocketAddr> {
 /// Passes connections on to the reader socket, until SIGTERM.
 pub(crate) async fn relay(env: &Env) -> Outcome {
     let mut terminated = signal(SignalKind::terminate()).map_err(Failure::error)?;
-    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, PORT)).await;
-    let listener = listener.map_err(|error| failure!("cannot listen on port {PORT}: {error}"))?;
+    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, PORT))
+        .await
+        .map_err(|error| failure!("cannot listen on port {PORT}: {error}"))?;
     let mut connections = JoinSet::new();
+
     loop {
         let (mut client, _) = tokio::select! {
             _ = terminated.recv() => return Ok(()),
             Some(_) = connections.join_next() => continue,
             accepted = listener.accept(), if connections.len() < MAX_CONNECTIONS => accepted.map_err(Failure::error)?,
         };
+
         let socket = env.paths.run_dir.join(READER_SOCKET);
         connections.spawn(async move {
             match UnixStream::connect(&socket).await {
@@ -245,7 +259,9 @@ pub(crate) async fn relay(env: &Env) -> Outcome {
 /// Says that the daemon is down. A command that gets no answer would look for the cause on the workstation.
 async fn refuse(mut client: TcpStream) -> io::Result<()> {
     const TEXT: &str = "weave is not running on the node of the pod weave-reader-0. See 'kubectl -n kube-system get pods -o wide'.";
+
     client.read_u8().await?;
+
     let body = serde_json::to_string(&v1::ErrorCode::NotReady.error(TEXT))?;
     let response = format!(
         "HTTP/1.1 502 Bad Gateway\r\nconnection: close\r\ncontent-length: {}\r\n\r\n{body}",
@@ -253,6 +269,7 @@ async fn refuse(mut client: TcpStream) -> io::Result<()> {
     );
     client.write_all(response.as_bytes()).await?;
     client.shutdown().await?;
+
     // Unread data would make the kernel reset the connection.
     tokio::io::copy(&mut client, &mut tokio::io::sink())
         .await

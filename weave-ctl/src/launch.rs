@@ -109,11 +109,12 @@ pub(crate) fn join(args: JoinArgs, env: &Env) -> Outcome {
 
 pub(crate) fn migrate(mut args: MigrateArgs, env: &Env) -> Outcome {
     // After a peer, the flag would otherwise count as another peer.
-    args.dry_run |= args
+    let dry_run_flags = args
         .changes
         .extract_if(.., |word| word == "--dry-run")
-        .count()
-        > 0;
+        .count();
+    args.dry_run |= dry_run_flags > 0;
+
     if args.dry_run || !Migration::finish_interrupted(&args.container, env)? {
         let migration = Migration::plan(&args.container, &args.changes, env)?;
         out(&migration.describe());
@@ -122,6 +123,7 @@ pub(crate) fn migrate(mut args: MigrateArgs, env: &Env) -> Outcome {
         }
         migration.run(env)?;
     }
+
     out("weave has replaced Weave Net on this host. Next: weave-ctl doctor\n");
     Ok(())
 }
@@ -145,6 +147,7 @@ pub(crate) fn restart(args: &RestartArgs, env: &Env) -> Outcome {
             "'weave restart' restarts the daemon, and takes no arguments. For a container: docker restart {name}"
         );
     }
+
     weave_launcher::restart::restart(env)?;
     if Terminal::from_process().is_terminal {
         out(&format!("weave {} has restarted.\n", weave_types::VERSION));

@@ -30,9 +30,11 @@ pub(super) fn logs(args: &LogsArgs, env: &Env) -> Outcome {
         lines: args.lines,
     };
     let mut reader = logs::reader(&selection, env)?;
+
     if args.json {
         return print_json(reader).map_err(|error| failure!("cannot read the log: {error}"));
     }
+
     let error = reader.exec();
     Err(failure!(
         "cannot run {}: {error}",
@@ -43,6 +45,7 @@ pub(super) fn logs(args: &LogsArgs, env: &Env) -> Outcome {
 fn print_json(mut reader: Command) -> io::Result<()> {
     let mut child = reader.stdout(Stdio::piped()).spawn()?;
     let output = child.stdout.take().ok_or(io::ErrorKind::BrokenPipe)?;
+
     for line in io::BufReader::new(output).split(b'\n') {
         let line = line?;
         let event = match serde_json::from_slice(&line) {
@@ -53,6 +56,7 @@ fn print_json(mut reader: Command) -> io::Result<()> {
             return child.kill();
         }
     }
+
     let status = child.wait()?;
     if status.success() {
         Ok(())

@@ -176,13 +176,17 @@ fn main() -> ExitCode {
     #[cfg(all(target_env = "gnu", target_feature = "crt-static"))]
     use_built_in_name_services();
     output::detect_terminal();
-    let args = std::env::args_os().skip(1);
-    let args: Vec<String> = args.map(|arg| arg.to_string_lossy().into_owned()).collect();
+
+    let args: Vec<String> = std::env::args_os()
+        .skip(1)
+        .map(|arg| arg.to_string_lossy().into_owned())
+        .collect();
     let outcome = if kubectl::is_plugin() {
         kubectl::run(&args)
     } else {
         run(&args, Env::from_process())
     };
+
     match outcome {
         Ok(()) => ExitCode::SUCCESS,
         Err(failure) => {
@@ -202,6 +206,7 @@ fn print_json_error(args: &[String], failure: &Failure) {
         .is_some_and(|name| name == "run");
     let wants_json = !is_run && args.iter().any(|arg| arg == "--json");
     let is_error = failure.code != 0 && !failure.text.is_empty();
+
     if wants_json && is_error && !HAS_PRINTED.load(Ordering::Relaxed) {
         let json = serde_json::json!({"error": failure.text.trim_end()});
         out(&format!("{json:#}\n"));
@@ -219,6 +224,7 @@ fn use_built_in_name_services() {
             services: *const libc::c_char,
         ) -> libc::c_int;
     }
+
     for (database, services) in [
         (c"hosts", c"files dns"),
         (c"passwd", c"files"),
@@ -233,19 +239,21 @@ fn use_built_in_name_services() {
 fn run(args: &[String], mut env: Env) -> Outcome {
     env.local = args.first().is_some_and(|first| first == "--local");
     let args = if env.local { &args[1..] } else { args };
+
     let name = args.first().map(String::as_str);
     if name.is_some_and(|name| usage::OWN.contains(&name)) {
         output::mark_own_command();
     }
-    let is_running = || presence::is_running(&env.paths.run_dir);
-    if name != Some("launch")
-        && (!matches!(name, Some("init" | "join" | "migrate")) || is_running())
-    {
+
+    let starts_daemon = matches!(name, Some("init" | "join" | "migrate"));
+    if name != Some("launch") && (!starts_daemon || presence::is_running(&env.paths.run_dir)) {
         env.follow_daemon();
     }
+
     if let Some(outcome) = weave_launcher::run_helper(args, &env) {
         return outcome;
     }
+
     match name {
         None => return Err(Failure::error(usage::text())),
         Some("help") if args.len() > 1 => {
@@ -260,16 +268,19 @@ fn run(args: &[String], mut env: Env) -> Outcome {
         Some(name) if REMOVED.contains(&name) => return Err(removed(name)),
         Some(_) => {}
     }
+
     let args: &[String] = match args {
         [first, rest @ ..] if first == SETUP_CNI => {
             &[&["cni".to_owned(), "install".to_owned()], rest].concat()
         }
         args => args,
     };
+
     let command = parse(args)?;
     if !command.skips_remote_docker_check(&env) {
         remote_docker::check(&env, name.unwrap_or_default())?;
     }
+
     dispatch(command, &env, args)
 }
 
@@ -278,12 +289,14 @@ fn removed(name: &str) -> Failure {
         "The 'weave {name}' command has been removed as of Weave Net version 2.0\n\
          Please see release notes for further information"
     );
+
     let is_stop = name.starts_with("stop");
     let instead = if is_stop {
         "Did you mean 'weave stop'?"
     } else {
         advice::how_to_start()
     };
+
     let for_people = format!("There is no 'weave {name}'. {instead}");
     Failure::error(output::wording(text, for_people))
 }
@@ -293,6 +306,7 @@ fn parse(args: &[String]) -> Result<Command, Failure> {
     if name == "join" {
         check_invitations(args)?;
     }
+
     let takes_options = matches!(name, "launch" | "init" | "join");
     let args = if takes_options {
         normalised(args)
@@ -301,6 +315,7 @@ fn parse(args: &[String]) -> Result<Command, Failure> {
     } else {
         args.to_vec()
     };
+
     let mut command = Command::command();
     if command.find_subcommand(name).is_none() {
         let hint = suggestion(
@@ -313,9 +328,11 @@ fn parse(args: &[String]) -> Result<Command, Failure> {
             "Unknown weave command '{name}'\n{hint}"
         )));
     }
+
     let parsed = command
         .try_get_matches_from_mut(std::iter::once("weave".to_owned()).chain(args))
         .and_then(|matches| Command::from_arg_matches(&matches));
+
     parsed.map_err(|e| match e.kind() {
         clap::error::ErrorKind::DisplayHelp => {
             let _ = e.print();
@@ -325,8 +342,12 @@ fn parse(args: &[String]) -> Result<Command, Failure> {
         _ => {
             // The parser's own usage text is cut off.
             let rendered = e.render().to_string();
-            let lines = rendered.lines().take_while(|line| !line.is_empty());
-            let reason = Vec::from_iter(lines.map(str::trim)).join(" ");
+            let reason = rendered
+                .lines()
+                .take_while(|line| !line.is_empty())
+                .map(str::trim)
+                .collect::<Vec<_>>()
+                .join(" ");
             let reason = reason.trim_start_matches("error: ");
             let hint = suggestion(Some(&e));
             usage::error(&format!("{reason}\n{hint}"))

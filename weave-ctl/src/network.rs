@@ -7,7 +7,7 @@ use weave_api_types::network::NetworkState;
 use weave_api_types::v1::networks::{CreateNetwork, ListNetworks, NetworkInfo};
 use weave_client::within;
 use weave_doctor::Severity;
-use weave_inspect::messages::{ClusterView, Container, Membership, Wanted};
+use weave_inspect::messages::{ClusterView, Container, Wanted};
 use weave_types::address::Cidr;
 use weave_types::network::{DEFAULT, NetworkName};
 
@@ -104,12 +104,14 @@ pub(super) async fn network(args: NetworkArgs, env: &Env) -> Outcome {
         Action::Inspect { name, format } => inspect(&name, format, env).await?,
         Action::Rm { names } => remove(names, env).await?,
     }
+
     Ok(())
 }
 
 /// Tries all networks, and prints the names of those that are gone.
 async fn remove(names: Vec<NetworkName>, env: &Env) -> Outcome {
     let mut outcome = Ok(());
+
     for name in names {
         match weave_operations::network::remove(name.clone(), env).await {
             Ok(()) => out(&format!("{name}\n")),
@@ -119,6 +121,7 @@ async fn remove(names: Vec<NetworkName>, env: &Env) -> Outcome {
             }
         }
     }
+
     outcome
 }
 
@@ -133,9 +136,11 @@ async fn inspect(name: &str, format: Format, env: &Env) -> Outcome {
     if networks.is_empty() {
         bail!("No network is called {name}. See 'weave network ls'.");
     }
+
     let view = query_cluster(&client, Wanted::default()).await?;
     let mut values = Vec::new();
     let mut tables = Vec::new();
+
     for network in &networks {
         let containers = members(network, &view);
         tables.push(networks_table(std::slice::from_ref(network)));
@@ -143,10 +148,12 @@ async fn inspect(name: &str, format: Format, env: &Env) -> Outcome {
             tables.push(hosts_table(network));
         }
         tables.push(containers_table(&containers));
+
         let mut value = json!(network);
         value["containers"] = json!(containers);
         values.push(value);
     }
+
     format.print(
         &json!({"networks": values, "silent": view.silent}),
         &tables.join("\n"),
@@ -157,18 +164,19 @@ async fn inspect(name: &str, format: Format, env: &Env) -> Outcome {
 
 /// Returns the containers on a network, each with only the addresses that it has there.
 fn members(network: &NetworkInfo, view: &ClusterView) -> Vec<Container> {
-    let is_it = |own: &&Membership| {
-        own.name == network.name && (own.name == DEFAULT || own.subnet == network.subnet)
-    };
     let mut members = Vec::new();
     for container in view.containers() {
-        if let Some(membership) = container.networks.iter().find(is_it) {
+        let membership = container.networks.iter().find(|own| {
+            own.name == network.name && (own.name == DEFAULT || own.subnet == network.subnet)
+        });
+        if let Some(membership) = membership {
             members.push(Container {
                 addresses: membership.addresses.clone(),
                 ..container.clone()
             });
         }
     }
+
     members.sort_by(|a, b| a.end.cmp(&b.end));
     members
 }
@@ -190,6 +198,7 @@ fn networks_table(networks: &[NetworkInfo]) -> String {
             DEFAULT => "all".to_owned(),
             _ => network.hosts.len().to_string(),
         };
+
         let cells = [
             network.name.clone(),
             subnet_text(network),
@@ -199,6 +208,7 @@ fn networks_table(networks: &[NetworkInfo]) -> String {
         ];
         (severity, cells)
     });
+
     let headings = ["NAME", "SUBNET", "INTERNAL", "STATE", "HOSTS"];
     Terminal::from_process().table(headings, rows).concat()
 }
@@ -214,19 +224,24 @@ fn hosts_table(network: &NetworkInfo) -> String {
 }
 
 fn containers_table(containers: &[Container]) -> String {
-    let rows = containers.iter().map(|one| {
+    let rows = containers.iter().map(|container| {
         let cells = [
-            one.end.to_string(),
-            one.host.clone(),
-            joined(&one.addresses),
+            container.end.to_string(),
+            container.host.clone(),
+            joined(&container.addresses),
         ];
         (Severity::Note, cells)
     });
+
     Terminal::from_process()
         .table(["CONTAINER", "HOST", "ADDRESS"], rows)
         .concat()
 }
 
 fn joined(items: &[impl ToString]) -> String {
-    Vec::from_iter(items.iter().map(ToString::to_string)).join(", ")
+    items
+        .iter()
+        .map(ToString::to_string)
+        .collect::<Vec<_>>()
+        .join(", ")
 }

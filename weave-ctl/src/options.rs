@@ -59,25 +59,32 @@ impl OptionsArgs {
 /// Turns each `NAME[=VALUE]` among the arguments of `options set` into a flag.
 pub(super) fn with_dashes(words: &[String]) -> Vec<String> {
     let command = <Flags as clap::Args>::augment_args(clap::Command::new("set"));
-    let takes_next_word = |word: &String| {
-        command.get_arguments().any(|arg| {
-            let is_long = arg
-                .get_long()
-                .is_some_and(|long| *word == format!("--{long}"));
-            let is_short = arg
-                .get_short()
-                .is_some_and(|short| *word == format!("-{short}"));
-            (is_long || is_short) && !arg.is_require_equals_set()
-        })
-    };
+
     let mut flags: Vec<String> = Vec::new();
     for word in words {
-        let is_name =
-            word.starts_with(char::is_alphabetic) && !flags.last().is_some_and(takes_next_word);
+        let is_name = word.starts_with(char::is_alphabetic)
+            && !flags
+                .last()
+                .is_some_and(|flag| takes_next_word(&command, flag));
         let dashes = if is_name { "--" } else { "" };
         flags.push(format!("{dashes}{word}"));
     }
+
     flags
+}
+
+/// Returns whether `word` is a flag of the command whose value may be the next word.
+fn takes_next_word(command: &clap::Command, word: &str) -> bool {
+    command.get_arguments().any(|arg| {
+        let is_long = arg
+            .get_long()
+            .is_some_and(|long| word == format!("--{long}"));
+        let is_short = arg
+            .get_short()
+            .is_some_and(|short| word == format!("-{short}"));
+
+        (is_long || is_short) && !arg.is_require_equals_set()
+    })
 }
 
 pub(super) fn options(args: OptionsArgs, env: &Env) -> Outcome {
@@ -89,6 +96,7 @@ pub(super) fn options(args: OptionsArgs, env: &Env) -> Outcome {
                 .unwrap_or(&env.config_file)
                 .display()
                 .to_string();
+
             if let Err(failure) = options::check(file.as_deref(), env) {
                 format.print(
                     &json!({"file": path, "valid": false, "error": failure.text}),
@@ -96,6 +104,7 @@ pub(super) fn options(args: OptionsArgs, env: &Env) -> Outcome {
                 );
                 return Err(failure);
             }
+
             format.print(
                 &json!({"file": path, "valid": true}),
                 &format!("{path} is valid.\n"),
@@ -105,17 +114,20 @@ pub(super) fn options(args: OptionsArgs, env: &Env) -> Outcome {
         Some(Action::Set(flags)) => print_changes(&options::set(flags, env)?),
         Some(Action::Unset { names }) => print_changes(&options::unset(&names, env)?),
     }
+
     Ok(())
 }
 
 /// Prints the configuration of the last start, or of the first one to come. Options that are set come first.
 fn show(args: &OptionsArgs, env: &Env) -> Outcome {
     let effective = options::effective(env)?;
+
     if args.json {
         out(&(serde_json::to_string_pretty(&effective).map_err(Failure::error)? + "\n"));
     } else {
-        let mut entries = Vec::from_iter(effective.entries);
+        let mut entries: Vec<_> = effective.entries.into_iter().collect();
         entries.sort_by_key(|(_, entry)| entry.origin == Origin::Default);
+
         let rows = entries.into_iter().map(|(key, entry)| {
             let value = entry.text();
             [
@@ -128,6 +140,7 @@ fn show(args: &OptionsArgs, env: &Env) -> Outcome {
                 entry.origin.to_string(),
             ]
         });
+
         out(&table::layout(
             Terminal::from_process().table_width(),
             ["OPTION", "VALUE", "SOURCE"],
@@ -135,6 +148,7 @@ fn show(args: &OptionsArgs, env: &Env) -> Outcome {
         )
         .concat());
     }
+
     options::report_unapplied(env)
 }
 
@@ -142,6 +156,7 @@ fn print_changes(changes: &Layer) {
     if !Terminal::from_process().is_terminal {
         return;
     }
+
     if changes.entries.is_empty() {
         out("weave has restarted with the same values\n");
     } else {

@@ -71,5 +71,6 @@ pub(super) async fn password(args: PasswordArgs, env: &Env) -> Outcome {
             out(&client.send(&FinishPassword { force }).await?.to_string());
         }
     }
+
     Ok(())
 }

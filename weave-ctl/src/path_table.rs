@@ -18,6 +18,7 @@ pub(super) async fn request(client: &Client, host: Option<&str>) -> Result<PathL
         .await
         .map_err(|failure| failure.with_code(1))?;
     let Some(host) = host else { return Ok(list) };
+
     list.hosts
         .retain(|table| table.name == host || table.peer == host);
     if list.hosts.is_empty() {
@@ -25,6 +26,7 @@ pub(super) async fn request(client: &Client, host: Option<&str>) -> Result<PathL
             "this host probes no path to {host}: see 'weave hosts'"
         )));
     }
+
     Ok(list)
 }
 
@@ -39,6 +41,7 @@ pub(super) fn render(list: &PathList, terminal: Terminal) -> String {
             rows.push((severity, cells(&table.name, path)));
         }
     }
+
     let headings = [
         "HOST",
         "  TRANSPORT",
@@ -51,14 +54,18 @@ pub(super) fn render(list: &PathList, terminal: Terminal) -> String {
     terminal.table(headings, rows).concat()
 }
 
+fn or_dash(text: Option<String>) -> String {
+    text.unwrap_or_else(|| "-".to_owned())
+}
+
 fn cells(host: &str, path: &PathRow) -> [String; 7] {
-    let or_dash = |text: Option<String>| text.unwrap_or_else(|| "-".to_owned());
     let mark = if path.selected { '*' } else { ' ' };
     let place = match path.address {
         Some(address) if path.transport == PathTransport::Esp => Some(address.ip().to_string()),
         Some(address) => Some(address.to_string()),
         None => path.via.as_ref().map(|relay| format!("via {relay}")),
     };
+
     // The figures of any other path are missing or stale.
     let is_working = path.health == PathHealth::Working;
     let round_trip = if is_working {
@@ -66,6 +73,7 @@ fn cells(host: &str, path: &PathRow) -> [String; 7] {
     } else {
         None
     };
+
     [
         host.to_owned(),
         format!("{mark} {}", path.transport.as_str()),

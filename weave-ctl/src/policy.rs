@@ -1,4 +1,6 @@
 //! `weave policy`, and the labels of `weave attach` (control.md 6).
+//!
+//! The subcommands send documents to the daemon, which distributes them to all hosts, and ask it for rules, verdicts and denials. This module reads the files and formats the answers.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -176,6 +178,7 @@ pub(super) async fn policy(args: PolicyArgs, env: &Env) -> Outcome {
         Action::Suggest(args) => inspect::suggest(args, env).await?,
         Action::Watch { format } => watch(&client, format).await?,
     }
+
     Ok(())
 }
 
@@ -186,6 +189,7 @@ fn list_text(list: &PolicyList, width: usize) -> String {
     if rows.all(|row| row.chars().count() <= width) {
         return table;
     }
+
     let mut text = String::new();
     for listed in &list.documents {
         let effect = listed.effect.as_ref().map(|effect| {
@@ -199,6 +203,7 @@ fn list_text(list: &PolicyList, width: usize) -> String {
         text += &format!("{}\n", listed.document);
         text += &inspect::wrapped("  ", &(effect.unwrap_or_default() + &listed.source));
     }
+
     let notes = PolicyChange {
         overridden: list.overridden.clone(),
         ..PolicyChange::default()
@@ -215,11 +220,14 @@ async fn check(client: &Client, connections: Vec<CheckConnection>, format: Forma
         warnings.extend(verdict.warnings.iter().cloned());
         verdicts.push(verdict);
     }
-    warn(&Vec::from_iter(warnings));
+
+    warn(&warnings.into_iter().collect::<Vec<_>>());
+
     let denied = verdicts.iter().find(|verdict| verdict.denied);
     let mut json = json!(denied.or(verdicts.first()));
     json["verdicts"] = json!(verdicts);
     format.print(&json, &verdicts_text(&verdicts, Terminal::from_process()));
+
     if denied.is_some() {
         return Err(Failure::silent(DENIED));
     }
@@ -234,10 +242,11 @@ fn verdicts_text(verdicts: &[ConnectionVerdict], terminal: Terminal) -> String {
             .sides
             .iter()
             .map(|side| (side.denied, side.is_overruled, &side.reason));
-        let key = (verdict.denied, Vec::from_iter(rules));
+        let key = (verdict.denied, rules.collect::<Vec<_>>());
         let (_, count) = groups.entry(key).or_insert((verdict, 0_usize));
         *count += 1;
     }
+
     let mut text = String::new();
     for (verdict, count) in groups.into_values() {
         let mut lines = verdict.to_string();
@@ -250,6 +259,7 @@ fn verdicts_text(verdicts: &[ConnectionVerdict], terminal: Terminal) -> String {
         if terminal.is_terminal {
             lines = lines.lines().map(wrap_indented).collect();
         }
+
         let severity = if verdict.denied {
             Severity::Problem
         } else {
@@ -257,6 +267,7 @@ fn verdicts_text(verdicts: &[ConnectionVerdict], terminal: Terminal) -> String {
         };
         text += &terminal.colour.paint(severity, &lines);
     }
+
     text
 }
 
@@ -267,28 +278,32 @@ fn wrap_indented(line: &str) -> String {
 }
 
 fn read(names: Vec<String>) -> Result<Vec<PolicyFile>, Failure> {
-    let text = |from: &mut dyn Read| io::read_to_string(from.take(MAX_FILE as u64 + 1));
-    let file = |name: String| {
-        let (text, name) = match name.as_str() {
-            "-" => (text(&mut io::stdin()), "standard input".to_owned()),
-            path => (
-                fs::File::open(path).and_then(|mut file| text(&mut file)),
-                name,
-            ),
-        };
-        match text {
-            Ok(text) if text.len() <= MAX_FILE => Ok(PolicyFile { name, text }),
-            Ok(_) => Err(failure!(
-                "{name} is larger than {} MiB: divide it",
-                MAX_FILE >> 20
-            )),
-            Err(error) if error.kind() == io::ErrorKind::IsADirectory => Err(failure!(
-                "{name} is a directory: list its files, as in -f {name}/*.yaml"
-            )),
-            Err(error) => Err(failure!("cannot read {name}: {error}")),
-        }
+    names.into_iter().map(read_file).collect()
+}
+
+/// Reads a file with documents; `-` stands for standard input.
+fn read_file(name: String) -> Result<PolicyFile, Failure> {
+    let (text, name) = match name.as_str() {
+        "-" => (read_limited(io::stdin()), "standard input".to_owned()),
+        path => (fs::File::open(path).and_then(read_limited), name),
     };
-    names.into_iter().map(file).collect()
+
+    match text {
+        Ok(text) if text.len() <= MAX_FILE => Ok(PolicyFile { name, text }),
+        Ok(_) => Err(failure!(
+            "{name} is larger than {} MiB: divide it",
+            MAX_FILE >> 20
+        )),
+        Err(error) if error.kind() == io::ErrorKind::IsADirectory => Err(failure!(
+            "{name} is a directory: list its files, as in -f {name}/*.yaml"
+        )),
+        Err(error) => Err(failure!("cannot read {name}: {error}")),
+    }
+}
+
+/// Reads at most one byte more than a file may have, so that the caller notices one that is too large.
+fn read_limited(source: impl Read) -> io::Result<String> {
+    io::read_to_string(source.take(MAX_FILE as u64 + 1))
 }
 
 async fn watch(client: &Client, format: Format) -> Outcome {
@@ -298,6 +313,7 @@ async fn watch(client: &Client, format: Format) -> Outcome {
     note(
         "Watching the denials on this host (ingress is denied on the receiver's host); press Ctrl-C to stop.",
     );
+
     loop {
         tokio::time::sleep(WATCH_INTERVAL).await;
         let reply = within(
@@ -308,8 +324,13 @@ async fn watch(client: &Client, format: Format) -> Outcome {
         )
         .await?;
         cursor = reply.cursor;
+
         let text = if format.json {
-            String::from_iter(reply.denials.iter().map(|one| format!("{}\n", json!(one))))
+            reply
+                .denials
+                .iter()
+                .map(|denial| format!("{}\n", json!(denial)))
+                .collect::<String>()
         } else {
             reply.to_string()
         };
@@ -345,7 +366,7 @@ pub(crate) struct LabelArgs {
 impl LabelArgs {
     /// Returns the labels; `None` if no option is given, so that the container keeps its labels.
     pub(super) fn given(&self) -> Option<Labels> {
-        let mut labels = Labels::from_iter(self.label.iter().cloned());
+        let mut labels: Labels = self.label.iter().cloned().collect();
         let namespace = self.namespace.clone();
         labels.extend(namespace.map(|name| (NAMESPACE_LABEL.to_owned(), name)));
         (!labels.is_empty()).then_some(labels)

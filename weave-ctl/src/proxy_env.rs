@@ -44,6 +44,7 @@ pub(super) async fn env(args: EnvArgs, env: &Env) -> Outcome {
         );
         return Ok(());
     }
+
     match address(env).await {
         Ok(Some(address)) => {
             note_compose_file();
@@ -57,27 +58,32 @@ pub(super) async fn env(args: EnvArgs, env: &Env) -> Outcome {
         // The output is executed by a shell, so an error must not be printed on standard output.
         Err(failure) => note(failure.text.trim_end()),
     }
+
     Ok(())
 }
 
 /// Says what to do if the current directory has a Compose project that the proxy will not attach. The proxy warns as well,
 /// but Compose 1 does not print that.
 fn note_compose_file() {
-    let is_unattached = |text: String| !text.contains("weave") && !text.contains("network_mode");
     let files =
         ["compose", "docker-compose"].map(|name| [format!("{name}.yaml"), format!("{name}.yml")]);
+
     let overrides = files
         .as_flattened()
         .iter()
         .map(|file| file.replace('.', ".override."));
     if overrides
         .flat_map(std::fs::read_to_string)
-        .any(|text| !is_unattached(text))
+        .any(|text| !is_unattached(&text))
     {
         return;
     }
-    let mut files = files.as_flattened().iter();
-    if let Some(file) = files.find(|file| std::fs::read_to_string(file).is_ok_and(is_unattached)) {
+
+    let unattached = files
+        .as_flattened()
+        .iter()
+        .find(|file| std::fs::read_to_string(file).is_ok_and(|text| is_unattached(&text)));
+    if let Some(file) = unattached {
         note(&format!(
             "NOTE: this does not attach the services of {file}. For that, take them down, and add to the file (docs/reference/compose.md):\n  \
              networks: {{default: {{external: true, name: weave}}}}"
@@ -85,9 +91,15 @@ fn note_compose_file() {
     }
 }
 
+/// Returns whether the text of a Compose file mentions neither weave nor a network mode.
+fn is_unattached(text: &str) -> bool {
+    !text.contains("weave") && !text.contains("network_mode")
+}
+
 pub(super) async fn config(format: Format, env: &Env) -> Outcome {
     let address = address(env).await.map_err(|failure| failure.with_code(1))?;
     let address = address.ok_or(Failure::silent(1))?;
+
     format.print(
         &json!({"DOCKER_HOST": address}),
         &format!("-H={}\n", shell::word(&address)?),
@@ -101,6 +113,7 @@ fn exports(address: &str, current: &str) -> String {
     if current == address {
         return format!("export DOCKER_HOST={proxy} \n");
     }
+
     format!(
         "export DOCKER_HOST={proxy} ORIG_DOCKER_HOST={}\n",
         shell::quote(current)

@@ -20,6 +20,7 @@ pub(crate) struct PsArgs {
 pub(super) async fn ps(args: PsArgs, env: &Env) -> Outcome {
     let is_terminal = Terminal::from_process().is_terminal;
     let mut rows = Vec::new();
+
     for entry in list(args.container, env).await? {
         match entry {
             Entry::Attached(row) if is_terminal || args.format.json => rows.push(row),
@@ -31,10 +32,13 @@ pub(super) async fn ps(args: PsArgs, env: &Env) -> Outcome {
             Entry::NotAttached(_) => out("\n"),
         }
     }
+
     if is_terminal || args.format.json {
-        let json = json!({"interfaces": Vec::from_iter(rows.iter().map(to_json))});
+        let interfaces: Vec<_> = rows.iter().map(to_json).collect();
+        let json = json!({"interfaces": interfaces});
         args.format.print(&json, &table(rows));
     }
+
     Ok(())
 }
 
@@ -42,6 +46,7 @@ pub(super) async fn ps(args: PsArgs, env: &Env) -> Outcome {
 async fn list(names: Vec<String>, env: &Env) -> Result<Vec<Entry>, crate::Failure> {
     let mut entries = Vec::new();
     let mut resolver = crate::inspect::Resolver::new(env);
+
     for entry in ps::list(names, env).await? {
         let ids = match &entry {
             Entry::NotAttached(name) => resolver.local_ids(name).await,
@@ -53,6 +58,7 @@ async fn list(names: Vec<String>, env: &Env) -> Result<Vec<Entry>, crate::Failur
             entries.extend(ps::list(ids, env).await?);
         }
     }
+
     Ok(entries)
 }
 
@@ -68,24 +74,28 @@ fn line(row: &Row) -> String {
         .iter()
         .map(|limits| format!(" {limits}"))
         .collect();
+
     format!("{} {}{cidrs}{limits}\n", row.id, row.mac)
+}
+
+fn cells(row: Row) -> [String; 4] {
+    let name = if row.is_host() {
+        "(this host)".to_owned()
+    } else {
+        row.name.unwrap_or(row.id)
+    };
+    let addresses: Vec<String> = row.addresses.iter().map(ToString::to_string).collect();
+    let limits = row.limits.unwrap_or_else(|| "-".to_owned());
+
+    [name, addresses.join(" "), row.mac, limits]
 }
 
 /// Formats the rows for people. The host is left out unless it has an address.
 fn table(mut rows: Vec<Row>) -> String {
     rows.retain(|row| !row.is_host() || !row.addresses.is_empty());
-    let cells = |row: Row| {
-        let name = if row.is_host() {
-            "(this host)".to_owned()
-        } else {
-            row.name.unwrap_or(row.id)
-        };
-        let addresses: Vec<String> = row.addresses.iter().map(ToString::to_string).collect();
-        let limits = row.limits.unwrap_or_else(|| "-".to_owned());
-        [name, addresses.join(" "), row.mac, limits]
-    };
-    let mut rows = Vec::from_iter(rows.into_iter().map(cells));
+    let mut rows: Vec<_> = rows.into_iter().map(cells).collect();
     rows.sort();
+
     weave_types::table::layout(
         Terminal::from_process().table_width(),
         ["CONTAINER", "ADDRESSES", "MAC", "LIMIT"],

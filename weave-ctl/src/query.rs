@@ -85,16 +85,19 @@ pub(crate) struct VersionArgs {
 pub(super) async fn status(args: &StatusArgs, env: &Env) -> Outcome {
     let client = env.client();
     let terminal = Terminal::from_process();
+
     if let Some(every) = args.watch {
         return terminal::watch(terminal, every, async || {
             within(READ_TIMEOUT, page(args, &client, terminal)).await
         })
         .await;
     }
+
     let text = within(READ_TIMEOUT, page(args, &client, terminal)).await;
     if text.is_err() && !terminal.is_terminal {
         out(&args.frame().repeat(2));
     }
+
     out(&text?);
     Ok(())
 }
@@ -121,6 +124,7 @@ async fn page(args: &StatusArgs, client: &Client, terminal: Terminal) -> Result<
             Output::Text => path_table::render(&list, terminal),
         });
     }
+
     if args.page == [SERVICES] {
         let list = client
             .send(&ListServices)
@@ -131,12 +135,14 @@ async fn page(args: &StatusArgs, client: &Client, terminal: Terminal) -> Result<
             Output::Text => list.to_string(),
         });
     }
+
     let mut path = args.page.iter().fold("/status".to_owned(), |path, page| {
         format!("{path}/{}", segment(page))
     });
     if terminal.is_terminal {
         path.push_str("?aligned=true");
     }
+
     let accept = (args.output == Output::Json).then_some("application/json");
     let response = client.request_accepting("GET", &path, &[], accept).await;
     if let Ok(Reply { status: 404, .. }) = response {
@@ -145,6 +151,7 @@ async fn page(args: &StatusArgs, client: &Client, terminal: Terminal) -> Result<
         let unknown = format!("Invalid 'weave status' sub-command: {page}\n{hint}");
         return Err(crate::usage::error(&unknown));
     }
+
     let text = client
         .outcome(response)
         .map_err(|failure| failure.with_code(1))?;
@@ -156,8 +163,8 @@ async fn page(args: &StatusArgs, client: &Client, terminal: Terminal) -> Result<
 
 /// Names of the status pages other than the summary.
 pub(super) fn status_pages() -> impl Iterator<Item = &'static str> {
-    let paths = Page::ALL.iter();
-    paths
+    Page::ALL
+        .iter()
         .filter_map(|(path, _)| path.strip_prefix("/status/"))
         .chain([PATHS, SERVICES])
 }
@@ -183,13 +190,15 @@ async fn rendered_report(format: Option<&str>, client: &Client) -> Result<String
 }
 
 pub(super) fn version(args: &VersionArgs, env: &Env) -> Outcome {
-    let ours = env!("CARGO_PKG_VERSION");
-    /// The command's own version is worth printing without the daemon's.
+    /// Short, because the command's own version is worth printing without the daemon's.
     const TIMEOUT: Duration = Duration::from_secs(5);
+
+    let ours = env!("CARGO_PKG_VERSION");
     let response = super::block_on(within(
         TIMEOUT,
         rendered_report(Some("{{.Version}}"), &env.client()),
     ));
+
     if args.format.json {
         let weave_facts::build::Formats {
             protocol,
@@ -202,6 +211,7 @@ pub(super) fn version(args: &VersionArgs, env: &Env) -> Outcome {
         ));
         return Ok(());
     }
+
     let is_terminal = Terminal::from_process().is_terminal;
     if !env.local && !is_terminal {
         out(&format!("weave script {ours}\n"));
@@ -213,11 +223,13 @@ pub(super) fn version(args: &VersionArgs, env: &Env) -> Outcome {
         }
         _ => format!("weave {ours}\n"),
     });
+
     if args.verbose {
         out(&weave_facts::build::describe());
     }
     if let Some(missing) = weave_facts::build::missing_bpf() {
         super::note(&format!("WARNING: {missing}"));
     }
+
     Ok(())
 }

@@ -22,6 +22,7 @@ pub(super) fn check(env: &Env, command: &str) -> Outcome {
     let Some((endpoint, setting)) = endpoint(env) else {
         return Ok(());
     };
+
     match host(&endpoint).filter(|host| is_other_machine(host)) {
         None => Ok(()),
         Some(host) => Err(failure!(
@@ -34,12 +35,9 @@ pub(super) fn check(env: &Env, command: &str) -> Outcome {
 /// Endpoint of Docker that the `docker` command would use, and the setting that it comes from.
 fn endpoint(env: &Env) -> Option<(String, String)> {
     let docker = &env.docker;
-    let from_context = |name: &String| {
-        let endpoint = context_endpoint(&docker.config_dir, name)?;
-        Some((endpoint, format!("Docker's context {name}: ")))
-    };
+
     if let Some(name) = &docker.context_from_args {
-        return from_context(name);
+        return from_context(docker, name);
     }
     if let Some(host) = &docker.host_from_args {
         return Some((host.clone(), "DOCKER_CLIENT_ARGS=-H ".to_owned()));
@@ -47,7 +45,18 @@ fn endpoint(env: &Env) -> Option<(String, String)> {
     if let Some(host) = &env.docker_host {
         return Some((host.clone(), "DOCKER_HOST=".to_owned()));
     }
-    from_context(&docker.context.clone().or_else(|| current_context(docker))?)
+
+    from_context(
+        docker,
+        &docker.context.clone().or_else(|| current_context(docker))?,
+    )
+}
+
+/// As `endpoint`, for the Docker context with this name.
+fn from_context(docker: &DockerEnv, name: &str) -> Option<(String, String)> {
+    let endpoint = context_endpoint(&docker.config_dir, name)?;
+
+    Some((endpoint, format!("Docker's context {name}: ")))
 }
 
 /// Context selected by `docker context use`.
@@ -58,12 +67,12 @@ fn current_context(docker: &DockerEnv) -> Option<String> {
 
 /// Endpoint of a Docker context, from the configuration of the `docker` command; `None` for the default endpoint.
 fn context_endpoint(config_dir: &Path, name: &str) -> Option<String> {
-    let all = fs::read_dir(config_dir.join("contexts/meta"))
+    let found = fs::read_dir(config_dir.join("contexts/meta"))
         .ok()?
-        .flatten();
-    let mut all =
-        all.filter_map(|directory| read_json::<Value>(&directory.path().join("meta.json")));
-    let found = all.find(|context| context.get("Name").and_then(Value::as_str) == Some(name))?;
+        .flatten()
+        .filter_map(|directory| read_json::<Value>(&directory.path().join("meta.json")))
+        .find(|context| context.get("Name").and_then(Value::as_str) == Some(name))?;
+
     found["Endpoints"]["docker"]["Host"]
         .as_str()
         .map(str::to_owned)
@@ -76,12 +85,14 @@ fn host(endpoint: &str) -> Option<&str> {
         None if !endpoint.starts_with('/') => endpoint,
         _ => return None,
     };
+
     let address = address.split('/').next()?;
     let address = address.rsplit_once('@').map_or(address, |(_, host)| host);
     let host = match address.strip_prefix('[') {
         Some(v6) => v6.split(']').next()?,
         None => address.split(':').next()?,
     };
+
     Some(host).filter(|host| !host.is_empty())
 }
 

@@ -52,10 +52,12 @@ pub(crate) struct RunArgs {
 pub(super) fn run(args: &RunArgs, env: &Env) -> Result<(), Failure> {
     let command = docker_run(args)?;
     let endpoint = block_on(proxy(env))?;
+
     let error = Command::new("docker")
         .args(command)
         .env("DOCKER_HOST", endpoint)
         .exec();
+
     let text = match error.kind() {
         io::ErrorKind::NotFound => {
             "'weave run' needs the docker command, which is not installed. Without Docker, create a network namespace with 'ip netns add NAME' and run 'weave attach netns:NAME'".to_owned()
@@ -70,6 +72,7 @@ fn docker_run(args: &RunArgs) -> Result<Vec<String>, Failure> {
     let mut addresses = Vec::new();
     let mut without_dns = args.without_dns;
     let mut rest = args.args.as_slice();
+
     loop {
         // The syntax is checked here; the proxy parses the addresses again.
         let (_, after) = address::leading(rest)?;
@@ -77,6 +80,7 @@ fn docker_run(args: &RunArgs) -> Result<Vec<String>, Failure> {
         let Some((option, others)) = after.split_first() else {
             return Err(crate::usage::error("no image was given"));
         };
+
         rest = after;
         match option.as_str() {
             "--without-dns" => without_dns = true,
@@ -86,8 +90,10 @@ fn docker_run(args: &RunArgs) -> Result<Vec<String>, Failure> {
         }
         rest = others;
     }
+
     // Docker uses the last `--detach`, so users can override this one with `--detach=false`.
     let mut command = vec!["run".to_owned(), "--detach".to_owned()];
+
     // An empty WEAVE_CIDR attaches the container even if the daemon runs with --no-default-ipalloc. If the variable
     // is set twice, the first value is used.
     if !addresses.is_empty() || !rest.iter().any(|arg| arg.contains(CIDR_VARIABLE)) {
@@ -96,6 +102,7 @@ fn docker_run(args: &RunArgs) -> Result<Vec<String>, Failure> {
     if without_dns {
         command.push("--env=WEAVE_DNS=none".to_owned());
     }
+
     command.extend_from_slice(rest);
     Ok(command)
 }
@@ -107,6 +114,7 @@ async fn proxy(env: &Env) -> Result<String, Failure> {
         .iter()
         .find(|address| address.starts_with("unix://"));
     let found = socket.or(addresses.first());
+
     found.cloned().ok_or_else(|| {
         let text = "'weave run' needs the Docker API proxy, which is not running: see 'weave status'. The daemon starts it, unless --proxy=false or an empty --docker-api is given. Without the proxy, use 'docker run', then 'weave attach'.";
         Failure::new(DOCKER_FAILED, text)

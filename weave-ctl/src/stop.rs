@@ -37,5 +37,6 @@ pub(super) async fn stop(args: &StopArgs, env: &Env) -> Outcome {
     } else {
         Purpose::Shutdown
     };
+
     stop::stop(purpose, env).await
 }

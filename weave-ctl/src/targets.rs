@@ -60,6 +60,7 @@ pub(super) async fn connect(args: ConnectArgs, env: &Env) -> Outcome {
     if args.replace {
         form.push(("replace", "true"));
     }
+
     let client = env.client();
     client.call("POST", "/connect", &form).await?;
     if warn_unresolved(&client, &args.peer).await {
@@ -127,6 +128,7 @@ pub(super) async fn rmpeer(args: RmpeerArgs, env: &Env) -> Outcome {
         if !args.force {
             wait_until_peer_is_down(&client, peer).await;
         }
+
         let force = if args.force { "?force=true" } else { "" };
         let path = format!("/peer/{}{force}", segment(peer));
         match client.call("DELETE", &path, &[]).await {
@@ -142,5 +144,6 @@ pub(super) async fn rmpeer(args: RmpeerArgs, env: &Env) -> Outcome {
             }
         }
     }
+
     outcome
 }

@@ -58,9 +58,10 @@ impl Terminal {
     /// Properties of this process's standard output.
     pub fn from_process() -> Self {
         let is_terminal = !cfg!(test) && io::stdout().is_terminal();
-        let set = |name: &str| std::env::var_os(name).is_some_and(|value| !value.is_empty());
-        let dumb = std::env::var_os("TERM").is_none_or(|term| term == "dumb");
-        let colour = if is_terminal && !set("NO_COLOR") && !dumb {
+        let refuses_colour = std::env::var_os("NO_COLOR").is_some_and(|value| !value.is_empty());
+        let is_dumb = std::env::var_os("TERM").is_none_or(|term| term == "dumb");
+
+        let colour = if is_terminal && !refuses_colour && !is_dumb {
             Colour::On
         } else {
             Colour::Off
@@ -69,6 +70,7 @@ impl Terminal {
             Ok(size) if is_terminal && size.columns > 0 => size.columns.into(),
             _ => DEFAULT_WIDTH,
         };
+
         Self {
             is_terminal,
             colour,
@@ -93,8 +95,9 @@ impl Terminal {
     ) -> Vec<String> {
         let (severities, cells): (Vec<_>, Vec<_>) = rows.into_iter().unzip();
         let texts = weave_types::table::layout(self.table_width(), headings, cells);
-        let severities = std::iter::once(Severity::Note).chain(severities);
-        severities
+
+        std::iter::once(Severity::Note)
+            .chain(severities)
             .zip(texts)
             .map(|(severity, text)| self.colour.paint(severity, &text))
             .collect()
@@ -107,6 +110,7 @@ pub async fn with_progress<T>(message: Option<&str>, request: impl Future<Output
     if let Ok(result) = tokio::time::timeout(PROGRESS_AFTER, &mut request).await {
         return result;
     }
+
     if let Some(message) = message {
         weave_client::output::progress(message);
     }
@@ -120,9 +124,10 @@ pub async fn watch(
     every: Duration,
     mut page: impl AsyncFnMut() -> Result<String, Failure>,
 ) -> Outcome {
-    let interrupt = signal(SignalKind::interrupt());
-    let mut interrupt = interrupt.map_err(|e| failure!("cannot wait for Ctrl-C: {e}"))?;
+    let mut interrupt =
+        signal(SignalKind::interrupt()).map_err(|e| failure!("cannot wait for Ctrl-C: {e}"))?;
     let mut first = true;
+
     loop {
         let result = tokio::select! {
             _ = interrupt.recv() => return Ok(()),
@@ -134,12 +139,14 @@ pub async fn watch(
             Err(failure) => format!("{}\n", failure.text.trim_end()),
         };
         first = false;
+
         if terminal.is_terminal {
             weave_client::output::clear_screen();
         }
         if super::try_out(&text).is_err() {
             return Ok(());
         }
+
         tokio::select! {
             _ = interrupt.recv() => return Ok(()),
             () = tokio::time::sleep(every) => {}

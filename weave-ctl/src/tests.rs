@@ -76,6 +76,7 @@ fn usage_and_unknown_commands() {
     for help in ["help", "--help", "--local help"] {
         assert_eq!(run(&words(help), env(&[])), Ok(()), "{help}");
     }
+
     let unknown = failure("no-such-thing x");
     assert_eq!(
         (unknown.code, unknown.text),
@@ -84,6 +85,7 @@ fn usage_and_unknown_commands() {
             format!("Unknown weave command 'no-such-thing'\n\n{}", usage::HINT)
         )
     );
+
     for wrong in [
         "connect",
         "forget",
@@ -145,21 +147,23 @@ fn the_definition_is_consistent() {
 fn the_specification_names_every_command_and_option() {
     let words = |text: &'static str| text.split(|c: char| !c.is_alphanumeric() && c != '-');
     let specified: BTreeSet<&str> = words(include_str!("../../docs/spec/cli.md")).collect();
+
     let command = Command::command();
     let commands = command
         .get_subcommands()
-        .flat_map(|one| std::iter::once(one).chain(one.get_subcommands()));
+        .flat_map(|subcommand| std::iter::once(subcommand).chain(subcommand.get_subcommands()));
     let options = commands
         .flat_map(clap::Command::get_arguments)
         // The options of the configuration have headings, and are in the generated reference.
         .filter(|arg| !arg.is_hide_set() && arg.get_help_heading().is_none());
+
     let mut missing: Vec<String> = options
         .filter_map(|arg| Some(format!("--{}", arg.get_long()?)))
         .collect();
     missing.extend(
         command
             .get_subcommands()
-            .map(|one| one.get_name().to_owned()),
+            .map(|subcommand| subcommand.get_name().to_owned()),
     );
     missing.retain(|word| !specified.contains(word.as_str()));
     assert!(missing.is_empty(), "{missing:?}");
@@ -171,6 +175,7 @@ fn launch_accepts_all_documented_options() {
     let text = include_str!("../../docs/reference/compatibility.md");
     let (_, table) = text.split_once("## Options of launch").unwrap();
     let (table, _) = table.split_once("\n## ").unwrap();
+
     let command = Command::command();
     let launch = command.find_subcommand("launch").unwrap();
     let known: BTreeSet<&str> = launch
@@ -181,6 +186,7 @@ fn launch_accepts_all_documented_options() {
                 .chain(arg.get_all_aliases().unwrap_or_default())
         })
         .collect();
+
     let mut count = 0;
     for row in table.lines().filter(|line| line.starts_with("| `--")) {
         let options = row.split('|').nth(1).unwrap().split('`').skip(1).step_by(2);
@@ -190,6 +196,7 @@ fn launch_accepts_all_documented_options() {
             count += 1;
         }
     }
+
     assert!(count > 60, "only {count} options were found");
 }
 
@@ -197,6 +204,7 @@ fn launch_accepts_all_documented_options() {
 async fn exit_status_and_text_of_each_response() {
     let control = control(router(&start(config()))).await;
     let client = control.client();
+
     assert_eq!(
         client
             .call("GET", "/ipinfo/defaultsubnet", &[])
@@ -208,6 +216,7 @@ async fn exit_status_and_text_of_each_response() {
         client.call("GET", "/proxyaddrs", &[]).await.unwrap_err(),
         Failure::silent(4)
     );
+
     let bad = client
         .call("POST", "/connect", &[("peer", "a:x")])
         .await
@@ -232,6 +241,7 @@ async fn exit_status_and_text_of_each_response() {
         first,
         "weave container is not present. Have you launched it?"
     );
+
     let _lock = weave_linux::process::lock::Lock::acquire(run_dir.path()).unwrap();
     let refused = client::Client::new(&address, run_dir.path())
         .without_waiting()
@@ -251,9 +261,11 @@ async fn commands_wait_for_a_starting_daemon() {
     let _lock = weave_linux::process::lock::Lock::acquire(dir.path()).unwrap();
     let path = dir.path().join("s").to_str().unwrap().to_owned();
     let client = client::Client::new(&path, dir.path());
+
     let mut call = std::pin::pin!(client.call("GET", "/ipinfo/defaultsubnet", &[]));
     let early = tokio::time::timeout(std::time::Duration::from_millis(200), &mut call).await;
     assert!(early.is_err(), "{early:?}");
+
     let listener = Listener::bind(&path).await.unwrap().unwrap();
     tokio::spawn(serve(
         listener,
@@ -270,6 +282,7 @@ async fn commands_find_a_daemon_at_another_address() {
     let control = control(router_with(golden::report("04-three-dns.h1"))).await;
     let run_dir = control.run_dir.path();
     let _lock = weave_linux::process::lock::Lock::acquire(run_dir).unwrap();
+
     let launched = |http_addr: &str| {
         let bridge = "wv".to_owned();
         let http_addr = Some(http_addr.to_owned());
@@ -281,13 +294,16 @@ async fn commands_find_a_daemon_at_another_address() {
         env.follow_daemon();
         env
     };
+
     // The daemon has not published its address yet.
     let early = at("").client();
     let mut early = std::pin::pin!(early.call("GET", "/ring", &[]));
     let waiting = tokio::time::timeout(std::time::Duration::from_millis(200), &mut early).await;
     assert!(waiting.is_err(), "{waiting:?}");
+
     launched(&control.address);
     assert_eq!(early.await, Ok(String::new()));
+
     let found = at("");
     assert_eq!(
         (&found.http_addr, found.bridge.as_str()),
@@ -310,6 +326,7 @@ async fn commands_find_a_daemon_at_another_address() {
         refused.code == 7 && refused.text.ends_with(&hint),
         "{refused:?}"
     );
+
     launched("");
     let refused = ask().await;
     assert!(
@@ -328,6 +345,7 @@ async fn requests_over_a_unix_socket() {
         router(&start(config())),
         std::future::pending(),
     ));
+
     let client = client::Client::new(&path, dir.path());
     assert_eq!(
         client
@@ -355,6 +373,7 @@ async fn run_in(control: &Control, args: &str) -> Outcome {
 async fn targets_and_peers() {
     let node = start(config());
     let control = control(router(&node)).await;
+
     for (args, targets) in [
         (
             "connect 192.0.2.1 192.0.2.2:1",
@@ -378,6 +397,7 @@ async fn targets_and_peers() {
             .report;
         assert_eq!(report.router.targets, targets, "{args}");
     }
+
     assert_eq!(
         printed(),
         "0 IPs taken over from host3\n0 IPs taken over from x/y\n"
@@ -403,6 +423,7 @@ async fn status_and_report() {
         assert_eq!(run_in(&control, args).await, Ok(()), "{args}");
         assert_eq!(printed(), shown, "{args}");
     }
+
     let unknown = run_in(&control, "status nope").await.unwrap_err();
     assert_eq!(
         (unknown.code, unknown.text),
@@ -414,6 +435,7 @@ async fn status_and_report() {
             )
         )
     );
+
     let bad = run_in(&control, "report -f {{").await.unwrap_err();
     assert!(
         bad.code == 1 && bad.text.starts_with("template: format:1:"),
@@ -437,6 +459,7 @@ async fn a_failed_summary_is_two_empty_lines() {
     let health = for_tests::recorded(golden::report("04-three-dns.h1"));
     health.status.is_ready.store(false, Ordering::SeqCst);
     let control = control(control_router(start(bare_config()), health)).await;
+
     let early = run_in(&control, "status").await.unwrap_err();
     assert_eq!(early.code, 1);
     assert!(early.text.contains("Service: router"));
@@ -463,6 +486,7 @@ fn errors_suggest_similar_names() {
         assert_eq!(failure.code, 1);
         assert_eq!(failure.text, format!("{hint}\n{}", usage::HINT), "{typed}");
     }
+
     let flag = failure("launch --ipaloc-range 10.0.0.0/8");
     assert_eq!(
         flag,
@@ -498,9 +522,11 @@ async fn status_pages_as_json() {
         let value: serde_json::Value = serde_json::from_str(&printed()).unwrap();
         assert_eq!(Some(value), page.json(&report), "{args}");
     }
+
     for wrong in ["status -o yaml", "status --watch=0", "status --watch=x"] {
         assert_eq!(failure(wrong).code, 1, "{wrong}");
     }
+
     let near = run_in(&control, "status connection").await.unwrap_err();
     let text = "Invalid 'weave status' sub-command: connection\nDid you mean 'connections'?\n";
     assert!(near.code == 1 && near.text.starts_with(text), "{near:?}");
@@ -531,6 +557,7 @@ fn every_reading_command_takes_json() {
          service/remove service/route setup stop backup restore",
     );
     let generators = words("bugreport completion man options/template");
+
     for (name, command) in runnable("", &Command::command()) {
         let has_json = command
             .get_arguments()
@@ -558,5 +585,6 @@ fn every_duration_takes_days() {
             }
         }
     }
+
     assert!(count >= 8, "{count}");
 }

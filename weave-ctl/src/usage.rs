@@ -73,39 +73,44 @@ const WIDTH: usize = 80;
 /// Returns the text that `weave help` prints.
 pub fn text() -> String {
     let all = Command::command();
-    let about = |command: &clap::Command| {
-        command
-            .get_about()
-            .map(ToString::to_string)
-            .unwrap_or_default()
-    };
     let mut text = format!(
         "{}\n\nUsage: weave COMMAND [ARGUMENTS]      'weave COMMAND --help' explains one\n",
         about(&all)
     );
+
     for (heading, names) in GROUPS {
         text += &format!("\n{heading}:\n");
         for command in names.iter().filter_map(|name| all.find_subcommand(name)) {
             text += &format!("  {:<11} {}\n", command.get_name(), about(command));
         }
     }
-    let shown = all
+
+    let others = all
         .get_subcommands()
-        .filter(|command| !command.is_hide_set());
-    let is_listed = |name: &&str| GROUPS.iter().any(|(_, names)| names.contains(name));
-    let others = shown
+        .filter(|command| !command.is_hide_set())
         .map(clap::Command::get_name)
-        .filter(|name| !is_listed(name) && !WEAVE_NET.contains(name));
+        .filter(|name| {
+            !GROUPS.iter().any(|(_, names)| names.contains(name)) && !WEAVE_NET.contains(name)
+        });
+
     text + &names_after("More:", others)
         + "\n"
         + &names_after("Weave Net compatibility:", WEAVE_NET)
         + "\n"
 }
 
+fn about(command: &clap::Command) -> String {
+    command
+        .get_about()
+        .map(ToString::to_string)
+        .unwrap_or_default()
+}
+
 /// Returns a heading on a new line, followed by names that wrap at [`WIDTH`].
 fn names_after<'a>(heading: &str, names: impl IntoIterator<Item = &'a str>) -> String {
     let mut text = format!("\n{heading}");
     let mut length = heading.len();
+
     for name in names {
         if length + 1 + name.len() > WIDTH {
             text += "\n ";
@@ -114,6 +119,7 @@ fn names_after<'a>(heading: &str, names: impl IntoIterator<Item = &'a str>) -> S
         text += &format!(" {name}");
         length += 1 + name.len();
     }
+
     text
 }
 

@@ -30,7 +30,7 @@ const MAX_MATRIX: usize = 32;
 /// Number of findings of one kind that are described. The others are counted.
 const MAX_OF_A_KIND: usize = 3;
 
-/// Exits with 1 if any host has a problem or a warning, and else with 2 if one has not said all.
+/// Exits with 1 if any host has a problem or a warning, and else with 2 if one could not be checked completely.
 pub(crate) async fn doctor_all(format: Format, env: &Env) -> Outcome {
     let wanted = Wanted {
         doctor: true,
@@ -38,20 +38,26 @@ pub(crate) async fn doctor_all(format: Format, env: &Env) -> Outcome {
     };
     let view = query_cluster(&env.client(), wanted).await;
     let view = view.map_err(|failure| failure.with_code(2))?;
+
     let causes = view.causes();
     let gaps = view.gaps();
-    let is_broken = |cause: &&Cause| cause.finding.severity() != Severity::Note;
-    let broken = causes.iter().filter(is_broken).count();
+    let broken = causes
+        .iter()
+        .filter(|cause| cause.finding.severity() != Severity::Note)
+        .count();
     let is_complete = view.silent.iter().all(|host| host.why == Silence::WeaveNet)
         && view.hosts.iter().all(|host| host.gaps.is_empty());
+
     if format.json {
-        let row = |host| {
-            BTreeMap::from_iter(
-                view.names()
-                    .map(|(peer, name)| (name, view.path(host, peer))),
-            )
-        };
-        let paths = BTreeMap::from_iter(view.hosts.iter().map(|host| (&host.name, row(host))));
+        let mut paths = BTreeMap::new();
+        for host in &view.hosts {
+            let row: BTreeMap<_, _> = view
+                .names()
+                .map(|(peer, name)| (name, view.path(host, peer)))
+                .collect();
+            paths.insert(&host.name, row);
+        }
+
         print_json(
             &json!({"findings": causes, "paths": paths, "silent": view.silent, "gaps": gaps}),
         )?;
@@ -61,6 +67,7 @@ pub(crate) async fn doctor_all(format: Format, env: &Env) -> Outcome {
         } else {
             summary(&view)
         };
+
         for (severity, heading) in HEADINGS {
             let group = causes
                 .iter()
@@ -73,10 +80,12 @@ pub(crate) async fn doctor_all(format: Format, env: &Env) -> Outcome {
                 );
             }
         }
+
         if !gaps.is_empty() {
             text += "\nNOT FULLY CHECKED\n";
         }
         text.extend(gaps.iter().map(|gap| wrapped("  ", gap)));
+
         let answered = view.hosts.len();
         let all = view.names().count();
         let result = match broken {
@@ -88,6 +97,7 @@ pub(crate) async fn doctor_all(format: Format, env: &Env) -> Outcome {
             "{text}\n{result}; {answered} of {all} hosts answered\n"
         ));
     }
+
     match (broken, is_complete) {
         (0, true) => Ok(()),
         (0, false) => Err(Failure::silent(2)),
@@ -99,6 +109,7 @@ pub(crate) async fn doctor_all(format: Format, env: &Env) -> Outcome {
 fn describe_all<'a>(causes: impl Iterator<Item = &'a Cause>) -> String {
     let mut counts = BTreeMap::<&str, usize>::new();
     let mut text = String::new();
+
     for cause in causes {
         let count = counts.entry(&cause.finding.id).or_default();
         *count += 1;
@@ -106,6 +117,7 @@ fn describe_all<'a>(causes: impl Iterator<Item = &'a Cause>) -> String {
             text += &describe(cause);
         }
     }
+
     for (id, count) in counts
         .into_iter()
         .filter(|(_, count)| *count > MAX_OF_A_KIND)
@@ -115,6 +127,7 @@ fn describe_all<'a>(causes: impl Iterator<Item = &'a Cause>) -> String {
             count - MAX_OF_A_KIND
         );
     }
+
     text
 }
 
@@ -125,6 +138,7 @@ fn describe(cause: &Cause) -> String {
     if !finding.why.is_empty() {
         text += &wrapped("    why: ", &finding.why);
     }
+
     for (id, hosts) in &cause.effects {
         text += &wrapped("    causes ", &format!("{id} on {}", some_of(hosts)));
     }
@@ -134,11 +148,16 @@ fn describe(cause: &Cause) -> String {
 
 /// Returns the number of paths of each kind, with the first of those that are relayed or down.
 fn summary(view: &ClusterView) -> String {
-    let links = view.hosts.iter().flat_map(|host| {
-        let peers = host.links.keys();
-        peers.map(move |peer| (view.path(host, peer), host, peer))
-    });
-    let links = Vec::from_iter(links);
+    let links: Vec<_> = view
+        .hosts
+        .iter()
+        .flat_map(|host| {
+            host.links
+                .keys()
+                .map(move |peer| (view.path(host, peer), host, peer))
+        })
+        .collect();
+
     let mut text = "PATHS in use, counted at both ends\n".to_owned();
     for (kind, name) in [
         (PathKind::Bypass, "fast path, bypass"),
@@ -152,6 +171,7 @@ fn summary(view: &ClusterView) -> String {
         if count == 0 {
             continue;
         }
+
         let mut line = format!("{count} {name}");
         if matches!(kind, PathKind::Relayed | PathKind::Down) {
             let pairs =
@@ -160,36 +180,48 @@ fn summary(view: &ClusterView) -> String {
         }
         text += &wrapped("  ", &line);
     }
+
     text
+}
+
+/// Returns the sign of a path in the matrix; `None` stands for a host that has not answered.
+fn sign(path: Option<PathKind>) -> char {
+    SIGNS
+        .iter()
+        .find(|(kind, _)| Some(*kind) == path)
+        .map_or('?', |(_, sign)| *sign)
 }
 
 /// Returns a row for each host that has answered, and a column for each host. Many hosts need several blocks.
 fn matrix(view: &ClusterView) -> String {
-    let all = Vec::from_iter((1..).zip(view.names()));
-    let lengths = view.names().map(|(_, name)| name.chars().count());
-    let longest = lengths.fold(0, usize::max).min(NAME);
+    let all: Vec<_> = (1..).zip(view.names()).collect();
+    let longest = view
+        .names()
+        .map(|(_, name)| name.chars().count())
+        .fold(0, usize::max)
+        .min(NAME);
     let cell = all.len().to_string().len() + 1;
+
     let mut text = "PATHS, from the host of a row to that of a column\n".to_owned();
     let columns = Terminal::from_process().width.saturating_sub(NAME + 8) / cell;
+
     for block in all.chunks(columns.max(1)) {
         text += &format!("{:1$}", "", cell + longest + 3);
         text.extend(block.iter().map(|(number, _)| format!("{number:>cell$}")));
+
         for (number, (peer, name)) in &all {
             text += &format!("\n {number:>cell$} {name:<longest$.longest$} ");
+
             let host = view.hosts.iter().find(|host| host.peer == *peer);
-            let sign = |to| {
+            for (_, (to, _)) in block {
                 let path = host.map(|host| view.path(host, to));
-                let known = SIGNS.iter().find(|(kind, _)| Some(*kind) == path);
-                known.map_or('?', |(_, sign)| *sign)
-            };
-            text.extend(
-                block
-                    .iter()
-                    .map(|(_, (to, _))| format!("{:>cell$}", sign(to))),
-            );
+                text += &format!("{:>cell$}", sign(path));
+            }
         }
+
         text.push('\n');
     }
+
     text + "  B fast path, bypass   K fast path, via the stack\n  s sleeve   r relayed   - idle   X down   ? no answer\n"
 }
 

@@ -1,4 +1,6 @@
 //! `weave flows` and `weave policy suggest`.
+//!
+//! Both commands query all hosts for the flows that they have counted. `flows` prints them as a table, or follows new ones. `policy suggest` turns them into policies that allow exactly the connections that were seen.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -45,19 +47,23 @@ impl FlowsArgs {
         let Some(name) = &self.name else {
             return aggregates;
         };
-        let selected = BTreeSet::from_iter(
-            view.select(name)
-                .into_iter()
-                .map(|one| (&one.end.namespace, &one.end.name)),
-        );
+
+        let selected: BTreeSet<_> = view
+            .select(name)
+            .into_iter()
+            .map(|container| (&container.end.namespace, &container.end.name))
+            .collect();
         let host = view.host_called(name).map(|found| found.host);
+
         // Containers that have exited are known only by the names in their aggregates.
-        let is_meant = |end: &End| {
-            end.is_among(name)
-                || selected.contains(&(&end.namespace, &end.name))
-                || end.kind == Kind::Host && host.as_ref() == Some(&end.name)
-        };
-        aggregates.retain(|aggregate| is_meant(&aggregate.from) || is_meant(&aggregate.to));
+        aggregates.retain(|aggregate| {
+            [&aggregate.from, &aggregate.to].into_iter().any(|end| {
+                end.is_among(name)
+                    || selected.contains(&(&end.namespace, &end.name))
+                    || (end.kind == Kind::Host && host.as_ref() == Some(&end.name))
+            })
+        });
+
         aggregates
     }
 }
@@ -66,20 +72,24 @@ pub(crate) async fn flows(mut args: FlowsArgs, env: &Env) -> Outcome {
     if args.since.as_secs() > KEPT {
         note("NOTE: hosts keep only the flows of the last hour.");
     }
+
     let view = query_cluster(&env.client(), Wanted::flows(args.since.as_secs())).await?;
     if let Some(name) = &mut args.name {
         *name = names::canonical(name, &view, env).await;
     }
+
     if args.follow {
         return follow(&args, env).await;
     }
+
     let aggregates = args.select(&view, view.aggregates());
     if args.json {
         return print_json(
             &json!({"flows": aggregates, "silent": view.silent, "gaps": view.gaps()}),
         );
     }
-    let aggregates = Vec::from_iter(view.folded(aggregates).into_values());
+
+    let aggregates: Vec<_> = view.folded(aggregates).into_values().collect();
     let rows = aggregates.iter().map(|aggregate| {
         let bytes = (aggregate.bytes > 0).then(|| units::bytes(aggregate.bytes));
         let cells = [
@@ -93,20 +103,23 @@ pub(crate) async fn flows(mut args: FlowsArgs, env: &Env) -> Outcome {
         ];
         (severity(aggregate), cells)
     });
+
     let headings = ["FROM", "TO", "PORT", "VERDICT", "CONNS", "BYTES", "IDLE"];
     let table = Terminal::from_process().table(headings, rows);
     let reasons = std::iter::once(String::new()).chain(aggregates.iter().map(reason));
     for (row, reason) in table.iter().zip(reasons) {
         out(&format!("{row}{reason}"));
     }
-    let is_unknown = |name: &&String| {
+
+    warn(view.gaps());
+
+    let unknown = args.name.as_ref().filter(|name| {
         aggregates.is_empty()
             && view.select(name).is_empty()
             && view.host_called(name).is_none()
             && name.parse::<std::net::IpAddr>().is_err()
-    };
-    warn(view.gaps());
-    match args.name.as_ref().filter(is_unknown) {
+    });
+    match unknown {
         Some(name) => Err(names::unknown(name)),
         None => Ok(()),
     }
@@ -140,45 +153,57 @@ fn reason(aggregate: &FlowAggregate) -> String {
     rule.chain(near_miss).collect()
 }
 
+/// Prints those warnings that are not in `said` yet, and adds them to it.
+fn warn_once(said: &mut BTreeSet<String>, texts: Vec<String>) {
+    for text in texts {
+        if said.len() < 1000 && said.insert(text.clone()) {
+            warn([text]);
+        }
+    }
+}
+
+/// Describes the new traffic of one flow for `flows -f`. `time` is a timestamp in the format of the log.
+fn traffic_line(aggregate: &FlowAggregate, time: &str) -> String {
+    let lead = format!(
+        "{} {:<8} ",
+        time.get(11..19).unwrap_or(time),
+        verdict(aggregate)
+    );
+    let count = aggregate.connections;
+    let bytes = units::bytes(aggregate.bytes);
+    let plural = if count == 1 { "" } else { "s" };
+
+    wrapped(
+        &lead,
+        &format!("{aggregate}: {count} new connection{plural}, {bytes}"),
+    )
+}
+
 async fn follow(args: &FlowsArgs, env: &Env) -> Outcome {
     let mut watcher = Watcher::new(env.client());
     let colour = Terminal::from_process().colour;
     let mut explained = BTreeSet::new();
     let mut said = BTreeSet::new();
-    let mut warn_once = |texts: Vec<String>| {
-        for text in texts {
-            if said.len() < 1000 && said.insert(text.clone()) {
-                warn([text]);
-            }
-        }
-    };
-    warn_once(watcher.next().await?.view.gaps());
+
+    warn_once(&mut said, watcher.next().await?.view.gaps());
     note("Watching all hosts; press Ctrl-C to stop.");
+
     loop {
         tokio::time::sleep(INTERVAL).await;
         let picture = match watcher.next().await {
             Ok(picture) => picture,
             Err(failure) => {
-                warn_once(vec![failure.text]);
+                warn_once(&mut said, vec![failure.text]);
                 continue;
             }
         };
+
         let view = &picture.view;
-        warn_once(view.gaps());
+        warn_once(&mut said, view.gaps());
+
         let new = args.select(view, picture.new);
         let time = weave_types::calendar::log_time(std::time::SystemTime::now());
-        let line = |aggregate: &FlowAggregate| {
-            let lead = format!(
-                "{} {:<8} ",
-                time.get(11..19).unwrap_or(&time),
-                verdict(aggregate)
-            );
-            let count = aggregate.connections;
-            let bytes = units::bytes(aggregate.bytes);
-            let plural = if count == 1 { "" } else { "s" };
-            let text = format!("{aggregate}: {count} new connection{plural}, {bytes}");
-            colour.paint(severity(aggregate), &wrapped(&lead, &text))
-        };
+
         let mut text = String::new();
         if args.json {
             text.extend(
@@ -187,12 +212,13 @@ async fn follow(args: &FlowsArgs, env: &Env) -> Outcome {
             );
         } else {
             for (key, aggregate) in view.folded(new) {
-                text += &line(&aggregate);
+                text += &colour.paint(severity(&aggregate), &traffic_line(&aggregate, &time));
                 if aggregate.rule.is_some() && explained.insert(key) {
                     text += &reason(&aggregate);
                 }
             }
         }
+
         if try_out(&text).is_err() {
             return Ok(());
         }
@@ -218,6 +244,18 @@ pub(crate) struct SuggestArgs {
     json: bool,
 }
 
+/// Returns the container that has the address of a socket, and the port.
+fn server_at<'a>(view: &'a ClusterView, address: &SocketAddr) -> Option<(&'a End, u16)> {
+    Some((&view.holder(address.ip())?.end, address.port()))
+}
+
+/// Returns whether a flow shows that a client other than a container has used this port of a server.
+fn is_from_outside(flow: &FlowAggregate, server: &End, port: u16) -> bool {
+    let is_used = !flow.denied && flow.answered && !flow.is_only_probed();
+
+    is_used && flow.from.kind != Kind::Container && flow.to == *server && flow.port.number == port
+}
+
 pub(crate) async fn suggest(args: SuggestArgs, env: &Env) -> Outcome {
     let view = query_cluster(&env.client(), Wanted::flows(KEPT)).await?;
     let namespace = args
@@ -226,52 +264,70 @@ pub(crate) async fn suggest(args: SuggestArgs, env: &Env) -> Outcome {
         .map(|name| name.trim_end_matches('/'));
     let is_wanted = |end: &&End| namespace.is_none_or(|name| end.namespace == name);
     let (aggregates, untranslated) = view.judged();
+
     // Jobs that have ended will run again.
-    let ends = aggregates
+    let ended = aggregates
         .iter()
-        .flat_map(|aggregate| [&aggregate.from, &aggregate.to]);
-    let ended = ends.filter(|end| end.kind == Kind::Container && !end.namespace.is_empty());
-    let running = Vec::from_iter(view.containers().map(|one| &one.end));
-    let subjects = Vec::from_iter(running.iter().copied().chain(ended).filter(is_wanted));
+        .flat_map(|aggregate| [&aggregate.from, &aggregate.to])
+        .filter(|end| end.kind == Kind::Container && !end.namespace.is_empty());
+    let running: Vec<_> = view.containers().map(|container| &container.end).collect();
+    let subjects: Vec<_> = running
+        .iter()
+        .copied()
+        .chain(ended)
+        .filter(is_wanted)
+        .collect();
     if subjects.is_empty() {
         let place = namespace.map_or_else(String::new, |name| format!(" in the namespace {name}"));
         bail!("There is no container{place}: see 'weave ls'.");
     }
-    // A host that does not count would have its containers' own connections denied.
-    let counting = view
+
+    // Skip the containers of hosts that don't count flows, because a policy would deny their own connections.
+    let counting: Vec<_> = view
         .hosts
         .iter()
-        .filter(|host| host.watched_seconds.is_some());
-    let counting = Vec::from_iter(counting.map(|host| &host.name));
-    let unseen = view
+        .filter(|host| host.watched_seconds.is_some())
+        .map(|host| &host.name)
+        .collect();
+    let unseen: BTreeSet<_> = view
         .containers()
-        .filter(|one| !counting.contains(&&one.host));
-    let unseen = BTreeSet::from_iter(unseen.map(|one| one.end.folded()));
-    let is_unseen = |end: &&End| unseen.contains(&end.folded());
-    let (skipped, subjects): (Vec<_>, Vec<_>) = subjects.into_iter().partition(is_unseen);
-    let server = |address: &SocketAddr| Some((&view.holder(address.ip())?.end, address.port()));
-    let exported = view.hosts.iter().flat_map(|host| &host.exported);
-    let mut exported = Vec::from_iter(exported.filter_map(server));
+        .filter(|container| !counting.contains(&&container.host))
+        .map(|container| container.end.folded())
+        .collect();
+    let (skipped, subjects): (Vec<_>, Vec<_>) = subjects
+        .into_iter()
+        .partition(|end| unseen.contains(&end.folded()));
+
+    let mut exported: Vec<_> = view
+        .hosts
+        .iter()
+        .flat_map(|host| &host.exported)
+        .filter_map(|address| server_at(&view, address))
+        .collect();
+
     // The clients of a published port change, and docker-proxy hides them.
-    let is_used = |(server, port): &(&End, u16)| {
-        let mut all = aggregates
-            .iter()
-            .filter(|one| !one.denied && one.answered && !one.is_only_probed());
-        all.any(|one| {
-            one.from.kind != Kind::Container && one.to == **server && one.port.number == *port
-        })
-    };
-    let published = view.hosts.iter().flat_map(|host| &host.published);
-    let (used, unused): (Vec<_>, Vec<_>) = published.filter_map(server).partition(is_used);
+    let (used, unused): (Vec<_>, Vec<_>) = view
+        .hosts
+        .iter()
+        .flat_map(|host| &host.published)
+        .filter_map(|address| server_at(&view, address))
+        .partition(|(server, port)| {
+            aggregates
+                .iter()
+                .any(|flow| is_from_outside(flow, server, *port))
+        });
     exported.extend(used);
+
     let mut found = weave_inspect::suggest::suggest(&subjects, &running, &aggregates, &exported)
         .map_err(Failure::error)?;
+
     let untranslated = untranslated
         .into_iter()
         .filter(|(client, _)| is_wanted(&client));
     found
         .warnings
         .extend(untranslated.map(|(_, warning)| warning));
+
     for (end, port) in unused {
         let is_open = exported
             .iter()
@@ -281,16 +337,23 @@ pub(crate) async fn suggest(args: SuggestArgs, env: &Env) -> Outcome {
             found.warnings.insert(format!("port {port} of {end} is published, but no outside client has used it, so it is closed to them"));
         }
     }
+
     for end in skipped.into_iter().map(End::folded) {
         let warning = format!("{end} gets no policy, because its host reported no flows");
         found.warnings.insert(warning);
     }
+
     for gap in view.gaps() {
         let warning = format!("connections may be missing: {gap}");
         found.warnings.insert(warning);
     }
-    let watched = view.hosts.iter().filter_map(|host| host.watched_seconds);
-    let watched = watched.min().unwrap_or(0);
+
+    let watched = view
+        .hosts
+        .iter()
+        .filter_map(|host| host.watched_seconds)
+        .min()
+        .unwrap_or(0);
     if args.json {
         print_json(&json!({"watched_seconds": watched, "suggestion": found}))?;
     } else {
@@ -307,13 +370,15 @@ pub(crate) async fn suggest(args: SuggestArgs, env: &Env) -> Outcome {
             "All replicas and versions of a service have the same rights.".to_owned(),
             "Try them first, and look for 'audit' in 'weave flows':".to_owned(),
         ];
-        let mut comment = String::from_iter(lines.iter().map(|line| wrapped("  ", line)));
+        let mut comment: String = lines.iter().map(|line| wrapped("  ", line)).collect();
+
         // Commands are not wrapped, so that they can be copied.
         comment += if view.kubernetes.is_some() {
             APPLY_WITH_KUBECTL
         } else {
             APPLY
         };
+
         for (service, value) in &found.labels {
             comment += &format!(
                 "  To restrict only the egress of {service}, give it this label instead:\n    weave.egress={value}\n"
@@ -325,12 +390,17 @@ pub(crate) async fn suggest(args: SuggestArgs, env: &Env) -> Outcome {
                 .iter()
                 .map(|warning| wrapped("  ", &format!("WARNING: {warning}"))),
         );
-        let comment = String::from_iter(comment.lines().map(|line| format!("#{}\n", &line[1..])));
+
+        let comment: String = comment
+            .lines()
+            .map(|line| format!("#{}\n", &line[1..]))
+            .collect();
         out(&(comment + &found.documents.join("---\n")));
         if !std::io::IsTerminal::is_terminal(&std::io::stdout()) {
             warn(found.warnings);
         }
     }
+
     match found.denied.first() {
         Some(aggregate) => Err(failure!(
             "These policies would deny {aggregate}, which was seen. Correct them before you apply them."

@@ -42,6 +42,7 @@ pub(crate) async fn hosts(args: HostsArgs, env: &Env) -> Outcome {
     if args.grants {
         return show_grants(report.cluster, &args.format);
     }
+
     let mut rows = hosts::list(&report, &ClusterView::default());
     // Only neighbours announce their version. The others have to be asked, which needs more privileges.
     if !report.router.indirect_peers.is_empty() || !report.router.idle_peers.is_empty() {
@@ -53,6 +54,7 @@ pub(crate) async fn hosts(args: HostsArgs, env: &Env) -> Outcome {
             )),
         }
     }
+
     let terminal = Terminal::from_process();
     let table = if args.keys {
         terminal.table(
@@ -66,6 +68,7 @@ pub(crate) async fn hosts(args: HostsArgs, env: &Env) -> Outcome {
         )
     };
     args.format.print(&json!({"hosts": rows}), &table.concat());
+
     let cluster = report.cluster.unwrap_or_default();
     match &cluster.lease {
         Some(LeaseStatus {
@@ -89,12 +92,14 @@ pub(crate) async fn hosts(args: HostsArgs, env: &Env) -> Outcome {
         }
         None => {}
     }
+
     for warning in &cluster.warnings {
         note(&format!("WARNING: {warning}"));
     }
     if let Some(why) = cluster.shut_out {
         bail!("ERROR: {why}");
     }
+
     Ok(())
 }
 
@@ -105,25 +110,16 @@ fn show_grants(cluster: Option<Cluster>, format: &Format) -> Outcome {
         );
     };
     hosts.retain(|host| !host.role.is_excluded());
-    let cells = |host: &Host| {
-        let scope = if host.projects.is_empty() {
-            "any project".to_owned()
-        } else {
-            host.projects.join(", ")
-        };
-        [
-            host.nick_name.clone(),
-            host.role.to_string(),
-            scope,
-            host.grants.to_string(),
-        ]
-    };
-    let table = table::render(["NAME", "ROLE", "SCOPE", "GRANTS"], hosts.iter().map(cells));
-    let object = |host: &Host| json!({"name": host.nick_name, "role": host.role, "projects": host.projects, "grants": host.grants});
-    format.print(
-        &json!({"hosts": Vec::from_iter(hosts.iter().map(object))}),
-        &table,
+
+    let table = table::render(
+        ["NAME", "ROLE", "SCOPE", "GRANTS"],
+        hosts.iter().map(grant_cells),
     );
+    let objects: Vec<_> = hosts.iter().map(|host| {
+json!({"name": host.nick_name, "role": host.role, "projects": host.projects, "grants": host.grants})
+}).collect();
+    format.print(&json!({"hosts": objects}), &table);
+
     Ok(())
 }
 
@@ -139,6 +135,21 @@ fn severity(row: &Row) -> Severity {
 
 fn or_dash(value: Option<impl ToString>) -> String {
     value.map_or_else(|| "-".to_owned(), |value| value.to_string())
+}
+
+fn grant_cells(host: &Host) -> [String; 4] {
+    let scope = if host.projects.is_empty() {
+        "any project".to_owned()
+    } else {
+        host.projects.join(", ")
+    };
+
+    [
+        host.nick_name.clone(),
+        host.role.to_string(),
+        scope,
+        host.grants.to_string(),
+    ]
 }
 
 fn key_cells(row: &Row) -> [String; 4] {
@@ -171,6 +182,7 @@ fn path_cells(row: &Row) -> [String; 6] {
     } else {
         ""
     };
+
     [
         row.name.clone(),
         or_dash(row.role.as_ref()),

@@ -28,11 +28,19 @@ pub(crate) async fn ls(args: LsArgs, env: &Env) -> Outcome {
         ..Wanted::default()
     };
     let view = query_cluster(&env.client(), wanted).await?;
+
     let mut containers = match &args.name {
         Some(name) => view.select(&names::canonical(name, &view, env).await),
         None => view.containers().collect(),
     };
-    containers.sort_by_key(|one| (&one.end.namespace, &one.end.name, &one.host));
+    containers.sort_by_key(|container| {
+        (
+            &container.end.namespace,
+            &container.end.name,
+            &container.host,
+        )
+    });
+
     let headings = ["NAME", "NAMESPACE", "HOST", "STATE", "ADDRESS", "NETWORK"];
     let table = Terminal::from_process().table(headings, containers.iter().copied().flat_map(rows));
     args.format.print(
@@ -40,6 +48,7 @@ pub(crate) async fn ls(args: LsArgs, env: &Env) -> Outcome {
         &table.concat(),
     );
     warn(view.gaps());
+
     match &args.name {
         Some(name) if containers.is_empty() && view.host_called(name).is_none() => {
             Err(names::unknown(name))
@@ -58,6 +67,7 @@ fn rows(container: &Container) -> Vec<(Severity, [String; 6])> {
         ContainerState::Paused | ContainerState::Unknown => Severity::Warning,
         ContainerState::Unhealthy | ContainerState::Disconnected => Severity::Problem,
     };
+
     let mut addresses = container.networks.iter().flat_map(|network| {
         network
             .addresses
@@ -65,6 +75,7 @@ fn rows(container: &Container) -> Vec<(Severity, [String; 6])> {
             .map(move |address| (address.to_string(), network.name.as_str()))
     });
     let (address, network) = addresses.next().unwrap_or_default();
+
     let first = [
         end.name.clone(),
         end.namespace.clone(),
@@ -83,11 +94,13 @@ fn rows(container: &Container) -> Vec<(Severity, [String; 6])> {
             }
         }),
     )];
+
     rows.extend(addresses.map(|(address, network)| {
         (
             severity,
             ["", "", "", "", &address, network].map(str::to_owned),
         )
     }));
+
     rows
 }

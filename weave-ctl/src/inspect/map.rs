@@ -75,6 +75,7 @@ pub(crate) async fn map(args: MapArgs, env: &Env) -> Outcome {
     if args.json {
         return print_json(&watcher.settled().await?.to_json());
     }
+
     if let Some(file) = args.output {
         note("Measuring for two seconds ...");
         let picture = watcher.settled().await?;
@@ -82,14 +83,18 @@ pub(crate) async fn map(args: MapArgs, env: &Env) -> Outcome {
         let written = write_private(&file, &page(&picture.to_json().to_string()));
         return written.map_err(|error| failure!("cannot write {}: {error}", file.display()));
     }
+
     let first = watcher.next().await?;
     warn(first.view.gaps());
+
     let port = args.port;
     let cannot_listen =
         |error| failure!("cannot listen on port {port}: {error}; choose another --port");
-    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port)).await;
-    let listener = listener.map_err(cannot_listen)?;
+    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port))
+        .await
+        .map_err(cannot_listen)?;
     let port = listener.local_addr().map_err(cannot_listen)?.port();
+
     let token = format!("{:032x}", rand::random::<u128>());
     let host = first.view.hosts.first().map_or("HOST", |host| &host.name);
     out(&format!(
@@ -97,6 +102,7 @@ pub(crate) async fn map(args: MapArgs, env: &Env) -> Outcome {
          If this is a remote server, first run on your own machine:\n  ssh -N -L {port}:127.0.0.1:{port} {host}\n\
          Press Ctrl-C to stop.\n"
     ));
+
     // All browsers share one cluster query, and there is none while no page is open.
     let latest = Arc::new(Mutex::new((
         watcher,
@@ -106,23 +112,27 @@ pub(crate) async fn map(args: MapArgs, env: &Env) -> Outcome {
     let data = async move || {
         let (watcher, at, json) = &mut *latest.lock().await;
         if at.elapsed() > INTERVAL / 2 {
-            let picture = watcher.next().await;
-            let picture =
-                picture.map_err(|failure| (StatusCode::SERVICE_UNAVAILABLE, failure.text))?;
+            let picture = watcher
+                .next()
+                .await
+                .map_err(|failure| (StatusCode::SERVICE_UNAVAILABLE, failure.text))?;
             *at = Instant::now();
             *json = picture.to_json().to_string();
         }
+
         let headers = [
             (CONTENT_TYPE, "application/json"),
             (CACHE_CONTROL, "no-store"),
         ];
         Ok::<_, (StatusCode, String)>((headers, json.clone()))
     };
+
     let hint = "Use the address that 'weave map' printed.\n";
     let router = Router::new()
         .route(&format!("/{token}/"), get(async || Html(page("null"))))
         .route(&format!("/{token}/data"), get(data))
         .fallback(async move || (StatusCode::NOT_FOUND, hint));
+
     tokio::select! {
         result = axum::serve(listener, router) => result.map_err(Failure::error),
         _ = tokio::signal::ctrl_c() => Ok(()),

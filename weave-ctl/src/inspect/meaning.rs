@@ -18,7 +18,7 @@ use crate::terminal::with_progress;
 /// Number of hosts that are asked at once.
 const CONCURRENCY: usize = 4;
 
-/// Destination as some sources see it.
+/// What the name of a destination resolves to for a group of sources.
 pub(super) struct Meaning {
     /// Name or address to test.
     pub(super) text: String,
@@ -36,7 +36,7 @@ impl Meaning {
 
     fn is_same(&self, other: &Self) -> bool {
         let [own, others] =
-            [self, other].map(|one| one.servers.iter().map(|server| &server.addresses));
+            [self, other].map(|meaning| meaning.servers.iter().map(|server| &server.addresses));
         self.text == other.text && own.eq(others)
     }
 }
@@ -51,20 +51,21 @@ pub(super) async fn group_by_meaning(
     if !depends_on_source(view, text) {
         return vec![(Meaning::literal(text), sources)];
     }
+
     // Replicas on one host have the same settings, but Docker copies the search domains of each host.
     let mut by_host = BTreeMap::<String, Vec<Container>>::new();
     for source in sources {
         by_host.entry(source.host.clone()).or_default().push(source);
     }
-    let ask = |replicas: Vec<Container>| async move {
-        let result = match replicas.first() {
-            Some(first) => look_up(client, view, first, text).await,
-            None => None,
-        };
-        (result, replicas)
-    };
+
     let answers = stream::iter(by_host.into_values())
-        .map(ask)
+        .map(|replicas: Vec<Container>| async move {
+            let result = match replicas.first() {
+                Some(first) => look_up(client, view, first, text).await,
+                None => None,
+            };
+            (result, replicas)
+        })
         .buffered(CONCURRENCY);
     let answers: Vec<_> = with_progress(Some("Looking up the name ..."), answers.collect()).await;
 
@@ -74,15 +75,18 @@ pub(super) async fn group_by_meaning(
             Some((result, source)) => interpret(view, source, text, result),
             None => (Meaning::literal(text), None),
         };
+
         if let Some((_, group)) = groups.iter_mut().find(|(known, _)| known.is_same(&meaning)) {
             group.extend(replicas);
             continue;
         }
+
         if let Some(remark) = remark {
             note(&format!("NOTE: {remark}"));
         }
         groups.push((meaning, replicas));
     }
+
     groups
 }
 
@@ -103,6 +107,7 @@ async fn look_up(
     if source.end.kind != Kind::Container {
         return None;
     }
+
     let host = view.hosts.iter().find(|host| host.name == source.host)?;
     let request = RunProbe {
         peer: host.peer.clone(),
@@ -111,6 +116,7 @@ async fn look_up(
             test: Test::DryRunLookup(text.to_owned()),
         },
     };
+
     match call(client, &request, TIMEOUT).await {
         Ok(Outcome::Found(found)) => Some(Ok(found)),
         Ok(Outcome::Unreachable(why)) => Some(Err(why)),
@@ -136,6 +142,7 @@ fn interpret(
     let who = format!("{} on {}", source.end, source.host);
     let namesakes = view.containers_called(text);
     let found = result.as_ref().ok();
+
     let Some((found, address)) =
         found.and_then(|found| Some((found, found.addresses.iter().min()?)))
     else {
@@ -152,15 +159,21 @@ fn interpret(
         };
         return (Meaning::literal(text), remark);
     };
+
     let servers = view.containers_behind(text, &found.addresses);
     if !servers.is_empty() {
         let text = text.to_owned();
         return (Meaning { text, servers }, None);
     }
-    let is_as_written = |name: &String| name.eq_ignore_ascii_case(text.trim_end_matches('.'));
-    if namesakes.is_empty() && found.name.as_ref().is_none_or(is_as_written) {
+
+    let is_as_written = found
+        .name
+        .as_ref()
+        .is_none_or(|name| name.eq_ignore_ascii_case(text.trim_end_matches('.')));
+    if namesakes.is_empty() && is_as_written {
         return (Meaning::literal(text), None);
     }
+
     let meaning = match found.name.as_ref().filter(|name| name.contains('.')) {
         Some(name) => Meaning::literal(format!("{name}.")),
         None => Meaning::literal(address),
@@ -168,6 +181,7 @@ fn interpret(
     if meaning.text.eq_ignore_ascii_case(text) {
         return (meaning, None);
     }
+
     let mut remark = format!(
         "for {who}, {text} means {}.",
         meaning.text.trim_end_matches('.')
@@ -178,5 +192,6 @@ fn interpret(
             end.namespace, end.name
         );
     }
+
     (meaning, Some(remark))
 }

@@ -69,6 +69,7 @@ pub(super) fn wrapped(lead: &str, text: &str) -> String {
     let indent = lead.chars().count();
     let mut lines = lead.to_owned();
     let mut length = indent;
+
     for word in text.split_whitespace() {
         let size = word.chars().count();
         if length > indent && length + 1 + size > width {
@@ -78,9 +79,11 @@ pub(super) fn wrapped(lead: &str, text: &str) -> String {
             lines.push(' ');
             length += 1;
         }
+
         lines += word;
         length += size;
     }
+
     lines + "\n"
 }
 

@@ -1,4 +1,6 @@
 //! Names on the command line. All reading commands resolve them here, by the rules of [`weave_inspect::resolve`].
+//!
+//! A `Resolver` turns the names of containers, services and hosts into addresses, and a pair of names into the connections between their replicas. It queries the cluster only when a name needs that, and at most once.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -20,16 +22,22 @@ const MAX_PAIRS: usize = 256;
 /// Advice for a host that is named, but isn't on the weave network. Rules may treat each of its other addresses differently.
 pub(super) const USE_HOST_ADDRESS: &str = "give one of the host's own addresses instead of its name; 'ip address' on that host shows them";
 
+/// Removes the brackets around an IPv6 address.
+fn without_brackets(name: &str) -> String {
+    name.trim_matches(['[', ']']).to_owned()
+}
+
 /// Parses `NAME[:PORT[/PROTOCOL]]`.
 pub(crate) fn destination(text: &str) -> Result<(String, Option<Port>), Failure> {
-    let bare = |name: &str| name.trim_matches(['[', ']']).to_owned();
     let is_peer_name = text.split(':').map(str::len).eq([2; 6]);
-    let is_whole = is_peer_name || bare(text).parse::<IpAddr>().is_ok();
+    let is_whole = is_peer_name || without_brackets(text).parse::<IpAddr>().is_ok();
+
     match text.rsplit_once(':') {
-        Some((name, port)) if !is_whole && !matches!(name, "netns" | "pid" | "host") => {
-            Ok((bare(name), Some(port.parse().map_err(Failure::error)?)))
-        }
-        _ => Ok((bare(text), None)),
+        Some((name, port)) if !is_whole && !matches!(name, "netns" | "pid" | "host") => Ok((
+            without_brackets(name),
+            Some(port.parse().map_err(Failure::error)?),
+        )),
+        _ => Ok((without_brackets(text), None)),
     }
 }
 
@@ -41,6 +49,7 @@ pub(super) async fn canonical(text: &str, view: &ClusterView, env: &Env) -> Stri
     {
         return text.to_owned();
     }
+
     let records = within(LOOKUP_TIMEOUT, container::records(text, env))
         .await
         .unwrap_or_default();
@@ -73,6 +82,7 @@ impl<'a> Resolver<'a> {
         let Some(first) = found.first() else {
             return Ok(text);
         };
+
         if found.len() > 1 {
             note(&format!(
                 "NOTE: {text} has {} replicas; this is {}.",
@@ -80,6 +90,7 @@ impl<'a> Resolver<'a> {
                 first.end
             ));
         }
+
         Ok(first.addresses.first().map_or(text, IpAddr::to_string))
     }
 
@@ -92,27 +103,32 @@ impl<'a> Resolver<'a> {
         port: Port,
     ) -> Result<Vec<CheckConnection>, Failure> {
         let clients = self.resolve(from, None).await?;
+
         // The daemon follows a ClusterIP itself.
         if to.parse::<IpAddr>().is_ok() {
             return self
                 .connections_to((from, &clients), Meaning::literal(to), port)
                 .await;
         }
+
         let daemon = self.env.client();
         let view = self.view().await?;
         let near = clients.first().map_or("", |client| &client.end.namespace);
         let to = view.follow_aliases(to, near);
+
         if let Some(call) = view.call(to, near, port) {
             let connections =
                 call.and_then(|call| to_backends(view, &call, (from, &clients), port));
             return connections
                 .map_err(|broken| failure!("{}. See '{}'.", broken.what, broken.run));
         }
+
         let groups = group_by_meaning(&daemon, view, clients, to).await;
         let mut all = Vec::new();
         for (meaning, clients) in groups {
             all.extend(self.connections_to((from, &clients), meaning, port).await?);
         }
+
         Ok(all)
     }
 
@@ -131,6 +147,7 @@ impl<'a> Resolver<'a> {
         if servers.is_empty() {
             servers = self.resolve(&to, near).await?;
         }
+
         let ends = pairs(clients, &servers).into_iter();
         Ok(ends
             .map(|(client, server)| connection((from, client), (&to, server), port))
@@ -152,6 +169,7 @@ impl<'a> Resolver<'a> {
         if let Ok(address) = text.parse() {
             return Ok(vec![at_address(address)]);
         }
+
         let env = self.env;
         let view = self.view().await?;
         let found = match view.resolve(&canonical(text, view, env).await, near) {
@@ -161,15 +179,23 @@ impl<'a> Resolver<'a> {
                 bail!("{text} is ambiguous: write {}", names.join(" or "))
             }
         };
-        if let Some(one) = found.iter().find(|one| one.addresses.is_empty()) {
-            if one.end.kind == Kind::Host {
+
+        if let Some(container) = found
+            .iter()
+            .find(|container| container.addresses.is_empty())
+        {
+            if container.end.kind == Kind::Host {
                 bail!(
                     "{} has no known address on the weave network: {USE_HOST_ADDRESS}.",
-                    one.end
+                    container.end
                 );
             }
-            bail!("{} has no known address on the weave network.", one.end);
+            bail!(
+                "{} has no known address on the weave network.",
+                container.end
+            );
         }
+
         Ok(found)
     }
 
@@ -185,14 +211,17 @@ impl<'a> Resolver<'a> {
                 .await,
             );
         }
+
         let Some(Ok(view)) = &self.view else {
             return Vec::new();
         };
+
         let this_host = view.hosts.first().map(|host| &host.name);
-        let found = view.resolve(text, None).unwrap_or_default().into_iter();
-        found
-            .filter(|one| Some(&one.host) == this_host && !one.id.is_empty())
-            .map(|one| one.id)
+        view.resolve(text, None)
+            .unwrap_or_default()
+            .into_iter()
+            .filter(|container| Some(&container.host) == this_host && !container.id.is_empty())
+            .map(|container| container.id)
             .collect()
     }
 }
@@ -203,23 +232,26 @@ fn connection(
     (to, server): (&str, &Container),
     port: Port,
 ) -> CheckConnection {
-    let choose = |own: &[IpAddr], others: &[IpAddr], name: &str| {
-        let fits = |address: &&IpAddr| {
-            others
-                .iter()
-                .any(|other| other.is_ipv4() == address.is_ipv4())
-        };
-        let address = own.iter().find(fits).or(own.first());
-        address.map_or_else(|| name.to_owned(), IpAddr::to_string)
-    };
     CheckConnection {
-        from: choose(&client.facing(server).addresses, &server.addresses, from),
-        to: choose(&server.facing(client).addresses, &client.addresses, to),
+        from: choose_address(&client.facing(server).addresses, &server.addresses, from),
+        to: choose_address(&server.facing(client).addresses, &client.addresses, to),
         names: server.lookup_names(to),
         port: port.into(),
         from_host: None,
         to_host: None,
     }
+}
+
+/// Returns the first of `own` addresses whose family the other end has too, or else the first one. Without any, returns the `name`.
+fn choose_address(own: &[IpAddr], others: &[IpAddr], name: &str) -> String {
+    own.iter()
+        .find(|address| {
+            others
+                .iter()
+                .any(|other| other.is_ipv4() == address.is_ipv4())
+        })
+        .or(own.first())
+        .map_or_else(|| name.to_owned(), IpAddr::to_string)
 }
 
 /// Returns the connections to the backends of a Kubernetes Service. Beyond [`MAX_PAIRS`], each further client gets only one.
@@ -230,11 +262,13 @@ fn to_backends(
     port: Port,
 ) -> Result<Vec<CheckConnection>, Broken> {
     let mut all = Vec::new();
+
     for client in clients {
         let mut backends = view.backends_for(call, client)?;
         if all.len() >= MAX_PAIRS {
             backends.truncate(1);
         }
+
         for backend in backends {
             let port = Port {
                 number: backend.port(),
@@ -247,6 +281,7 @@ fn to_backends(
             ));
         }
     }
+
     Ok(all)
 }
 
@@ -261,6 +296,7 @@ fn at_address(address: IpAddr) -> Container {
 fn pairs<'a, C, S>(clients: &'a [C], servers: &'a [S]) -> Vec<(&'a C, &'a S)> {
     let is_small = clients.len().saturating_mul(servers.len()) <= MAX_PAIRS;
     let mut pairs = Vec::new();
+
     for (index, client) in clients.iter().enumerate() {
         let count = if is_small || index == 0 {
             servers.len()
@@ -269,6 +305,7 @@ fn pairs<'a, C, S>(clients: &'a [C], servers: &'a [S]) -> Vec<(&'a C, &'a S)> {
         };
         pairs.extend(servers.iter().take(count).map(|server| (client, server)));
     }
+
     pairs
 }
 

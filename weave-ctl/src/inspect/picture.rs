@@ -52,9 +52,7 @@ impl Watcher {
         let aggregates = summed(view.aggregates(), End::clone);
         let earlier = self.earlier.replace((now, aggregates.clone()));
         let (then, earlier) = earlier.unwrap_or_else(|| (now, aggregates.clone()));
-        let counts = |aggregate: Option<&FlowAggregate>| {
-            aggregate.map_or([0; 2], |aggregate| [aggregate.connections, aggregate.bytes])
-        };
+
         let growth = aggregates.iter().map(|(key, aggregate)| {
             let [connections, bytes] = counts(earlier.get(key));
             FlowAggregate {
@@ -63,22 +61,28 @@ impl Watcher {
                 ..aggregate.clone()
             }
         });
+
+        // A host that answers again brings old aggregates, so only those that were active since the previous query count as new.
         let seconds = (now - then).as_secs_f64().max(0.1);
-        // A host that answers again brings old aggregates.
-        let is_new = |aggregate: &FlowAggregate| {
-            (aggregate.connections > 0 || aggregate.bytes > 0)
-                && aggregate.idle_seconds as f64 <= seconds + 1.0
-        };
-        let new = Vec::from_iter(growth.filter(is_new));
+        let new: Vec<_> = growth
+            .filter(|aggregate| {
+                (aggregate.connections > 0 || aggregate.bytes > 0)
+                    && aggregate.idle_seconds as f64 <= seconds + 1.0
+            })
+            .collect();
+
         let rates = view.folded(new.clone());
-        let with_rate = |(key, aggregate)| {
-            (
-                aggregate,
-                counts(rates.get(&key)).map(|count| count as f64 / seconds),
-            )
-        };
-        let services = view.folded(aggregates.into_values());
-        let services = services.into_iter().map(with_rate).collect();
+        let services = view
+            .folded(aggregates.into_values())
+            .into_iter()
+            .map(|(key, aggregate)| {
+                (
+                    aggregate,
+                    counts(rates.get(&key)).map(|count| count as f64 / seconds),
+                )
+            })
+            .collect();
+
         Ok(Picture {
             view,
             new,
@@ -94,26 +98,36 @@ impl Watcher {
     }
 }
 
+/// Returns the numbers of connections and bytes of an aggregate, which are zero without one.
+fn counts(aggregate: Option<&FlowAggregate>) -> [u64; 2] {
+    aggregate.map_or([0; 2], |aggregate| [aggregate.connections, aggregate.bytes])
+}
+
 impl Picture {
     /// Returns the data of the map's page, and of `--json`.
     pub(super) fn to_json(&self) -> Value {
-        let aggregate = |(aggregate, [connections, bytes]): &(FlowAggregate, [f64; 2])| {
-            let mut value = json!(aggregate);
-            value["port"] = aggregate.port.to_string().into();
-            value["connections_per_second"] = json!(connections);
-            value["bytes_per_second"] = json!(bytes);
-            value
-        };
+        let flows = self
+            .services
+            .iter()
+            .map(|(aggregate, [connections, bytes])| {
+                let mut value = json!(aggregate);
+                value["port"] = aggregate.port.to_string().into();
+                value["connections_per_second"] = json!(connections);
+                value["bytes_per_second"] = json!(bytes);
+                value
+            });
+
         let view = &self.view;
         let hosts = view.hosts.iter().map(|host| {
             json!({"name": host.name, "peer": host.peer, "share": host.share, "links": host.links, "has_idle_peers": host.has_idle_peers, "relays": host.relays, "findings": host.findings})
         });
+
         json!({
             "time": std::time::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs(),
-            "hosts": Vec::from_iter(hosts),
+            "hosts": hosts.collect::<Vec<_>>(),
             "silent": view.silent,
-            "containers": Vec::from_iter(view.containers()),
-            "flows": Vec::from_iter(self.services.iter().map(aggregate)),
+            "containers": view.containers().collect::<Vec<_>>(),
+            "flows": flows.collect::<Vec<_>>(),
             "gaps": view.gaps(),
         })
     }

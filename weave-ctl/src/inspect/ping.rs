@@ -60,11 +60,12 @@ impl Attempt {
     }
 
     fn text(&self) -> String {
-        let steps = self
+        let mut text: String = self
             .steps
             .iter()
-            .map(|(topic, text)| wrapped(&format!("{topic:<8}"), text));
-        let mut text = String::from_iter(steps);
+            .map(|(topic, text)| wrapped(&format!("{topic:<8}"), text))
+            .collect();
+
         match &self.result {
             Ok(summary) => text += &wrapped("OK      ", summary),
             Err(fault) => {
@@ -79,16 +80,18 @@ impl Attempt {
                 );
             }
         }
+
         text
     }
 
     fn to_json(&self) -> serde_json::Value {
-        let steps = Vec::from_iter(
-            self.steps
-                .iter()
-                .map(|(step, text)| json!({"step": step, "text": text})),
-        );
+        let steps: Vec<_> = self
+            .steps
+            .iter()
+            .map(|(step, text)| json!({"step": step, "text": text}))
+            .collect();
         let result = self.result.as_ref();
+
         json!({"works": result.is_ok(), "steps": steps, "summary": result.ok(), "fault": result.err()})
     }
 }
@@ -102,8 +105,9 @@ pub(crate) async fn ping(args: PingArgs, env: &Env) -> Outcome {
     let mut view = query_cluster(&client, wanted).await?;
     for host in &mut view.hosts {
         host.containers
-            .retain(|one| one.state != ContainerState::Stopped);
+            .retain(|container| container.state != ContainerState::Stopped);
     }
+
     let this_host = view.hosts.first().map(|host| format!("host:{}", host.peer));
     let from = names::canonical(&args.from.or(this_host).unwrap_or_default(), &view, env).await;
     let (to, port) = args.to;
@@ -113,6 +117,7 @@ pub(crate) async fn ping(args: PingArgs, env: &Env) -> Outcome {
             "NOTE: without a port, this tests ICMP echo. To test a service, add :PORT to the destination.",
         );
     }
+
     let later = LaterView::default();
     let pairs = Trace::new(&client, &view, &later)
         .pairs(&from, &to, port)
@@ -120,6 +125,7 @@ pub(crate) async fn ping(args: PingArgs, env: &Env) -> Outcome {
     if let Ok(pairs) = &pairs {
         view = idle::open_paths(&client, view, wanted, pairs).await?;
     }
+
     let trace = Trace::new(&client, &view, &later);
     let mut results = match pairs {
         Ok(pairs) => stream::iter(pairs)
@@ -132,6 +138,7 @@ pub(crate) async fn ping(args: PingArgs, env: &Env) -> Outcome {
         }])
         .right_stream(),
     };
+
     let mut attempts = Vec::new();
     while let Some(attempt) = results.next().await {
         if !args.format.json {
@@ -140,11 +147,13 @@ pub(crate) async fn ping(args: PingArgs, env: &Env) -> Outcome {
         }
         attempts.push(attempt);
     }
+
     let worst = attempts
         .iter()
         .min_by_key(|attempt| std::cmp::Reverse(attempt.exit_status()));
     let mut json = worst.map(Attempt::to_json).unwrap_or_default();
     json["attempts"] = attempts.iter().map(Attempt::to_json).collect();
+
     let working = attempts
         .iter()
         .filter(|attempt| attempt.result.is_ok())
@@ -154,6 +163,7 @@ pub(crate) async fn ping(args: PingArgs, env: &Env) -> Outcome {
         all => format!("\n{working} of {all} connections work\n"),
     };
     args.format.print(&json, &total);
+
     match worst.map_or(1, Attempt::exit_status) {
         0 => Ok(()),
         status => Err(Failure::silent(status)),

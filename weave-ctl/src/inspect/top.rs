@@ -1,4 +1,6 @@
 //! `weave top`: flows, hosts and paths, live in the terminal.
+//!
+//! The command queries the cluster every two seconds, and draws a table of flows, a table of hosts, and details of the selected row. `Screen` holds the selection and the filters, which outlast each query.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::IsTerminal as _;
@@ -70,6 +72,7 @@ pub(crate) async fn top(args: TopArgs, env: &Env) -> Outcome {
     if !std::io::stdout().is_terminal() {
         bail!("'weave top' needs a terminal: use --json, or 'weave flows -f'.");
     }
+
     let picture = watcher.next().await?;
     let mut terminal = ratatui::try_init().map_err(Failure::error)?;
     let result = show(&mut terminal, watcher, picture).await;
@@ -84,26 +87,31 @@ async fn show(
 ) -> std::io::Result<()> {
     let mut screen = Screen::default();
     let mut terminated = signal(SignalKind::terminate())?;
+
     loop {
         let mut next = std::pin::pin!(async {
             tokio::time::sleep(INTERVAL).await;
             watcher.next().await
         });
         terminal.draw(|frame| screen.draw(frame, &picture))?;
+
         let result = loop {
             tokio::select! {
                 result = &mut next => break result,
                 _ = terminated.recv() => return Ok(()),
                 () = tokio::time::sleep(KEYS) => {}
             }
+
             while event::poll(Duration::ZERO)? {
-                if matches!(event::read()?, Event::Key(key) if !screen.press(key.code, key.modifiers))
+                if let Event::Key(key) = event::read()?
+                    && !screen.press(key.code, key.modifiers)
                 {
                     return Ok(());
                 }
                 terminal.draw(|frame| screen.draw(frame, &picture))?;
             }
         };
+
         match result {
             Ok(new) => {
                 picture = new;
@@ -121,6 +129,7 @@ impl Screen {
             Focus::Flows => &mut self.flow,
             Focus::Hosts => &mut self.host,
         };
+
         match key {
             KeyCode::Char('q') | KeyCode::Esc => return false,
             KeyCode::Char('c') if modifiers == KeyModifiers::CONTROL => return false,
@@ -140,45 +149,48 @@ impl Screen {
             KeyCode::PageUp => *selected = selected.saturating_sub(10),
             _ => {}
         }
+
         true
     }
 
     fn draw(&mut self, frame: &mut Frame<'_>, picture: &Picture) {
         let view = &picture.view;
-        let mut flows = Vec::from_iter(&picture.services);
+        self.networks = view
+            .containers()
+            .flat_map(|container| &container.networks)
+            .map(|network| network.name.clone())
+            .collect();
+
+        let mut flows: Vec<_> = picture.services.iter().collect();
         flows.retain(|(aggregate, _)| aggregate.denied || !self.only_denied);
-        let networks = view.containers().flat_map(|one| &one.networks);
-        self.networks = networks.map(|network| network.name.clone()).collect();
         if let Some(network) = &self.network {
-            let services = view.containers().filter(|one| one.is_on(network));
-            let services =
-                BTreeSet::from_iter(services.map(|one| (&one.end.namespace, &one.end.service)));
+            let services: BTreeSet<_> = view
+                .containers()
+                .filter(|container| container.is_on(network))
+                .map(|container| (&container.end.namespace, &container.end.service))
+                .collect();
             let is_on = |end: &End| services.contains(&(&end.namespace, &end.service));
             flows.retain(|(aggregate, _)| is_on(&aggregate.from) || is_on(&aggregate.to));
         }
-        // Only a change of magnitude moves a row.
+
+        // Sort by the order of magnitude of the rate, so that rows don't jump with every small change.
         flows.sort_by_key(|(aggregate, [_, bytes])| {
             let is_calm = !aggregate.denied || aggregate.idle_seconds > 30;
             (is_calm, -(bytes.max(1.0).log10() as i32))
         });
+
         let hosts = view.names().count();
-        let silent_row = |host: &Silent| {
-            let severity = if host.why == Silence::WeaveNet {
-                Severity::Note
-            } else {
-                Severity::Problem
-            };
-            (
-                severity,
-                [&host.name, "-", "-", "-", &host.why.to_string()].map(str::to_owned),
-            )
-        };
-        let all_hosts = view.hosts.iter().map(|host| host_row(view, host));
-        let all_hosts = Vec::from_iter(all_hosts.chain(view.silent.iter().map(silent_row)));
+        let all_hosts: Vec<_> = view
+            .hosts
+            .iter()
+            .map(|host| host_row(view, host))
+            .chain(view.silent.iter().map(silent_row))
+            .collect();
         let host_rows = hosts_height(frame.area().width, &all_hosts).min(frame.area().height / 3);
         let [head, upper, lower, foot] =
             Layout::vertical([Length(1), Fill(1), Length(host_rows), Length(5)])
                 .areas(frame.area());
+
         let answered = view.hosts.len();
         let containers = view.containers().count();
         let title = format!(" weave top: {answered} of {hosts} hosts, {containers} containers");
@@ -214,11 +226,12 @@ impl Screen {
         let selected = (self.focus == Focus::Hosts).then_some(self.host);
         draw_table(frame, lower, HOST_HEADINGS, all_hosts.into_iter(), selected);
 
-        let mut details = Vec::from_iter(self.problem.clone());
+        let mut details: Vec<_> = self.problem.iter().cloned().collect();
         if self.networks.len() > 1 || self.network.is_some() {
             let shown = self.network.as_deref().unwrap_or("all");
             details.push(format!("Network: {shown} (n shows the next)"));
         }
+
         match (flows.get(self.flow), view.hosts.get(self.host)) {
             (Some((aggregate, [rate, _])), _) if self.focus == Focus::Flows => {
                 details.push(format!(
@@ -243,6 +256,7 @@ impl Screen {
             }
             _ => {}
         }
+
         details.extend(view.gaps());
         let details = Paragraph::new(details.join("\n")).wrap(Wrap { trim: true });
         frame.render_widget(details.block(Block::new().borders(Borders::TOP)), foot);
@@ -267,8 +281,10 @@ fn draw_table<const N: usize>(
     let (severities, cells): (Vec<_>, Vec<_>) = rows.unzip();
     let mut texts = table::layout(area.width.into(), headings, cells).into_iter();
     let [head, body] = Layout::vertical([Length(2), Fill(1)]).areas(area);
+
     let heading = Paragraph::new(texts.next().unwrap_or_default()).bold();
     frame.render_widget(heading.block(Block::new().borders(Borders::TOP)), head);
+
     let colour = Terminal::from_process().colour;
     let items = texts.zip(severities).map(|(text, severity)| {
         ListItem::new(text).fg(match (colour, severity) {
@@ -285,20 +301,38 @@ fn draw_table<const N: usize>(
     );
 }
 
+fn silent_row(host: &Silent) -> (Severity, [String; 5]) {
+    let severity = if host.why == Silence::WeaveNet {
+        Severity::Note
+    } else {
+        Severity::Problem
+    };
+
+    (
+        severity,
+        [&host.name, "-", "-", "-", &host.why.to_string()].map(str::to_owned),
+    )
+}
+
 fn host_row(view: &ClusterView, host: &Host) -> (Severity, [String; 5]) {
     let mut counts = BTreeMap::<String, usize>::new();
     for (peer, _) in view.names().filter(|(peer, _)| *peer != host.peer) {
         *counts.entry(view.path(host, peer).to_string()).or_default() += 1;
     }
-    let mut paths = Vec::from_iter(counts.iter().map(|(path, count)| format!("{count} {path}")));
-    let round_trips = host
+
+    let mut paths: Vec<_> = counts
+        .iter()
+        .map(|(path, count)| format!("{count} {path}"))
+        .collect();
+    let slowest = host
         .links
         .values()
-        .filter_map(|link| link.round_trip_micros);
-    let slowest = round_trips.max();
+        .filter_map(|link| link.round_trip_micros)
+        .max();
     paths.extend(
         slowest.map(|micros| format!("up to {}", units::latency(Duration::from_micros(micros)))),
     );
+
     let cells = [
         host.name.clone(),
         host.containers.len().to_string(),
@@ -307,6 +341,7 @@ fn host_row(view: &ClusterView, host: &Host) -> (Severity, [String; 5]) {
         paths.join(", "),
     ];
     let worst = host.findings.iter().map(|finding| finding.severity()).min();
+
     (worst.unwrap_or(Severity::Note), cells)
 }
 

@@ -61,6 +61,7 @@ impl Fault {
             .as_ref()
             .map(|miss| format!("near miss: {miss}"));
         let advice = "change the policy or the label that blocks it; 'weave policy show CONTAINER' lists all rules";
+
         Self::new(
             Cause::of_denial(side),
             side.summary(),

@@ -34,6 +34,7 @@ async fn request(client: &Client, view: &ClusterView, [from, to]: [&str; 2]) -> 
             test: Test::OpenPath(host(view, to)?.peer.parse().ok()?),
         },
     };
+
     let outcome = call(client, &request, TIMEOUT).await.ok()?;
     (outcome == Outcome::Opening).then_some(())
 }
@@ -45,8 +46,9 @@ pub(super) async fn open_paths(
     wanted: Wanted,
     pairs: &[Pair],
 ) -> Result<ClusterView, Failure> {
+    let host_pairs: BTreeSet<_> = pairs.iter().filter_map(Pair::hosts).collect();
     let mut opening = Vec::new();
-    for hosts in BTreeSet::from_iter(pairs.iter().filter_map(Pair::hosts)) {
+    for hosts in host_pairs {
         if path(&view, hosts) == Some(PathKind::Idle)
             && request(client, &view, hosts).await.is_some()
         {
@@ -54,20 +56,23 @@ pub(super) async fn open_paths(
             opening.push([hosts[1], hosts[0]]);
         }
     }
+
     if opening.is_empty() {
         return Ok(view);
     }
+
     let deadline = Instant::now() + OPEN_TIMEOUT;
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
         let view = query_cluster(client, wanted).await?;
-        let is_direct = |hosts: &[&str; 2]| {
+
+        let are_all_direct = opening.iter().all(|hosts| {
             matches!(
                 path(&view, *hosts),
                 Some(PathKind::Bypass | PathKind::Stack | PathKind::Sleeve)
             )
-        };
-        if opening.iter().all(is_direct) || Instant::now() >= deadline {
+        });
+        if are_all_direct || Instant::now() >= deadline {
             return Ok(view);
         }
     }

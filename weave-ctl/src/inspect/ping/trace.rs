@@ -1,4 +1,6 @@
 //! Follows a connection from its name to its server, and stops at the first thing that fails.
+//!
+//! A `Trace` first turns the two names into `Pair`s of replicas. For each pair it then checks the route, network policy and the path between the hosts, and has the client's host send real packets. The steps that have worked and the first fault make up an `Attempt`.
 
 mod path;
 mod policy;
@@ -68,8 +70,10 @@ impl Pair {
                 call: None,
             };
         };
+
         let server = server.facing(client);
         targets.sort_by_key(|target| server.addresses.iter().position(|own| own == target));
+
         Self {
             client: client.facing(&server),
             server: Some(server),
@@ -105,6 +109,7 @@ impl LaterView {
         {
             return Arc::clone(view);
         }
+
         let started = Instant::now();
         let view = Arc::new(query.await);
         *latest = Some((started, Arc::clone(&view)));
@@ -139,15 +144,18 @@ impl<'a> Trace<'a> {
     /// first destination. That covers each replica without a quadratic number of probes.
     pub(super) async fn pairs(&self, from: &str, to: &str, port: Port) -> Result<Vec<Pair>, Fault> {
         let clients = self.find(from, None)?;
-        let near = clients.first().map(|one| one.end.namespace.as_str());
+        let near = clients.first().map(|client| client.end.namespace.as_str());
         let to = self.view.follow_aliases(to, near.unwrap_or_default());
+
         if let Some(call) = self.view.call(to, near.unwrap_or_default(), port) {
             return self.pairs_with_backends(&clients, &Arc::new(call?), port);
         }
+
         let mut pairs = Vec::new();
         for (meaning, clients) in group_by_meaning(self.client, self.view, clients, to).await {
             pairs.extend(self.pairs_to(&clients, &meaning, port)?);
         }
+
         Ok(pairs)
     }
 
@@ -158,20 +166,22 @@ impl<'a> Trace<'a> {
         meaning: &Meaning,
         port: Port,
     ) -> Result<Vec<Pair>, Fault> {
-        let near = clients.first().map(|one| one.end.namespace.as_str());
+        let near = clients.first().map(|client| client.end.namespace.as_str());
         let to = meaning.text.as_str();
         let found = match meaning.servers.as_slice() {
             [] => self.find(to, near),
             servers => Ok(servers.to_vec()),
         };
+
         let mut servers = match to.parse::<IpAddr>() {
             Ok(address) => vec![(vec![address], found.unwrap_or_default().into_iter().next())],
             Err(_) if found.is_err() && self.is_outside_name(to) => vec![(Vec::new(), None)],
             Err(_) => found?
                 .into_iter()
-                .map(|one| (one.addresses.clone(), Some(one)))
+                .map(|server| (server.addresses.clone(), Some(server)))
                 .collect(),
         };
+
         let mut pairs = Vec::new();
         for client in clients {
             for (targets, server) in servers.iter().cloned() {
@@ -182,6 +192,7 @@ impl<'a> Trace<'a> {
             }
             servers.truncate(1);
         }
+
         Ok(pairs)
     }
 
@@ -195,6 +206,7 @@ impl<'a> Trace<'a> {
         let (Some(host), Some(own)) = (self.host_of(client)?, client.addresses.first()) else {
             return Ok(Vec::new());
         };
+
         match self
             .probe(host, *own, Test::Resolve(name.to_owned()))
             .await?
@@ -219,10 +231,12 @@ impl<'a> Trace<'a> {
         let Pair {
             client, text, port, ..
         } = &pair;
+
         // A client without an address can't look anything up, and the test says why it has none.
         if client.addresses.is_empty() && text.contains('.') {
             return self.follow(&pair).await;
         }
+
         let resolved = self.resolve(client, text).await;
         let mut targets = resolved.as_ref().cloned().unwrap_or_default();
         match targets.as_slice() {
@@ -233,6 +247,7 @@ impl<'a> Trace<'a> {
                 format!("{text} resolves to {first} and {} more", rest.len()),
             ),
         }
+
         // The verdict on a name covers its lookup, and the addresses that get no packet.
         if targets.len() != 1
             && let Some(own) = client.addresses.first()
@@ -241,6 +256,7 @@ impl<'a> Trace<'a> {
         {
             return Err(Fault::of_denial(side));
         }
+
         targets.truncate(1);
         if let Some(first) = targets.first() {
             let server = self.view.holder(*first).cloned();
@@ -252,10 +268,12 @@ impl<'a> Trace<'a> {
                 })
                 .await;
         }
+
         // A single label is most likely a mistyped container.
         if text.contains('.') {
             resolved?;
         }
+
         let mut fault = self
             .find(text, None)
             .err()
@@ -263,6 +281,7 @@ impl<'a> Trace<'a> {
         if text.contains('.') {
             fault.what = format!("DNS gives {} no address, and {}", client.end, fault.what);
         }
+
         Err(fault)
     }
 
@@ -274,6 +293,7 @@ impl<'a> Trace<'a> {
             Some((call, port)) => self.follow_call(&pair, call, *port).await,
             None => self.follow(&pair).await,
         };
+
         Attempt {
             steps: self.steps,
             result,
@@ -289,6 +309,7 @@ impl<'a> Trace<'a> {
         } = pair;
         let port = pair.port;
         let server = server.as_ref();
+
         self.step("from", describe(client));
         let first = self.host_of(client)?;
         let first = first.ok_or_else(|| failure!("{} {}", client.host, Silence::WeaveNet))?;
@@ -296,22 +317,24 @@ impl<'a> Trace<'a> {
             .first()
             .map(|address| format!("{address}, which is not a known container"));
         self.step("to", server.map(describe).or(outside).unwrap_or_default());
+
         ensure_usable(client)?;
         if let Some(server) = server {
             ensure_usable(server)?;
             ensure_shared_network(client, server)?;
         }
-        let hosts = Vec::from_iter(
-            [client]
-                .into_iter()
-                .chain(server)
-                .filter(|one| one.end.kind == Kind::Host),
-        );
+
+        let hosts: Vec<_> = [client]
+            .into_iter()
+            .chain(server)
+            .filter(|container| container.end.kind == Kind::Host)
+            .collect();
         if let [_, other] = hosts[..]
             && port == ECHO
         {
             return self.between_hosts(first, other);
         }
+
         if let Some(host) = hosts.iter().find(|host| host.addresses.is_empty()) {
             self.host_of(host)?;
             let what = format!("{} has no known address on the weave network", host.end);
@@ -324,20 +347,38 @@ impl<'a> Trace<'a> {
             }
             return Err(Fault::new(Cause::NotTried, what, run));
         }
+
         // The kernel of a host forwards without its daemon, so only lost packets show that it is down.
-        let last = server.map(|one| self.host_of(one)).transpose();
+        let last = server.map(|server| self.host_of(server)).transpose();
         let (last, down) =
             last.map_or_else(|fault| (None, Some(fault)), |host| (host.flatten(), None));
+
         let (source, target) = self.route((first, client), targets, server).await?;
         self.policy(first, pair, source, target).await?;
-        let peer = server.and_then(|one| self.view.names().find(|(_, name)| *name == one.host));
+
+        let peer =
+            server.and_then(|server| self.view.names().find(|(_, name)| *name == server.host));
         match (&down, peer) {
             (Some(fault), _) => self.step("path", format!("unknown: {}", fault.what)),
             (None, Some((peer, _))) => self.hops(first, peer)?,
             (None, None) => {}
         }
 
-        let name = server.map_or_else(|| target.to_string(), |one| one.end.to_string());
+        self.exchange(pair, (first, last), [source, target], down)
+            .await
+    }
+
+    /// Sends packets from the client's host `first` to the server, and interprets the answer. `last` is the server's host, and `down` the fault to report if that host is silent and the packets are lost.
+    async fn exchange(
+        &mut self,
+        pair: &Pair,
+        (first, last): (&Host, Option<&Host>),
+        [source, target]: [IpAddr; 2],
+        down: Option<Fault>,
+    ) -> Result<String, Fault> {
+        let port = pair.port;
+        let server = pair.server.as_ref();
+        let name = server.map_or_else(|| target.to_string(), |server| server.end.to_string());
         let sent = self
             .probe(first, source, Test::Send { to: target, port })
             .await?;
@@ -346,6 +387,7 @@ impl<'a> Trace<'a> {
         {
             return Err(down);
         }
+
         let mut listeners = None;
         if let Some(host) = last
             && has_ports(port.protocol)
@@ -355,24 +397,17 @@ impl<'a> Trace<'a> {
         {
             listeners = Some(all);
         }
-        let serves = |one: &SocketAddr| {
-            one.port() == port.number && (one.ip().is_unspecified() || one.ip() == target)
-        };
-        let listens = listeners.as_ref().map(|all| all.iter().any(serves));
-        // Policy has allowed `port` above.
+        let listens = listeners.as_ref().map(|all| {
+            all.iter().any(|socket| {
+                socket.port() == port.number
+                    && (socket.ip().is_unspecified() || socket.ip() == target)
+            })
+        });
+
+        // The caller has checked that policy allows `port`.
         let may_echo = port == ECHO
             || matches!(self.check(policy::question_of_pair(first, pair, [source, target], ECHO)).await, Ok(reply) if !reply.denied);
-        let echo = async || {
-            self.probe(
-                first,
-                source,
-                Test::Send {
-                    to: target,
-                    port: ECHO,
-                },
-            )
-            .await
-        };
+
         let lost = async |what| Err(self.silence(what, [Some(first), last]).await);
         let summary = match sent {
             Probed::Answered { micros, .. } => {
@@ -390,7 +425,7 @@ impl<'a> Trace<'a> {
             Probed::Silence { .. } if port.protocol == UDP && listens == Some(true) => {
                 if may_echo
                     && matches!(
-                        echo().await?,
+                        self.echo(first, source, target).await?,
                         Probed::Silence { .. } | Probed::Unreachable(_)
                     )
                 {
@@ -407,23 +442,45 @@ impl<'a> Trace<'a> {
             }
             _ => return lost(format!("{name} does not answer on {port}")).await,
         };
+
         let size = match server {
             _ if !may_echo => "large packets were not tried, because policy denies ICMP".to_owned(),
             None => return Ok(summary),
-            Some(_) => match self.probe(first, source, Test::SendLarge(target)).await? {
-                Probed::Answered { bytes, .. } => format!("packets of {bytes} bytes arrive"),
-                Probed::Silence { bytes } if matches!(echo().await?, Probed::Answered { .. }) => {
-                    let what = format!(
-                        "small packets arrive, but those of {bytes} bytes are lost: the path MTU between the hosts is lower than weave has measured"
-                    );
-                    let run = "try again in half a minute, when weave has measured the path; if it stays, lower the MTU with 'weave options set --mtu'";
-                    return Err(Fault::new(Cause::MtuLimitedPath, what, [run]));
-                }
-                _ => "not tried, because it does not answer ICMP".to_owned(),
-            },
+            Some(_) => self.try_large_packets(first, source, target).await?,
         };
         self.step("size", size);
+
         Ok(summary)
+    }
+
+    /// Checks that packets of the full MTU arrive, and describes the result.
+    async fn try_large_packets(
+        &self,
+        host: &Host,
+        source: IpAddr,
+        target: IpAddr,
+    ) -> Result<String, Fault> {
+        match self.probe(host, source, Test::SendLarge(target)).await? {
+            Probed::Answered { bytes, .. } => Ok(format!("packets of {bytes} bytes arrive")),
+            Probed::Silence { bytes }
+                if matches!(
+                    self.echo(host, source, target).await?,
+                    Probed::Answered { .. }
+                ) =>
+            {
+                let what = format!(
+                    "small packets arrive, but those of {bytes} bytes are lost: the path MTU between the hosts is lower than weave has measured"
+                );
+                let run = "try again in half a minute, when weave has measured the path; if it stays, lower the MTU with 'weave options set --mtu'";
+                Err(Fault::new(Cause::MtuLimitedPath, what, [run]))
+            }
+            _ => Ok("not tried, because it does not answer ICMP".to_owned()),
+        }
+    }
+
+    async fn echo(&self, host: &Host, source: IpAddr, to: IpAddr) -> Result<Probed, Fault> {
+        self.probe(host, source, Test::Send { to, port: ECHO })
+            .await
     }
 
     /// Resolves a name, preferably in `namespace`.
@@ -454,6 +511,7 @@ impl<'a> Trace<'a> {
                         ["see 'weave ls' and 'weave hosts'"],
                     ),
                 };
+
                 fault.run.extend(
                     self.view
                         .gaps()
@@ -467,8 +525,13 @@ impl<'a> Trace<'a> {
 
     /// Returns the finding of any host that another has a different password.
     fn refusal(&self) -> Option<Fault> {
-        let mut findings = self.view.hosts.iter().flat_map(|host| &host.findings);
-        let finding = findings.find(|one| one.code() == Some(Code::PasswordDiffers))?;
+        let finding = self
+            .view
+            .hosts
+            .iter()
+            .flat_map(|host| &host.findings)
+            .find(|finding| finding.code() == Some(Code::PasswordDiffers))?;
+
         Some(Fault::new(
             Cause::WrongPassword,
             finding.what.clone(),
@@ -478,13 +541,18 @@ impl<'a> Trace<'a> {
 
     /// Returns the host of a container; `None` if that runs Weave Net.
     fn host_of(&self, container: &Container) -> Result<Option<&'a Host>, Fault> {
-        let has = |host: &&Host| host.name == container.host;
+        let answering = self
+            .view
+            .hosts
+            .iter()
+            .find(|host| host.name == container.host);
         let silent = self
             .view
             .silent
             .iter()
             .find(|host| host.name == container.host);
-        match (self.view.hosts.iter().find(has), silent) {
+
+        match (answering, silent) {
             (None, Some(host)) if host.why != Silence::WeaveNet => {
                 let name = &host.name;
                 let what = format!("the host {name} {}", host.why);
@@ -507,6 +575,7 @@ impl<'a> Trace<'a> {
             peer: host.peer.clone(),
             probe: Probe { address, test },
         };
+
         match call(self.client, &request, TIMEOUT).await? {
             Probed::Failed(why) => Err(Fault::new(
                 Cause::NotTried,
@@ -525,24 +594,30 @@ impl<'a> Trace<'a> {
                 .unwrap_or_default()
         };
         let again = self.later.since(Instant::now(), query).await;
-        let is_end = |host: &&Host| ends.iter().flatten().any(|end| end.peer == host.peer);
-        let hosts = Vec::from_iter(again.hosts.iter().filter(is_end));
-        if let [one, other] = hosts[..] {
+        let hosts: Vec<_> = again
+            .hosts
+            .iter()
+            .filter(|host| ends.iter().flatten().any(|end| end.peer == host.peer))
+            .collect();
+
+        if let [first, other] = hosts[..] {
             let mut trace = Trace::new(self.client, &again, self.later);
-            if let Err(fault) = trace.hops_both_ways(one, &other.peer, Some(other)) {
+            if let Err(fault) = trace.hops_both_ways(first, &other.peer, Some(other)) {
                 return fault;
             }
         }
+
         for host in hosts {
-            if let Some(one) = host
+            if let Some(finding) = host
                 .findings
                 .iter()
-                .find(|one| one.code() == Some(Code::SourceRefused))
+                .find(|finding| finding.code() == Some(Code::SourceRefused))
             {
-                let what = format!("{what}; on {}, {}", host.name, one.what);
-                return Fault::new(Cause::ForgedSource, what, &one.run);
+                let what = format!("{what}; on {}, {}", host.name, finding.what);
+                return Fault::new(Cause::ForgedSource, what, &finding.run);
             }
         }
+
         let run = "check that the target exists and has no firewall of its own, then run 'weave doctor --all'";
         Fault::new(Cause::NoAnswer, what, [run])
     }
@@ -554,6 +629,7 @@ fn ensure_usable(container: &Container) -> Result<(), Fault> {
     let Container {
         end, host, state, ..
     } = container;
+
     match state {
         ContainerState::Paused => {
             let run = format!("run 'docker unpause {}' on {host}", end.name);
@@ -577,22 +653,31 @@ fn ensure_shared_network(client: &Container, server: &Container) -> Result<(), F
     if !client.is_apart_from(server) {
         return Ok(());
     }
-    let [from, to] = [client, server].map(|one| {
-        let networks = one.networks.iter().map(|network| match network.subnet {
-            Some(subnet) => format!("{} ({subnet})", network.name),
-            None => network.name.clone(),
-        });
-        format!("{} is on {}", one.end, Vec::from_iter(networks).join(", "))
-    });
+
+    let [from, to] = [client, server].map(describe_networks);
     let what = format!("they share no network: {from}; {to}");
     let run = "connect both to one network: 'docker network connect NETWORK CONTAINER', or 'weave attach --network NETWORK CONTAINER'";
     Err(Fault::new(Cause::OtherNetwork, what, [run]))
+}
+
+fn describe_networks(container: &Container) -> String {
+    let networks: Vec<_> = container
+        .networks
+        .iter()
+        .map(|network| match network.subnet {
+            Some(subnet) => format!("{} ({subnet})", network.name),
+            None => network.name.clone(),
+        })
+        .collect();
+
+    format!("{} is on {}", container.end, networks.join(", "))
 }
 
 fn describe(container: &Container) -> String {
     if container.end.kind == Kind::Host {
         return container.end.to_string();
     }
+
     let address = container.addresses.first();
     let address = address.map_or_else(String::new, IpAddr::to_string);
     format!("{} on {}, {address}", container.end, container.host)
@@ -600,10 +685,20 @@ fn describe(container: &Container) -> String {
 
 fn nothing_listens(name: &str, port: Port, listeners: Option<Vec<SocketAddr>>) -> Fault {
     let mut all = listeners.unwrap_or_default();
-    let other = all.iter().find(|one| one.port() == port.number).copied();
-    all.retain(|one| !one.ip().is_loopback());
-    let ports = std::collections::BTreeSet::from_iter(all.iter().map(SocketAddr::port));
-    let ports = Vec::from_iter(ports.iter().take(10).map(u16::to_string)).join(", ");
+    let other = all
+        .iter()
+        .find(|socket| socket.port() == port.number)
+        .copied();
+    all.retain(|socket| !socket.ip().is_loopback());
+
+    let ports: std::collections::BTreeSet<_> = all.iter().map(SocketAddr::port).collect();
+    let ports = ports
+        .iter()
+        .take(10)
+        .map(u16::to_string)
+        .collect::<Vec<_>>()
+        .join(", ");
+
     let run = match other {
         Some(address) => {
             format!("the server listens only on {address}: make it listen on all addresses")
@@ -611,6 +706,7 @@ fn nothing_listens(name: &str, port: Port, listeners: Option<Vec<SocketAddr>>) -
         None if ports.is_empty() => "start the server".to_owned(),
         None => format!("start the server, or use a port on which it listens: {ports}"),
     };
+
     let what = format!("{name} is reached, but nothing listens on {port}");
     Fault::new(Cause::NothingListens, what, [run])
 }

@@ -7,6 +7,14 @@ use weave_inspect::messages::{Container, Host, Outcome as Probed, PathKind, Test
 use super::{Cause, ECHO, Fault, Trace};
 use crate::inspect::{latency, names};
 
+/// Returns whether a container has an address of the same IP version as `target`.
+fn has_family(container: &Container, target: IpAddr) -> bool {
+    container
+        .addresses
+        .iter()
+        .any(|own| own.is_ipv4() == target.is_ipv4())
+}
+
 impl<'a> Trace<'a> {
     /// Checks the path between two hosts in both directions. Their daemons keep validating it, so this sends nothing.
     pub(super) fn between_hosts(
@@ -18,6 +26,7 @@ impl<'a> Trace<'a> {
         let last = self.host_of(other)?;
         let peer = view.names().find(|(_, name)| *name == other.host);
         let (peer, name) = peer.ok_or_else(|| names::unknown(&other.host))?;
+
         if view.path(first, peer) == PathKind::Idle {
             let what = format!(
                 "{} has no path to {name} at present, and has not opened one",
@@ -26,10 +35,12 @@ impl<'a> Trace<'a> {
             let run = format!("run this command on {}", first.name);
             return Err(Fault::new(Cause::NotTried, what, [run]));
         }
+
         self.hops_both_ways(first, peer, last)?;
         let time = view
             .round_trip(first, peer)
             .map(|micros| format!(" in {}", latency(micros)));
+
         Ok(format!(
             "{} reaches {name}{}",
             first.name,
@@ -44,23 +55,20 @@ impl<'a> Trace<'a> {
         targets: &[IpAddr],
         server: Option<&Container>,
     ) -> Result<(IpAddr, IpAddr), Fault> {
-        let with_sources =
-            |&target: &IpAddr| client.addresses.iter().map(move |own| (*own, target));
-        let pairs = targets.iter().flat_map(with_sources);
+        let pairs = targets
+            .iter()
+            .flat_map(|&target| client.addresses.iter().map(move |own| (*own, target)))
+            .filter(|(own, target)| {
+                // Another interface may have a family that the container lacks on the weave network.
+                own.is_ipv4() == target.is_ipv4()
+                    || (server.is_none() && !has_family(client, *target))
+            });
+
         let mut routed = None;
         let mut other_exit = None;
         let mut elsewhere = String::new();
-        // Another interface may have a family that the container lacks on the weave network.
-        let has_family = |target: &IpAddr| {
-            client
-                .addresses
-                .iter()
-                .any(|own| own.is_ipv4() == target.is_ipv4())
-        };
-        let fits = |(own, target): &(IpAddr, IpAddr)| {
-            own.is_ipv4() == target.is_ipv4() || server.is_none() && !has_family(target)
-        };
-        for (own, target) in pairs.filter(fits) {
+
+        for (own, target) in pairs {
             match self.probe(host, own, Test::Route(target)).await? {
                 // One interface can have several addresses, and rules see the one that the kernel chooses.
                 Probed::Route { source, .. }
@@ -78,6 +86,7 @@ impl<'a> Trace<'a> {
                 _ => {}
             }
         }
+
         if let Some((own, target, gateway)) = routed {
             let echo = Test::Send {
                 to: target,
@@ -93,12 +102,15 @@ impl<'a> Trace<'a> {
                 return Ok((own, target));
             }
         }
+
         if let Some((own, target, device, source)) = other_exit {
             self.step("route", format!("by {device}, outside the weave network"));
+
             // The host refuses probes from an address that it does not know, such as that of a macvlan interface.
             let is_known = self.probe(host, source, Test::Route(target)).await.is_ok();
             return Ok((if is_known { source } else { own }, target));
         }
+
         let client = &client.end;
         Err(match server {
             Some(server) => Fault::new(
@@ -121,10 +133,12 @@ impl<'a> Trace<'a> {
         if first.peer == last {
             self.step("path", format!("within the host {}", first.name));
         }
+
         if view.path(first, last) == PathKind::Idle {
             self.step("path", "idle; the first packet opens it".to_owned());
             return Ok(());
         }
+
         if let Some(link) = first
             .links
             .get(last)
@@ -143,6 +157,7 @@ impl<'a> Trace<'a> {
                 ),
             );
         }
+
         for (host, next, link) in view.route(first, last) {
             let ends = format!("{} -> {}", host.name, view.name_of(next));
             let reason = link.and_then(|link| link.reason.as_deref());
@@ -152,6 +167,7 @@ impl<'a> Trace<'a> {
                 let run = "allow UDP 6783 and 6784 between these hosts, in both directions; 'weave doctor --all' shows all paths";
                 return Err(Fault::new(Cause::UdpBlocked, what, [run]));
             };
+
             let mut text = match link.path {
                 PathKind::Sleeve | PathKind::Relayed => format!("{ends}: sleeve"),
                 _ => format!("{ends}: fast path"),
@@ -162,6 +178,7 @@ impl<'a> Trace<'a> {
             } else {
                 ", not encrypted"
             };
+
             if let Some(mtu) = link.mtu {
                 text += &format!(", MTU {mtu}");
                 text.extend(
@@ -174,8 +191,10 @@ impl<'a> Trace<'a> {
                 link.round_trip_micros
                     .map(|time| format!(", {}", latency(time))),
             );
+
             self.step("hop", text);
         }
+
         Ok(())
     }
 

@@ -39,6 +39,7 @@ impl Trace<'_> {
             to_host: exposed.and_then(|server| Some(self.host_of(server).ok()??.peer.clone())),
             ..question_of_pair(host, pair, [source, target], pair.port)
         };
+
         let verdict = self.check(request).await?;
         if let Some(name) = verdict.looked_up
             && !verdict.denied
@@ -51,6 +52,7 @@ impl Trace<'_> {
                 ["use a name that its label weave.egress lists"],
             ));
         }
+
         if let Some(why) = verdict.separation {
             return Err(Fault::new(
                 Cause::OtherNetwork,
@@ -58,11 +60,13 @@ impl Trace<'_> {
                 ["see 'weave network ls'"],
             ));
         }
+
         for side in verdict.sides {
             let near_miss = side
                 .near_miss
                 .as_ref()
                 .map(|miss| format!("near miss: {miss}"));
+
             if side.denied {
                 return Err(Fault::of_denial(&side));
             }
@@ -73,6 +77,7 @@ impl Trace<'_> {
                 self.step("policy", near_miss);
             }
         }
+
         Ok(())
     }
 }

@@ -14,6 +14,13 @@ const DNS: Port = Port {
     number: 53,
 };
 
+fn first_of_family(addresses: &[IpAddr], is_ipv4: bool) -> Option<IpAddr> {
+    addresses
+        .iter()
+        .copied()
+        .find(|address| address.is_ipv4() == is_ipv4)
+}
+
 impl Trace<'_> {
     /// As [`Self::pairs`], for the backends of a Service.
     pub(super) fn pairs_with_backends(
@@ -23,11 +30,13 @@ impl Trace<'_> {
         port: Port,
     ) -> Result<Vec<Pair>, Fault> {
         let mut pairs = Vec::new();
+
         for client in clients {
             let mut backends = self.view.backends_for(call, client)?;
             if !pairs.is_empty() {
                 backends.truncate(1);
             }
+
             for backend in backends {
                 let target = Port {
                     number: backend.port(),
@@ -44,6 +53,7 @@ impl Trace<'_> {
                 });
             }
         }
+
         Ok(pairs)
     }
 
@@ -59,6 +69,7 @@ impl Trace<'_> {
             "service",
             format!("{service} {port} leads to {} of this endpoint", pair.port),
         );
+
         let summary = self.follow(pair).await?;
         if call.is_by_name
             && let Some((cause, denial)) = self.dns_denial(&pair.client).await
@@ -73,17 +84,14 @@ impl Trace<'_> {
                 ["allow 53/udp and 53/tcp to the pods of kube-system/kube-dns"],
             ));
         }
-        let same_family = |addresses: &[IpAddr]| {
-            let is_ipv4 = pair.targets.first().is_some_and(IpAddr::is_ipv4);
-            addresses
-                .iter()
-                .copied()
-                .find(|address| address.is_ipv4() == is_ipv4)
-        };
-        let ends = same_family(&pair.client.addresses).zip(same_family(&call.frontends));
+
+        let is_ipv4 = pair.targets.first().is_some_and(IpAddr::is_ipv4);
+        let ends = first_of_family(&pair.client.addresses, is_ipv4)
+            .zip(first_of_family(&call.frontends, is_ipv4));
         let (Some(host), Some((source, to))) = (self.host_of(&pair.client)?, ends) else {
             return Ok(summary);
         };
+
         match self.probe(host, source, Test::Send { to, port }).await? {
             Probed::Answered { .. } => self.step("service", format!("its ClusterIP {to} answers")),
             Probed::Silence { .. } if port.protocol == UDP => {}
@@ -98,6 +106,7 @@ impl Trace<'_> {
                 return Err(Fault::new(Cause::BrokenService, what, [run]));
             }
         }
+
         Ok(summary)
     }
 
@@ -109,15 +118,14 @@ impl Trace<'_> {
             .as_ref()?
             .service("kube-system", "kube-dns")?;
         let source = *client.addresses.first()?;
-        let server = dns
-            .addresses
-            .iter()
-            .find(|one| one.is_ipv4() == source.is_ipv4())?;
+        let server = first_of_family(&dns.addresses, source.is_ipv4())?;
+
         let verdict = self
-            .check(super::question(source, *server, DNS))
+            .check(super::question(source, server, DNS))
             .await
             .ok()?;
         let side = verdict.sides.iter().find(|side| side.denied)?;
+
         Some((Cause::of_denial(side), side.summary()))
     }
 }
