@@ -33,7 +33,7 @@ const ACK: u32 = 0x1000;
 const SAMPLE: u32 = 1024;
 /// Silence after which a flow without a handshake counts as a new one, in ticks.
 const SILENCE: u32 = 32 * SAMPLE;
-/// Bits of a tick in `AGGR_FLOWS` that instead tell which directions have been sampled since.
+/// Low bits of a timestamp in `AGGR_FLOWS`, which are reused to record the directions that have been sampled since then.
 const DIRECTIONS: u32 = 3;
 
 #[btf_map]
@@ -92,13 +92,16 @@ pub unsafe extern "C" fn count_aggregate(skb: *mut __sk_buff, port: u32, flags: 
 #[inline(always)]
 fn is_sampled(ctx: &TcContext, ifindex: u32, flags: u8) -> Option<bool> {
     const PORTS: usize = ETH_LEN + Ipv4Hdr::LEN;
+
     let frame = header_at::<[u8; PORTS + 14]>(ctx.data(), ctx.data_end(), 0)?;
     let number = frame[ETH_LEN + 9];
     let is_plain = protocol(ctx) == ETH_P_IP && frame[ETH_LEN] == IPV4_NO_OPTIONS;
-    if !is_plain || number != UDP && (number != TCP || u32::from(frame[PORTS + 13]) << 8 & SYN != 0)
+    if !is_plain
+        || (number != UDP && (number != TCP || u32::from(frame[PORTS + 13]) << 8 & SYN != 0))
     {
         return None;
     }
+
     // A later fragment has no ports, and is not counted whatever the result is.
     let (remote, ports) = match flags & AggregateKey::OUTBOUND {
         0 => (
@@ -107,6 +110,7 @@ fn is_sampled(ctx: &TcContext, ifindex: u32, flags: u8) -> Option<bool> {
         ),
         _ => (word(frame, ETH_LEN + 16), word(frame, PORTS)),
     };
+
     let recent = Recent::find(u64::from(remote), ports, ifindex, number, flags)?;
     Some(recent.is_sampled() && !is_watched()?)
 }
@@ -130,6 +134,7 @@ impl Recent {
             | u64::from(ifindex << 10 | u32::from(protocol) << 2 | u32::from(flags >> 1));
         let hash = mix(mix(remote).rotate_left(32) ^ rest);
         let slot = AGGR_FLOWS.get_ptr_mut((hash >> (64 - SLOT_BITS)) as u32)?;
+
         // SAFETY: a plain helper call, and an aligned integer of a map, which all CPUs read and write as a whole.
         let (now, found) = unsafe { (bpf_jiffies64() as u32, slot.read_volatile()) };
         let now = now & !DIRECTIONS;
@@ -138,12 +143,14 @@ impl Recent {
         } else {
             SILENCE
         };
+
         let period = if age < SAMPLE {
             found
         } else {
             hash >> 17 << 32 | u64::from(now)
         };
         let renewed = period | u64::from(1 + (flags & AggregateKey::OUTBOUND));
+
         Some(Self {
             slot,
             found,
@@ -200,10 +207,11 @@ fn observe(ctx: &TcContext, ifindex: u32, flags: u8) -> Option<()> {
         }
         _ => return None,
     };
+
     // The ports of the frame's source and destination.
     let (from, to) = match (protocol, read::<u32>(ctx, at)?) {
         (TCP | UDP | SCTP, word) => (u16::from_be(word as u16), u16::from_be((word >> 16) as u16)),
-        // An echo goes from its identifier, made a client's port, to port 0.
+        // ICMP has no ports, so an echo request counts as going from a client port, derived from its identifier, to port 0.
         (ICMP | ICMPV6, word) => {
             let id = (read::<u32>(ctx, at + 4)? as u16) | FIRST_CLIENT_PORT;
             match word as u8 {
@@ -212,19 +220,22 @@ fn observe(ctx: &TcContext, ifindex: u32, flags: u8) -> Option<()> {
                 _ => return None,
             }
         }
-        // IGMP, and MLD behind its hop-by-hop header.
+        // IGMP is not counted, and neither is MLD, which follows a hop-by-hop header.
         (0 | 2, _) => return None,
         _ => (0, 0),
     };
+
     let tcp = if protocol == TCP {
         read::<u32>(ctx, at + 12)?
     } else {
         0
     };
-    // A reset shows no use of an aggregate, and anybody can provoke one.
+
+    // Resets are not counted: anybody can provoke one, so it doesn't show that a service is in use.
     if tcp & RST != 0 {
         return None;
     }
+
     let (own, other) = if is_sent { (from, to) } else { (to, from) };
     let ports = u32::from(other.to_be()) << 16 | u32::from(own.to_be());
     let folded = if remote[0] == 0 {
@@ -233,6 +244,7 @@ fn observe(ctx: &TcContext, ifindex: u32, flags: u8) -> Option<()> {
         remote[0] ^ remote[1].rotate_left(32)
     };
     let recent = Recent::find(folded, ports, ifindex, protocol, flags)?;
+
     let is_watched = is_watched()?;
     if !recent.is_sampled() {
         // SAFETY: as in `Recent::find`.
@@ -240,9 +252,10 @@ fn observe(ctx: &TcContext, ifindex: u32, flags: u8) -> Option<()> {
     } else if tcp & SYN == 0 && !is_watched {
         return None;
     }
+
     let is_syn = tcp & (SYN | ACK) == SYN;
     // A flow without a handshake is new unless it answers a known aggregate. An echo reply is never new.
-    let mut is_new = is_syn || protocol != TCP && recent.age >= SILENCE && (from != 0 || to == 0);
+    let mut is_new = is_syn || (protocol != TCP && recent.age >= SILENCE && (from != 0 || to == 0));
     let mut key = AggregateKey {
         remote,
         ifindex,
@@ -250,6 +263,7 @@ fn observe(ctx: &TcContext, ifindex: u32, flags: u8) -> Option<()> {
         protocol,
         flags,
     };
+
     let mut counts = AGGREGATES.get_ptr_mut(&key);
     if counts.is_none() && !is_syn {
         key.port = from;
@@ -261,24 +275,27 @@ fn observe(ctx: &TcContext, ifindex: u32, flags: u8) -> Option<()> {
             key.flags = flags;
         }
     }
+
     let counts = match counts {
         Some(counts) => counts,
         // The flow may be older than the entries. Its server is taken to have the lower port, if either has a low one. Only
         // the container's own packets show that it takes part.
         None if is_new
-            || flags == AggregateKey::OUTBOUND
+            || (flags == AggregateKey::OUTBOUND
                 && tcp & SYN == 0
-                && key.port < FIRST_CLIENT_PORT =>
+                && key.port < FIRST_CLIENT_PORT) =>
         {
             add_aggregate(&key, is_new)?
         }
         None => return None,
     };
+
     // SAFETY: the fields are integers of maps' values.
     unsafe {
         if is_watched {
             add(&raw mut (*counts).bytes, ctx.len().into());
         }
+
         if is_new {
             add(&raw mut (*counts).connections, 1);
         } else if key.flags != flags {
@@ -286,6 +303,7 @@ fn observe(ctx: &TcContext, ifindex: u32, flags: u8) -> Option<()> {
         } else {
             (*counts).samples = (*counts).samples.wrapping_add(1);
         }
+
         let armed = AGGR_FLAGS.get_ptr_mut(ARMED)?;
         let is_first =
             (*counts).connections == 0 && (*counts).samples.wrapping_add((*counts).accepted) == 1;
@@ -294,6 +312,7 @@ fn observe(ctx: &TcContext, ifindex: u32, flags: u8) -> Option<()> {
             let _ = AGGR_EVENTS.output(&ifindex, 0);
         }
     }
+
     Some(())
 }
 
@@ -308,6 +327,7 @@ fn add_aggregate(key: &AggregateKey, is_new: bool) -> Option<*mut AggregateCount
         BPF_NOEXIST.into(),
     );
     let quota = AGGR_QUOTAS.get_ptr_mut(&index)?;
+
     // SAFETY: the fields are integers of a map's value.
     unsafe {
         if (*quota).used < key.limit()
@@ -321,6 +341,7 @@ fn add_aggregate(key: &AggregateKey, is_new: bool) -> Option<*mut AggregateCount
         {
             add(&raw mut (*quota).used, 1);
         }
+
         let counts = AGGREGATES.get_ptr_mut(key);
         if counts.is_none() && is_new {
             add(&raw mut (*quota).lost, 1);

@@ -27,11 +27,11 @@ use crate::packet::{ETH_LEN, ETH_P_IPV6, eth_words, header_at, store, word};
 /// Hop limit of neighbour discovery, whose admission depends on more than its addresses.
 pub const DISCOVERY_HOP_LIMIT: u8 = 255;
 
-// Questions in the cache, to which a short ID is added.
+// Kinds of cached look-up. A cache key combines one of them with a peer's short ID.
 const ROUTE: u32 = 1 << 16;
 const ADMIT: u32 = 2 << 16;
 const ADMIT_RELAYED: u32 = 3 << 16;
-/// Answer that the cache does not have.
+/// Result of a cache miss.
 const UNKNOWN: u32 = u32::MAX;
 
 // Values in place of a short ID.
@@ -68,10 +68,12 @@ pub fn route(ctx: &TcContext, config: &Config, by_mac: u32) -> u32 {
     if !is_on(config) {
         return by_mac;
     }
+
     let known = cached(ctx, ROUTE | by_mac, UNKNOWN);
     if known != UNKNOWN {
         return known;
     }
+
     parse(ctx, 0);
     let peer = route_packet(by_mac);
     if peer == NOBODY {
@@ -86,6 +88,7 @@ pub fn route(ctx: &TcContext, config: &Config, by_mac: u32) -> u32 {
     } else {
         core::hint::black_box(cached(ctx, ROUTE | by_mac, peer));
     }
+
     peer
 }
 
@@ -95,6 +98,7 @@ pub fn agrees(ctx: &TcContext, config: &Config, by_mac: u32) -> bool {
     if !is_on(config) {
         return true;
     }
+
     parse(ctx, 0);
     route_packet(by_mac) == by_mac && admit_packet(config.short_id, 0) != Admission::Refused as u32
 }
@@ -105,6 +109,7 @@ pub fn admit(ctx: &TcContext, config: &Config, src: u32, is_relayed: bool) -> Op
     if !is_on(config) {
         return Some(Authority::Unchecked);
     }
+
     let question = src | if is_relayed { ADMIT_RELAYED } else { ADMIT };
     let mut admission = cached(ctx, question, UNKNOWN);
     if admission == UNKNOWN || admission == Admission::Refused as u32 {
@@ -112,18 +117,21 @@ pub fn admit(ctx: &TcContext, config: &Config, src: u32, is_relayed: bool) -> Op
         admission = admit_packet(src, is_relayed.into());
         core::hint::black_box(cached(ctx, question, admission));
     }
+
     if admission != Admission::Refused as u32 {
         return Some(Authority::of(
             admission == Admission::Granted as u32,
             is_relayed,
         ));
     }
+
     if is_relayed {
         count!(flood_filtered);
     } else {
         count!(ctx, drop_unallowed_source);
         core::hint::black_box(record_refusal(src, 0));
     }
+
     None
 }
 
@@ -156,12 +164,14 @@ pub fn is_hidden(ctx: &TcContext, neighbour: u32) -> bool {
     if !config().is_some_and(|config| is_on(config) && !relays_floods(config)) {
         return false;
     }
+
     parse(ctx, 0);
     let has_entry = |packet: &Packet| look_up(Key::HIDDEN | neighbour, packet.source()) != 0;
     let is_hidden = PACKET.get(0).is_some_and(has_entry);
     if is_hidden {
         count!(flood_hidden);
     }
+
     is_hidden
 }
 
@@ -172,6 +182,7 @@ pub fn flood_route(ctx: &TcContext, config: &Config) -> u32 {
     if !is_on(config) || !relays_floods(config) {
         return ALL;
     }
+
     parse(ctx, 0);
     route_flood(config.short_id)
 }
@@ -254,6 +265,7 @@ unsafe extern "C" fn parse_packet(skb: *mut __sk_buff, start: u32) -> u32 {
     let Some(packet) = PACKET.get_ptr_mut(0) else {
         return 0;
     };
+
     let frame = Inner {
         ctx: TcContext::new(skb),
         start: start as usize,
@@ -280,6 +292,7 @@ extern "C" fn route_packet(by_mac: u32) -> u32 {
     let Some(packet) = PACKET.get(0) else {
         return NOBODY;
     };
+
     match packet.route(&Trie, (by_mac != ALL).then_some(by_mac)) {
         Route::ByMac => by_mac,
         Route::To(peer) => peer,
@@ -308,6 +321,7 @@ extern "C" fn record_refusal(peer: u32, is_destination: u32) -> u32 {
     let Some(packet) = PACKET.get(0) else {
         return 0;
     };
+
     let ip = if is_destination == 0 {
         packet.claimed()
     } else {
@@ -316,6 +330,7 @@ extern "C" fn record_refusal(peer: u32, is_destination: u32) -> u32 {
     if peer == ALL || ip[0] | ip[1] == 0 {
         return 0;
     }
+
     let refusal = Refusal {
         // SAFETY: plain helper call.
         time_ns: unsafe { bpf_ktime_get_ns() },
@@ -348,6 +363,7 @@ unsafe extern "C" fn cached_answer(skb: *mut __sk_buff, question: u32, answer: u
         Some(Miss(slot)) => *slot = UNKNOWN,
         None => {}
     }
+
     UNKNOWN
 }
 
@@ -355,11 +371,13 @@ unsafe extern "C" fn cached_answer(skb: *mut __sk_buff, question: u32, answer: u
 #[inline(always)]
 fn cache_key(ctx: &TcContext, question: u32) -> Option<flow_cache::Key> {
     const HOP_LIMIT: usize = ETH_LEN + offset_of!(Ipv6Hdr, hop_limit);
+
     let start = header_at::<[u8; HOP_LIMIT + 1]>(ctx.data(), ctx.data_end(), 0)?;
     let ether_type = word(start, offset_of!(EthHdr, ether_type));
     if ether_type == ETH_P_IPV6 && start[HOP_LIMIT] == DISCOVERY_HOP_LIMIT {
         return None;
     }
+
     Some(flow_cache::Key {
         eth: eth_words(start),
         addresses: flow_cache::addresses(ctx, ether_type, ETH_LEN)?,

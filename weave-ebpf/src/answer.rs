@@ -38,6 +38,7 @@ fn arp(ctx: &TcContext, request: &EthHdr) -> bool {
     let Ok(request_header) = ctx.load::<ArpHdr>(ETH_LEN) else {
         return false;
     };
+
     let reply = ArpReply {
         eth: EthHdr {
             // Linux soon verifies a broadcast reply with the owner, but would trust a unicast reply for longer.
@@ -54,6 +55,7 @@ fn arp(ctx: &TcContext, request: &EthHdr) -> bool {
             ..request_header
         },
     };
+
     let written = store(ctx, &reply);
     if written {
         count!(arp_answered);
@@ -84,9 +86,11 @@ fn advertisement(ctx: &TcContext, request: &EthHdr) -> bool {
     /// Flag "override": the answer replaces an older one.
     const OVERRIDE: u8 = 0x20;
     const TARGET_MAC: u8 = 2;
+
     let Ok(request_header) = ctx.load::<Ipv6Hdr>(ETH_LEN) else {
         return false;
     };
+
     // Only requests with exactly one option, the requester's MAC address, are answered: the answer has the same length.
     if request_header.payload_len != LEN {
         return false;
@@ -94,6 +98,7 @@ fn advertisement(ctx: &TcContext, request: &EthHdr) -> bool {
     let Ok(target) = ctx.load::<[u8; 16]>(ETH_LEN + Ipv6Hdr::LEN + Icmpv6Hdr::LEN) else {
         return false;
     };
+
     let [a, b, c, d, e, f] = mac;
     let mut message = Discovery {
         icmp: Icmpv6Hdr {
@@ -105,17 +110,20 @@ fn advertisement(ctx: &TcContext, request: &EthHdr) -> bool {
         target,
         option: [TARGET_MAC, 1, a, b, c, d, e, f],
     };
+
     let mut ip = Ipv6Hdr {
         src_addr: target,
         dst_addr: request_header.src_addr,
         ..request_header
     };
     message.icmp.check = checksum(checksum_add(pseudo_header(&mut ip), &mut message));
+
     let eth = EthHdr {
         dst_addr: request.src_addr,
         src_addr: mac,
         ether_type: request.ether_type,
     };
+
     let written = store(ctx, &Advertisement { eth, ip, message });
     if written {
         count!(ns_answered);

@@ -37,6 +37,7 @@ pub fn deliver<I: OuterIp>(ctx: &TcContext, outer: &Outer<I>, delivery: Delivery
         I::DECAP_OTHER
     };
     let size = Size::outer(ctx, Outer::<I>::LEN);
+
     if ctx
         .adjust_room(
             -(Outer::<I>::LEN as i32),
@@ -50,15 +51,18 @@ pub fn deliver<I: OuterIp>(ctx: &TcContext, outer: &Outer<I>, delivery: Delivery
         count!(to_stack);
         return NEXT;
     }
+
     let Some(eth) = start_mut(ctx) else {
         count!(ctx, drop_error);
         return DROP;
     };
     set_eth_words(eth, inner);
+
     if may_mark(mark) && !ecn::decapsulate(ctx, mark) {
         count!(ctx, drop_congested);
         return DROP;
     }
+
     count!(decap);
     count_received(delivery.neighbour, size);
     redirect_peer(ctx, delivery.port)

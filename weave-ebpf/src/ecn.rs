@@ -1,5 +1,5 @@
-//! Traffic class of inner packets, as far as the tunnel concerns it (RFC 6040). The kernel's VXLAN device treats the ECN
-//! field of its packets itself.
+//! Handling of the traffic class of inner packets when they enter and leave the tunnel (RFC 6040). The kernel's VXLAN device
+//! handles the ECN field of its own packets.
 
 use core::mem::offset_of;
 
@@ -41,12 +41,14 @@ pub fn decapsulate(ctx: &TcContext, outer: u8) -> bool {
     let Some(new) = ecn::decapsulate(u16::from_be(old), is_ipv6, outer).map(u16::to_be) else {
         return false;
     };
+
     // The sum that a network card has computed over the packet must stay right. In IPv4 the two changes cancel out.
     if is_ipv6 {
         return ctx
             .store(ETH_LEN, &new, BPF_F_RECOMPUTE_CSUM.into())
             .is_ok();
     }
+
     let check = ETH_LEN + offset_of!(Ipv4Hdr, check);
     ctx.l3_csum_replace(check, old.into(), new.into(), 2)
         .is_ok()

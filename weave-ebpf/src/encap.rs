@@ -1,4 +1,7 @@
 //! Encapsulation: frames to other peers in VXLAN.
+//!
+//! A `Tunnel` holds prepared outer headers, which are written straight around a frame. The other way out is the kernel's VXLAN
+//! device, for which `set_key` attaches a tunnel key to the frame.
 
 use core::mem::MaybeUninit;
 
@@ -69,6 +72,7 @@ pub fn send(ctx: &TcContext, inner: &EthHdr, hop: &NextHop, vni: u32) -> i32 {
         copied: 0,
         headers: MaybeUninit::uninit(),
     };
+
     prepare(&mut tunnel, inner, hop, vni);
     tunnel.send(ctx)
 }
@@ -79,6 +83,7 @@ pub fn prepare(tunnel: &mut Tunnel, inner: &EthHdr, hop: &NextHop, vni: u32) {
     tunnel.mtu = hop.mtu;
     tunnel.egress = Egress::from_next_hop(hop);
     tunnel.copied = ecn::copied();
+
     if tunnel.egress.flags & NextHop::IPV6 == 0 {
         tunnel.set_headers::<Ipv4Hdr>(inner, hop, vni);
     } else {
@@ -102,6 +107,7 @@ impl Tunnel {
             vxlan: VxlanHdr::new(vni),
             inner: *inner,
         };
+
         // SAFETY: `headers` has room for the headers of either family.
         unsafe { self.headers.as_mut_ptr().cast::<Outer<I>>().write(outer) };
     }
@@ -119,6 +125,7 @@ impl Tunnel {
         if let Err(verdict) = written {
             return verdict;
         }
+
         if self.egress.via < MAX_PEERS {
             count!(encap);
         }
@@ -130,6 +137,7 @@ impl Tunnel {
     fn write<I: OuterIp>(&self, ctx: &TcContext, size: Size) -> Result<(), i32> {
         let hash = flow_hash(ctx);
         let class = ecn::class(ctx) & self.copied;
+
         let grow = |flags| {
             ctx.adjust_room(
                 Outer::<I>::LEN as i32,
@@ -142,6 +150,7 @@ impl Tunnel {
         grow(FLAGS_FOR_OFFLOAD)
             .or_else(|_| grow(FLAGS))
             .or(Err(NEXT))?;
+
         let Some(outer) = start_mut::<Outer<I>>(ctx) else {
             count!(drop_error);
             return Err(DROP);
@@ -153,17 +162,20 @@ impl Tunnel {
         if !len.is_multiple_of(8) {
             set_word(outer, len - 4, word::<u32, _>(&self.headers, len - 4));
         }
+
         // The length of a GSO packet may overflow here: segmentation writes it anew for each segment.
         let udp_len = (size.bytes + (UdpHdr::LEN + VxlanHdr::LEN) as u32) as u16;
         outer.ip.complete(udp_len, hash, class);
         set_word(&mut outer.udp.len, 0, udp_len.to_be());
+
         // The source port is a hash of the flow in the ephemeral range, as with the kernel's VXLAN device (RFC 7348
         // section 5).
         set_word(
             &mut outer.udp.src,
             0,
-            (0x8000 | (hash ^ hash >> 16) as u16).to_be(),
+            (0x8000 | (hash ^ (hash >> 16)) as u16).to_be(),
         );
+
         Ok(())
     }
 }
@@ -198,6 +210,7 @@ impl Egress {
         if self.flags & NextHop::HAS_MACS != 0 {
             return redirect(self.ifindex);
         }
+
         // SAFETY: plain helper call; without parameters the kernel looks up the route itself.
         unsafe { bpf_redirect_neigh(self.ifindex, core::ptr::null_mut(), 0, 0) as i32 }
     }
@@ -206,7 +219,7 @@ impl Egress {
 /// Attaches the tunnel key with which the VXLAN device of `hop` will send the frame; `false` if the kernel refuses.
 /// `fragment` allows the outer packet to be fragmented, which the kernel does over IPv4 only.
 ///
-/// This function is not inlined, to save stack space, as [`send`].
+/// This function is not inlined, to save stack space, like [`send`].
 #[inline(never)]
 pub fn set_key(ctx: &TcContext, hop: &NextHop, vni: u32, ttl: u8, fragment: bool) -> bool {
     count_sent(hop.via, Size::inner(ctx));
@@ -214,6 +227,7 @@ pub fn set_key(ctx: &TcContext, hop: &NextHop, vni: u32, ttl: u8, fragment: bool
         // SAFETY: plain helper call.
         unsafe { bpf_set_hash(ctx.skb.skb, packet_hash(hop.tunnel, flow_hash(ctx))) };
     }
+
     let ipv6 = hop.flags & NextHop::IPV6 != 0;
     // Every field is written, as the verifier would have to follow a call of memset for each hop of a flood.
     let mut key = bpf_tunnel_key {
@@ -230,6 +244,7 @@ pub fn set_key(ctx: &TcContext, hop: &NextHop, vni: u32, ttl: u8, fragment: bool
             local_ipv6: key_address(&hop.local_ip, ipv6),
         },
     };
+
     let df = if fragment {
         0
     } else {
@@ -238,6 +253,7 @@ pub fn set_key(ctx: &TcContext, hop: &NextHop, vni: u32, ttl: u8, fragment: bool
     let family = if ipv6 { BPF_F_TUNINFO_IPV6 as u64 } else { 0 };
     let flags = BPF_F_ZERO_CSUM_TX as u64 | df | family;
     let key = core::ptr::from_mut(&mut key);
+
     // SAFETY: `key` is valid for both lengths. The first includes the local address. Kernels before 5.19 (commit
     // 26101f5ab6bd) refuse it, and choose the address by the route.
     unsafe {

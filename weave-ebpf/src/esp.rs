@@ -17,7 +17,7 @@ use crate::packet::{
 use crate::underlay::is_valid;
 use crate::{decap, encap};
 
-/// The states write an IPv4 header, whichever family the underlay has.
+/// The IPsec states write an IPv4 header, whichever family the underlay has.
 type Headers = Outer<Ipv4Hdr>;
 
 /// Length of the shortest packet from which the kernel removes the headers, in bytes.
@@ -49,7 +49,7 @@ impl Decrypted {
         set(1, self.from);
         set(2, self.vni);
         set(3, self.packets);
-        set(4, u32::from(self.class) << 8 | u32::from(self.ttl));
+        set(4, (u32::from(self.class) << 8) | u32::from(self.ttl));
     }
 
     /// Reads the values of a frame without a tunnel key. Frames from the network have one, so they cannot forge these.
@@ -60,6 +60,7 @@ impl Decrypted {
         if get(0) != MAGIC {
             return None;
         }
+
         Some(Self {
             from: get(1),
             vni: get(2),
@@ -79,10 +80,12 @@ pub fn ingress(ctx: &TcContext) -> i32 {
     let Some(config) = config() else {
         return DROP;
     };
+
     if normalize(ctx).is_none() || decapsulate(ctx).is_none() {
         count!(drop_malformed);
         return DROP;
     }
+
     // SAFETY: plain helper call.
     unsafe { bpf_redirect(config.vxlan_ifindex, BPF_F_INGRESS as u64) as i32 }
 }
@@ -101,6 +104,7 @@ fn normalize(ctx: &TcContext) -> Option<()> {
     if error != 0 || protocol(ctx) != ETH_P_IP {
         return None;
     }
+
     // The packet still has the link header of the underlay, if that has one.
     match ctx.len().wrapping_sub(u16::from_be(ip_len).into()) as usize {
         ETH_LEN => {}
@@ -108,9 +112,11 @@ fn normalize(ctx: &TcContext) -> Option<()> {
         0 if unsafe { bpf_skb_change_head(skb, ETH_LEN as u32, 0) } == 0 => {}
         _ => return None,
     }
+
     if start_mut::<Headers>(ctx).is_none() {
         ctx.pull_data(size_of::<Headers>() as u32).ok()?;
     }
+
     // SAFETY: plain helper call.
     (ctx.len() >= MIN_LEN || unsafe { bpf_skb_change_tail(skb, MIN_LEN, 0) } == 0).then_some(())
 }
@@ -122,6 +128,7 @@ fn decapsulate(ctx: &TcContext) -> Option<()> {
     if !outer.ip.is_udp() || !is_valid(&outer.vxlan) {
         return None;
     }
+
     let decrypted = Decrypted {
         from: short_id_of(outer.ip.src_addr)?.into(),
         vni: outer.vxlan.vni(),
@@ -130,6 +137,7 @@ fn decapsulate(ctx: &TcContext) -> Option<()> {
         class: outer.ip.tos,
     };
     decrypted.write(ctx);
+
     let inner = eth_words(&outer.inner);
     let mode = bpf_adj_room_mode::BPF_ADJ_ROOM_MAC;
     ctx.adjust_room(-(Headers::LEN as i32), mode, decap::FLAGS)
@@ -150,6 +158,7 @@ pub fn send_for_sleeve(ctx: &TcContext) -> i32 {
     {
         return OK;
     }
+
     count!(drop_error);
     DROP
 }

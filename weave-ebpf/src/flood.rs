@@ -22,6 +22,7 @@ pub fn start(ctx: &TcContext, config: &Config) {
     if owner == allowed::ALL {
         return send_copies(ctx, origin, CHECKED, TTL);
     }
+
     set_tc_index(ctx, ROUTED);
     // An owner on the fast path is asked even while no daemon runs. Userspace sends all other copies.
     if owner != allowed::NOBODY {
@@ -47,9 +48,11 @@ pub fn send_copies(ctx: &TcContext, origin: u32, from: u32, ttl: u8) {
         count!(ctx, drop_ttl);
         return;
     }
+
     let former_mark = tc_index(ctx) as u16;
     let former_priority = priority(ctx);
     set_tc_index(ctx, ROUTED);
+
     for index in 0..MAX_FLOOD_HOPS {
         if index as u32 >= hops.count {
             break;
@@ -58,6 +61,7 @@ pub fn send_copies(ctx: &TcContext, origin: u32, from: u32, ttl: u8) {
         // SAFETY: a call within BPF, with the context of this program.
         unsafe { flood_copy(ctx.skb.skb, neighbour, origin, u32::from(ttl)) };
     }
+
     set_tc_index(ctx, former_mark);
     set_priority(ctx, former_priority);
 }
@@ -85,6 +89,7 @@ pub unsafe extern "C" fn flood_copy(
     if multicast::is_unwanted(&ctx, neighbour.into()) || allowed::is_hidden(&ctx, neighbour) {
         return 0;
     }
+
     let Some(hop) = usable_next_hop(neighbour) else {
         count!(&ctx, drop_no_route);
         return 0;
@@ -97,6 +102,7 @@ pub unsafe extern "C" fn flood_copy(
         copy_to_sleeve(&ctx, Some(neighbour), origin);
         return 0;
     }
+
     if set_key(&ctx, hop, vni(neighbour, origin), ttl as u8, true)
         && ctx.clone_redirect(hop.vxlan_ifindex, 0).is_ok()
     {
@@ -104,6 +110,7 @@ pub unsafe extern "C" fn flood_copy(
     } else {
         count!(&ctx, drop_error);
     }
+
     0
 }
 

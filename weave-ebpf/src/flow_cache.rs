@@ -79,24 +79,27 @@ pub fn addresses(ctx: &TcContext, ether_type: u16, at: usize) -> Option<[u64; 4]
 pub fn entry<V>(cache: &PerCpuArray<Slot<V>, SLOTS>, key: Key) -> Option<Entry<V>> {
     // SAFETY: an aligned integer of the map.
     let generation = unsafe { GENERATION.get_ptr(0)?.read_volatile() };
+
     // Fibonacci hashing.
-    let hash = (key.eth[0] ^ key.eth[1] << 5 ^ key.addresses[1] ^ key.addresses[3] >> 32)
+    let hash = (key.eth[0] ^ (key.eth[1] << 5) ^ key.addresses[1] ^ (key.addresses[3] >> 32))
         .wrapping_mul(0x9e37_79b9_7f4a_7c15);
     // SAFETY: the slot belongs to this CPU, on which the programs do not interrupt each other.
     let slot = unsafe { &mut *cache.get_ptr_mut((hash >> (64 - SLOT_BITS)) as u32)? };
-    let differences = slot.generation ^ generation
-        | slot.key.eth[0] ^ key.eth[0]
-        | slot.key.eth[1] ^ key.eth[1]
-        | slot.key.addresses[0] ^ key.addresses[0]
-        | slot.key.addresses[1] ^ key.addresses[1]
-        | slot.key.addresses[2] ^ key.addresses[2]
-        | slot.key.addresses[3] ^ key.addresses[3]
-        | slot.key.neighbour[0] ^ key.neighbour[0]
-        | slot.key.neighbour[1] ^ key.neighbour[1]
-        | slot.key.origin ^ key.origin;
+
+    let differences = (slot.generation ^ generation)
+        | (slot.key.eth[0] ^ key.eth[0])
+        | (slot.key.eth[1] ^ key.eth[1])
+        | (slot.key.addresses[0] ^ key.addresses[0])
+        | (slot.key.addresses[1] ^ key.addresses[1])
+        | (slot.key.addresses[2] ^ key.addresses[2])
+        | (slot.key.addresses[3] ^ key.addresses[3])
+        | (slot.key.neighbour[0] ^ key.neighbour[0])
+        | (slot.key.neighbour[1] ^ key.neighbour[1])
+        | (slot.key.origin ^ key.origin);
     if differences == 0 {
         return Some(Entry::Hit(&mut slot.value));
     }
+
     slot.generation = generation;
     slot.key = key;
     Some(Entry::Miss(&mut slot.value))
@@ -106,7 +109,7 @@ pub fn entry<V>(cache: &PerCpuArray<Slot<V>, SLOTS>, key: Key) -> Option<Entry<V
 #[inline(always)]
 pub fn invalidate() {
     if let Some(generation) = GENERATION.get_ptr_mut(0) {
-        // SAFETY: an aligned integer of the map. Unlike a counter, the time gives simultaneous writers no old value.
+        // SAFETY: an aligned integer of the map. Unlike a counter, the time never makes simultaneous writers store an old value.
         unsafe { generation.write_volatile(bpf_ktime_get_ns()) };
     }
 }

@@ -79,7 +79,7 @@ pub fn from_host(ctx: &TcContext) -> i32 {
         return refuse();
     }
 
-    // Routing takes the socket from the packets of others.
+    // Only this host's own packets still have a socket, because routing detaches it from forwarded ones.
     if ingress_ifindex(ctx) == 0 && has_socket(ctx) {
         set_priority(ctx, mark::TRUSTED);
     } else if priority(ctx) != mark::ANSWER && networks::is_from_container(ctx) {

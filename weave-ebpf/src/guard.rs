@@ -24,6 +24,7 @@ pub fn egress(ctx: &TcContext) -> i32 {
     if !leaks {
         return NEXT;
     }
+
     count!(ctx, drop_unencrypted);
     DROP
 }
@@ -34,6 +35,7 @@ fn leaks<I: OuterIp>(ctx: &TcContext) -> bool {
     let (Some(config), Ok(port)) = (config(), port) else {
         return false;
     };
+
     is_vxlan_port(config, u16::from_be(port))
         && ctx.load::<Outer<I>>(0).is_ok_and(|outer| {
             outer.ip.is_udp()

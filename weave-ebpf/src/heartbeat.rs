@@ -27,6 +27,7 @@ pub fn send(ctx: &TcContext, eth: &EthHdr) -> i32 {
     ) else {
         return DROP;
     };
+
     let neighbour = hop.via;
     if hop.flags & NextHop::USABLE != 0
         && let Some(in_use) = usable_next_hop(neighbour)
@@ -36,6 +37,7 @@ pub fn send(ctx: &TcContext, eth: &EthHdr) -> i32 {
     {
         hop = *in_use;
     }
+
     // No neighbour has this short ID, so the heartbeat does not count as traffic.
     hop.via = MAX_PEERS;
     if !store_at(
@@ -45,6 +47,7 @@ pub fn send(ctx: &TcContext, eth: &EthHdr) -> i32 {
     ) {
         return DROP;
     }
+
     let vni = vni(neighbour, config.short_id);
     if u16::from(kind) != Heartbeat::BYPASS {
         return if encap::set_key(ctx, &hop, vni, TTL, false) {
@@ -53,6 +56,7 @@ pub fn send(ctx: &TcContext, eth: &EthHdr) -> i32 {
             DROP
         };
     }
+
     match encap::send(ctx, eth, &hop, vni) {
         NEXT => DROP,
         verdict => verdict,
@@ -67,6 +71,7 @@ pub fn report(ctx: &TcContext, eth: &EthHdr, outer_src: Ipv6, (dst, src): (u32, 
         count!(ctx, drop_malformed);
         return;
     }
+
     let (Ok(uid), Ok(claimed)) = (
         ctx.load::<[u8; 8]>(ETH_LEN),
         ctx.load::<[u8; 2]>(ETH_LEN + 8),
@@ -74,6 +79,7 @@ pub fn report(ctx: &TcContext, eth: &EthHdr, outer_src: Ipv6, (dst, src): (u32, 
         count!(ctx, drop_malformed);
         return;
     };
+
     let event = Heartbeat {
         conn_uid: u64::from_be_bytes(uid),
         frame_len,

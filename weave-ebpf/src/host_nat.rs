@@ -71,7 +71,7 @@ pub unsafe extern "C" fn bypass_flow(skb: *mut __sk_buff, start: u32, permit: u3
     )
 }
 
-/// `at`: offset of the IP header, in bytes.
+/// Implements `bypass_flow` for the packet whose IP header is at byte `at`.
 #[inline(always)]
 fn skips_bridge(ctx: &TcContext, at: usize, permit: bool) -> Option<bool> {
     let seed = u64::from(HOST_NAT.load());
@@ -81,7 +81,7 @@ fn skips_bridge(ctx: &TcContext, at: usize, permit: bool) -> Option<bool> {
             if first as u8 != IPV4_NO_OPTIONS || u32::from_be(fragment) & FRAGMENT != 0 {
                 return None;
             }
-            let end = |address: u32| seed << 32 | u64::from(address);
+            let end = |address: u32| (seed << 32) | u64::from(address);
             (
                 (third >> 8) as u8,
                 end(source),
@@ -96,6 +96,7 @@ fn skips_bridge(ctx: &TcContext, at: usize, permit: bool) -> Option<bool> {
         }
         _ => return Some(true),
     };
+
     let ports: u32 = ctx.load(at).ok()?;
     let is_border = match protocol {
         // Only errors, which may quote a translated packet, need the bridge. The first byte is the type. All of ICMP for
@@ -105,6 +106,7 @@ fn skips_bridge(ctx: &TcContext, at: usize, permit: bool) -> Option<bool> {
         UDP => false,
         _ => return None,
     };
+
     // The sum is the same for both directions.
     let end = |address, port: u32| mix(mix(address) ^ u64::from(port));
     let hash = mix(
@@ -112,17 +114,20 @@ fn skips_bridge(ctx: &TcContext, at: usize, permit: bool) -> Option<bool> {
             ^ u64::from(protocol),
     );
     let slot = BYPASS_FLOWS.get_ptr_mut(hash as u32 & ((1 << SLOT_BITS) - 1))?;
+
     // SAFETY: a plain helper call, and an aligned integer of the map, which all CPUs read and write as a whole.
     unsafe {
         let now = bpf_jiffies64() as u32;
         let found = slot.read_volatile();
         let is_live = found >> 32 != 0 && now.wrapping_sub(found as u32) < LIFETIME;
         let is_ours = (found ^ hash) >> 32 == 0;
+
         if is_border && is_ours {
             slot.write_volatile(0);
         } else if permit && !is_border && !is_live {
-            slot.write_volatile(hash >> 32 << 32 | u64::from(now));
+            slot.write_volatile((hash >> 32 << 32) | u64::from(now));
         }
+
         Some(is_live && is_ours && !is_border)
     }
 }
@@ -130,5 +135,5 @@ fn skips_bridge(ctx: &TcContext, at: usize, permit: bool) -> Option<bool> {
 #[inline(always)]
 fn mix(value: u64) -> u64 {
     let product = value.wrapping_mul(0x9e37_79b9_7f4a_7c15);
-    product ^ product >> 32
+    product ^ (product >> 32)
 }

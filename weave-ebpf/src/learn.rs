@@ -36,6 +36,7 @@ pub fn local(config: &Config, address: [u8; 6], ifindex: u32) -> bool {
         Some(_) => count!(moved),
         None => count!(learnt),
     }
+
     let is_limited = LIMITED.get_ptr(port).is_some();
     let entry = MacEntry {
         ifindex: port,
@@ -44,6 +45,7 @@ pub fn local(config: &Config, address: [u8; 6], ifindex: u32) -> bool {
         last_seen_s: 0,
     };
     write(config, address, entry);
+
     is_limited
 }
 
@@ -60,6 +62,7 @@ pub fn remote(
     if !is_valid_source(ctx, address) {
         return false;
     }
+
     let mut flags = if authority == Authority::Granted {
         MacEntry::GRANTED
     } else {
@@ -89,6 +92,7 @@ pub fn remote(
     } else {
         count!(learnt);
     }
+
     write(
         config,
         address,
@@ -102,8 +106,8 @@ pub fn remote(
     true
 }
 
-/// Returns whether `address` is on this host, and a peer may not use it. That it belongs to the container behind its port is
-/// known only if the port's source addresses are checked.
+/// Returns whether `address` is on this host, and a peer may not use it. An address is known to belong to the container behind
+/// its port only if the port's source addresses are checked.
 #[inline(always)]
 fn stays_local(
     config: &Config,
@@ -114,6 +118,7 @@ fn stays_local(
     if authority != Authority::Unchecked && address == config.bridge_mac {
         return true;
     }
+
     let Some(known) = known.filter(|known| known.flags & MacEntry::LOCAL != 0) else {
         return false;
     };

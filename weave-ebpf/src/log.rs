@@ -85,6 +85,7 @@ fn log<C>(ctx: &C, data: usize, data_end: usize, ifindex: u32, counter: u32) -> 
     if !may_log(counter) {
         return 0;
     }
+
     let reason = reason(counter);
     if let Some(outer) = vxlan::<Ipv4Hdr>(data, data_end) {
         debug!(
@@ -119,6 +120,7 @@ fn log<C>(ctx: &C, data: usize, data_end: usize, ifindex: u32, counter: u32) -> 
             reason
         );
     }
+
     0
 }
 
@@ -137,6 +139,7 @@ fn may_log(counter: u32) -> bool {
     let Some(messages) = MESSAGES.get_ptr_mut(counter) else {
         return false;
     };
+
     // SAFETY: plain helper call; the entry belongs to this CPU.
     unsafe {
         let second = (bpf_ktime_get_ns() / 1_000_000_000) as u32;

@@ -124,12 +124,14 @@ pub fn weave_to_port(ctx: TcContext) -> i32 {
     if !networks::may_receive(&ctx, packet::ifindex(&ctx)) {
         return packet::DROP;
     }
+
     host_nat::observe(&ctx, packet::priority(&ctx));
     let verdict = multicast::egress(&ctx);
     if verdict != packet::DROP {
         count_unless_filtered(&ctx, Direction::Ingress);
         substitute::revert(&ctx);
     }
+
     verdict
 }
 

@@ -204,6 +204,7 @@ pub fn count_sent(via: u32, size: Size) {
             (*traffic).bytes_out += u64::from(size.bytes);
         }
     }
+
     if let Some(flag) = TRAFFIC.get_ptr_mut(via) {
         // SAFETY: an aligned integer of the map. If two CPUs find it zero, the daemon gets the event twice.
         unsafe {

@@ -18,15 +18,17 @@ pub fn egress(ctx: &TcContext) -> i32 {
     if !eth.is_some_and(|eth| is_group(eth.dst_addr)) {
         return NEXT;
     }
+
     let group = Listener::COMPLETE;
     let behind = Listener::PORT | u64::from(ifindex(ctx));
-    // Only a multicast router needs such a report, and its port has no list.
+    // Only a multicast router needs an old-style report, and a router's port has no list of groups.
     let suppresses = || {
         is_old_report(ctx) == Some(true) && LISTENERS.get_ptr(Listener { group, behind }).is_some()
     };
     if is_unwanted(ctx, behind) || suppresses() {
         return DROP;
     }
+
     NEXT
 }
 
@@ -58,9 +60,11 @@ pub fn is_unwanted(ctx: &TcContext, behind: u64) -> bool {
     if !load(ETH_LEN + Ipv6Hdr::LEN) && !load(ETH_LEN + Ipv4Hdr::LEN) {
         return false;
     }
+
     let (Some(group), Some(config)) = (group(&start), config()) else {
         return false;
     };
+
     let is_listed = |group| LISTENERS.get_ptr(Listener { group, behind }).is_some();
     // SAFETY: plain helper call.
     let is_current = unsafe { bpf_ktime_get_ns() } < config.listeners_until_ns;
@@ -68,5 +72,6 @@ pub fn is_unwanted(ctx: &TcContext, behind: u64) -> bool {
     if is_unwanted {
         count!(multicast_spared);
     }
+
     is_unwanted
 }

@@ -127,8 +127,10 @@ pub fn refuse(ctx: &TcContext, config: &Config, eth: &EthHdr) -> i32 {
         count!(ctx, drop_other_network);
         return DROP;
     }
+
     // Kernels send such frames by themselves: router solicitations, for example.
     count!(network_filtered);
+
     // MLD has no address of the network, but the daemon's socket at the bridge must see it. Without a destination, the frame
     // gets no further than that socket.
     let is_report = eth.ether_type == ETH_P_IPV6 && ctx.load(IPV6_NEXT) == Ok(HOP_BY_HOP);
@@ -136,6 +138,7 @@ pub fn refuse(ctx: &TcContext, config: &Config, eth: &EthHdr) -> i32 {
         // SAFETY: plain helper call.
         return unsafe { bpf_redirect(config.bridge_ifindex, BPF_F_INGRESS.into()) as i32 };
     }
+
     DROP
 }
 
@@ -203,6 +206,7 @@ fn without_flag(network: NetworkId) -> NetworkId {
 fn read_ends(ctx: &TcContext, start: usize) -> Option<Ends> {
     let ether_type = ctx.load(start + offset_of!(EthHdr, ether_type)).ok()?;
     let (protocol, at) = skip_tags(ctx, ether_type, start + ETH_LEN);
+
     let [source, destination] = match protocol {
         ETH_P_IP => [offset_of!(Ipv4Hdr, src_addr), offset_of!(Ipv4Hdr, dst_addr)],
         ETH_P_ARP => [offset_of!(ArpHdr, spa), offset_of!(ArpHdr, tpa)],
@@ -217,6 +221,7 @@ fn read_ends(ctx: &TcContext, start: usize) -> Option<Ends> {
         ETH_P_IPV6 => [offset_of!(Ipv6Hdr, src_addr), offset_of!(Ipv6Hdr, dst_addr)],
         _ => return None,
     };
+
     let source = network_at(ctx, protocol, at + source)?;
     let destination = network_at(ctx, protocol, at + destination).unwrap_or(OUTSIDE);
     Some(Ends {
@@ -260,6 +265,7 @@ extern "C" fn address_network(high: u64, low: u64) -> NetworkId {
     if let Some(network) = SUBNETS.get(&Key::new(128, [high, low])) {
         return *network;
     }
+
     let is_on_link = if high == 0 {
         matches!(
             u64::from_be(low) as u32,

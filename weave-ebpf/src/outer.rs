@@ -156,7 +156,7 @@ impl OuterIp for Ipv6Hdr {
         set_word(
             &mut self.vcf,
             0,
-            (6 << 28 | u32::from(class) << 20 | hash & 0xf_ffff).to_be(),
+            ((6 << 28) | (u32::from(class) << 20) | (hash & 0xf_ffff)).to_be(),
         );
         set_word(&mut self.payload_len, 0, udp_len.to_be());
     }

@@ -1,4 +1,7 @@
 //! Packet headers, fields of the packet's context, and verdicts.
+//!
+//! The programs share these helpers to read and write headers in ways that the verifier accepts, to compute checksums, and to
+//! redirect frames.
 
 use aya_ebpf::bindings::{TC_ACT_OK, TC_ACT_SHOT, TC_ACT_UNSPEC};
 use aya_ebpf::helpers::generated::{
@@ -60,6 +63,7 @@ pub fn with_checksum(mut ip: Ipv4Hdr) -> Ipv4Hdr {
         + word([ip.src_addr[2], ip.src_addr[3]])
         + word([ip.dst_addr[0], ip.dst_addr[1]])
         + word([ip.dst_addr[2], ip.dst_addr[3]]);
+
     ip.check = (!fold(sum)).to_be_bytes();
     ip
 }
@@ -108,13 +112,13 @@ pub fn checksum(sum: u32) -> [u8; 2] {
 /// VNI of frames from peer `src` to peer `dst`, both as short IDs (wire.md 8.4).
 #[inline(always)]
 pub fn vni(dst: u32, src: u32) -> u32 {
-    (dst & 0xfff) << 12 | (src & 0xfff)
+    ((dst & 0xfff) << 12) | (src & 0xfff)
 }
 
 /// Destination and source peer of a VNI.
 #[inline(always)]
 pub fn vni_peers(vni: u32) -> (u32, u32) {
-    (vni >> 12 & 0xfff, vni & 0xfff)
+    ((vni >> 12) & 0xfff, vni & 0xfff)
 }
 
 /// Returns the header at `offset`, if it is within the linear part of the packet.
@@ -124,6 +128,7 @@ pub fn header_at<T>(data: usize, data_end: usize, offset: usize) -> Option<&'sta
     if start + size_of::<T>() > data_end {
         return None;
     }
+
     // SAFETY: the bounds were checked, as the verifier demands. All header types consist of integers, and headers
     // begin at even addresses. No reference is held across helpers that move packet data.
     Some(unsafe { &*(start as *const T) })
@@ -216,7 +221,7 @@ pub fn ingress_ifindex(ctx: &TcContext) -> u32 {
     unsafe { (&raw const (*ctx.skb.skb).ingress_ifindex).read_volatile() }
 }
 
-/// Returns whether a socket owns the packet. Routing takes that from the packets of others.
+/// Returns whether a socket owns the packet. Forwarded packets have none, because routing detaches it.
 #[inline(always)]
 pub fn has_socket(ctx: &TcContext) -> bool {
     // SAFETY: reads a field of the context, and only compares it with null.
@@ -328,6 +333,7 @@ pub fn redirect_peer(ctx: &TcContext, ifindex: u32) -> i32 {
     if !policy::allows(ctx, ifindex, Direction::Ingress) {
         return DROP;
     }
+
     // SAFETY: plain helper calls. The container's stack would drop a frame for a MAC address other than that of the
     // veth, unless its type is PACKET_HOST (0).
     unsafe {

@@ -19,6 +19,7 @@ pub fn accepts(ctx: &TcContext, config: &Config, src: u32) -> bool {
         count!(ctx, drop_own_source);
         return false;
     }
+
     true
 }
 
@@ -28,6 +29,7 @@ pub fn sender(ctx: &TcContext, config: &Config, ip: &Ipv6, src: u32) -> Option<&
     if !accepts(ctx, config, src) {
         return None;
     }
+
     let Some(sender) = maps::sender(ip) else {
         count!(ctx, drop_unknown_sender);
         return None;
@@ -55,7 +57,7 @@ pub enum Transport {
 }
 
 /// Delivers a frame of peer `src` that has no outer headers: to its container if that is known, else to the bridge.
-/// A flood also goes on along the spanning tree of `src`. `is_relayed`: another peer has handed the frame over.
+/// A flood also goes on along the spanning tree of `src`. `is_relayed` is set if another peer has relayed the frame.
 #[inline(always)]
 pub fn deliver(
     ctx: &TcContext,
@@ -71,6 +73,7 @@ pub fn deliver(
         count!(ctx, drop_forged_origin);
         return DROP;
     }
+
     let authority = allowed::admit(ctx, config, src, is_relayed);
     match authority {
         Some(authority) if !learn::remote(ctx, config, eth.src_addr, src, authority) => {
@@ -81,10 +84,12 @@ pub fn deliver(
         None if !is_for_group => return DROP,
         _ => {}
     }
+
     if let Transport::Vxlan { from, packets, .. } = transport {
         let bytes = ctx.len();
         maps::count_received(from, Size { packets, bytes });
     }
+
     let mut to = None;
     if !is_for_group {
         to = mac(eth.dst_addr).filter(|to| to.flags & MacEntry::LOCAL != 0);
@@ -92,6 +97,7 @@ pub fn deliver(
             to = allowed::readdress(ctx);
         }
     }
+
     if let Some(to) = to {
         if to.skips_bridge() && host_nat::may_skip_bridge(ctx, 0) {
             let port = to.ifindex;
@@ -104,7 +110,7 @@ pub fn deliver(
             }
             return redirect_peer(ctx, port);
         }
-    } else if !is_checked || is_for_group && allowed::flood_route(ctx, config) == allowed::ALL {
+    } else if !is_checked || (is_for_group && allowed::flood_route(ctx, config) == allowed::ALL) {
         count!(flood_relay);
         match transport {
             // The TTL decreases, so that a loop ends (wire.md 12.13).
@@ -115,9 +121,11 @@ pub fn deliver(
             Transport::Sleeve { leaf: true } => count!(flood_astray),
         }
     }
+
     if authority.is_none() {
         return DROP;
     }
+
     count!(bridge_in);
     OK
 }

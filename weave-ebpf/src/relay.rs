@@ -22,6 +22,7 @@ pub fn next_hop(
         count!(ctx, drop_no_route);
         return None;
     };
+
     // Peers whose topologies differ could otherwise send a packet back and forth (wire.md 12.13).
     if leads_back(hop, from, ip) {
         count!(ctx, drop_returning);
@@ -31,6 +32,7 @@ pub fn next_hop(
         count!(ctx, drop_ttl);
         return None;
     }
+
     Some(hop)
 }
 

@@ -34,6 +34,7 @@ pub fn is_message(ctx: &TcContext, eth: &EthHdr, outer: usize) -> bool {
     if eth.ether_type != ETH_P_IPV6 {
         return eth.ether_type == ETH_P_ARP;
     }
+
     let start = outer + ETH_LEN + offset_of!(Ipv6Hdr, next_hdr);
     read(ctx, start) == Some(DISCOVERY)
 }
@@ -54,6 +55,7 @@ impl Message {
         if has_vlan_tag(ctx) {
             return None;
         }
+
         if eth.ether_type == ETH_P_ARP {
             Self::arp(ctx)
         } else {
@@ -67,6 +69,7 @@ impl Message {
         let arp: ArpHdr = ctx.load(ETH_LEN).ok()?;
         // A sender without an address asks whether the address is in use; one that asks for its own announces it.
         let is_request = arp.oper == REQUEST && arp.spa != [0; 4] && arp.spa != arp.tpa;
+
         Some(Self {
             sender: if arp.spa == [0; 4] {
                 NONE
@@ -86,6 +89,7 @@ impl Message {
         let source: Ipv6 = ctx.load(ETH_LEN + offset_of!(Ipv6Hdr, src_addr)).ok()?;
         let kind: u8 = ctx.load(ETH_LEN + Ipv6Hdr::LEN).ok()?;
         let target: Ipv6 = ctx.load(ETH_LEN + Ipv6Hdr::LEN + Icmpv6Hdr::LEN).ok()?;
+
         match kind {
             NEIGHBOUR_SOLICITATION => Some(Self {
                 sender: source,
@@ -106,6 +110,7 @@ impl Message {
         if self.sender == NONE || !networks::includes(ctx, self.sender) {
             return;
         }
+
         if let Some(owner) = OWNERS.get_ptr_mut(self.sender) {
             // SAFETY: an element of a hash map stays valid while the program runs. If two CPUs write at once, one of two
             // true messages counts.
@@ -117,6 +122,7 @@ impl Message {
                 }
             }
         }
+
         let owner = Owner {
             asked_ns: 0,
             mac,
@@ -145,6 +151,7 @@ pub fn handle_local_message(ctx: &TcContext, eth: &mut EthHdr, may_answer: bool)
         return false;
     };
     message.learn(ctx, eth.src_addr);
+
     if message.wanted == NONE || !is_group(eth.dst_addr) || !networks::includes(ctx, message.wanted)
     {
         return false;
@@ -152,6 +159,7 @@ pub fn handle_local_message(ctx: &TcContext, eth: &mut EthHdr, may_answer: bool)
     let Some(owner) = OWNERS.get_ptr_mut(message.wanted) else {
         return false;
     };
+
     // SAFETY: as in `Message::learn`.
     let Owner {
         asked_ns,
@@ -164,12 +172,14 @@ pub fn handle_local_message(ctx: &TcContext, eth: &mut EthHdr, may_answer: bool)
     if is_silent || mac == eth.src_addr || !is_reachable(mac) || !store(ctx, &mac) {
         return false;
     }
+
     eth.dst_addr = mac;
     if may_answer && is_used == 0 {
         // SAFETY: as in `Message::learn`.
         unsafe { (*owner).is_used = 1 };
         return true;
     }
+
     // SAFETY: as in `Message::learn`.
     unsafe { (*owner).asked_ns = now };
     if eth.ether_type == ETH_P_ARP {
@@ -177,6 +187,7 @@ pub fn handle_local_message(ctx: &TcContext, eth: &mut EthHdr, may_answer: bool)
     } else {
         count!(ns_to_owner);
     }
+
     false
 }
 

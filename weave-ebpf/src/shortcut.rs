@@ -56,6 +56,7 @@ pub struct Shortcut {
 pub fn send(ctx: &TcContext, cleared: &mut Cleared) -> Option<i32> {
     const TCP: u8 = IpProto::Tcp as u8;
     const UDP: u8 = IpProto::Udp as u8;
+
     let start = header_at::<Start>(ctx.data(), ctx.data_end(), 0)?;
     let ether_type = word(start, offset_of!(EthHdr, ether_type));
     // With netkit, a container's raw socket can claim a protocol other than that in the frame.
@@ -66,6 +67,7 @@ pub fn send(ctx: &TcContext, cleared: &mut Cleared) -> Option<i32> {
     if ether_type == ETH_P_IPV6 && !matches!(start[IPV6_NEXT], TCP | UDP) {
         return None;
     }
+
     let key = Key {
         eth: eth_words(start),
         addresses: flow_cache::addresses(ctx, ether_type, ETH_LEN)?,
@@ -82,6 +84,7 @@ pub fn send(ctx: &TcContext, cleared: &mut Cleared) -> Option<i32> {
             shortcut
         }
     };
+
     let tunnel = &mut shortcut.tunnel;
     if tunnel.mtu == 0 {
         *cleared = shortcut.cleared;
@@ -96,6 +99,7 @@ pub fn send(ctx: &TcContext, cleared: &mut Cleared) -> Option<i32> {
     if !policy::allows(ctx, ifindex(ctx), Direction::Egress) {
         return Some(DROP);
     }
+
     Some(tunnel.send(ctx)).filter(|verdict| *verdict != NEXT)
 }
 
@@ -123,13 +127,16 @@ fn find_tunnel(ctx: &TcContext, tunnel: &mut Tunnel) -> Option<()> {
         .filter(|to| to.flags & MacEntry::LOCAL == 0 && !is_group(eth.dst_addr))?;
     let peer = u32::from(to.peer);
     let hop = usable_next_hop(peer).filter(|hop| hop.flags & NextHop::NO_BYPASS == 0)?;
+
     // Without a VXLAN device in the configuration, Open vSwitch forwards all frames.
     let config = config().filter(|config| config.vxlan_ifindex != 0)?;
     let port = ifindex(ctx);
+
     // The source address must have been learnt at this port recently, and the port must have no bandwidth limit.
     mac(eth.src_addr).filter(|from| {
         from.flags == MacEntry::LOCAL && from.ifindex == port && !learn::is_stale(config, from)
     })?;
+
     if let Some(source) = source(port) {
         let has_ip = if eth.ether_type == ETH_P_IP {
             spoof::has_ip(source, word::<u32, _>(start, IPV4_SOURCE).to_ne_bytes())
@@ -144,6 +151,7 @@ fn find_tunnel(ctx: &TcContext, tunnel: &mut Tunnel) -> Option<()> {
     if !allowed::agrees(ctx, config, peer) {
         return None;
     }
+
     encap::prepare(tunnel, eth, hop, vni(peer, config.short_id));
     Some(())
 }

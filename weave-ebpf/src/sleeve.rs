@@ -27,6 +27,7 @@ pub fn send(ctx: &TcContext, config: &Config, dst: u32, src: u32) -> i32 {
     if config.sleeve_ifindex == ifindex(ctx) {
         return add_prefix(ctx, dst, src);
     }
+
     set_priority(ctx, vni(dst, src));
     set_tc_index(ctx, ROUTED);
     redirect(config.sleeve_ifindex)
@@ -50,6 +51,7 @@ pub fn egress(ctx: &TcContext) -> i32 {
     if tc_index(ctx) != u32::from(ROUTED) {
         return transmit::from_bridge(ctx);
     }
+
     let (dst, src) = vni_peers(priority(ctx));
     set_tc_index(ctx, 0);
     set_priority(ctx, 0);
@@ -70,12 +72,14 @@ fn add_prefix(ctx: &TcContext, dst: u32, src: u32) -> i32 {
         dst: dst as u16,
         src: src as u16,
     };
+
     // SAFETY: plain helper call.
     let error = unsafe { bpf_skb_change_head(ctx.skb.skb, size_of::<SleevePrefix>() as u32, 0) };
     if error != 0 || !store(ctx, &prefix) {
         count!(ctx, drop_error);
         return DROP;
     }
+
     OK
 }
 
@@ -87,22 +91,26 @@ pub fn ingress(ctx: &TcContext) -> i32 {
     if !has_vlan_tag(ctx) {
         return OK;
     }
+
     // SAFETY: reads a field of the context.
     let tag = unsafe { (*ctx.skb.skb).vlan_tci };
     let src = tag & 0xfff;
     let leaf = tag & u32::from(LEAF_TAG) != 0;
     let is_relayed = tag & u32::from(RELAYED_TAG) != 0;
+
     // SAFETY: plain helper call. If the frame has a tag of its own, the kernel now moves that one to the context.
     if unsafe { bpf_skb_vlan_pop(ctx.skb.skb) } != 0 {
         count!(ctx, drop_error);
         return DROP;
     }
+
     let (Some(config), Some(eth)) = (config(), eth(ctx)) else {
         return DROP;
     };
     if !receive::accepts(ctx, config, src) {
         return DROP;
     }
+
     receive::deliver(
         ctx,
         config,

@@ -28,12 +28,14 @@ const MAX_TAGS: usize = 2;
 pub fn has_consistent_protocol(ctx: &TcContext, eth: &EthHdr) -> bool {
     // Smaller values in the header are lengths (IEEE 802.3), for which the kernel has small protocol numbers.
     const FIRST_ETHER_TYPE: u16 = 0x600;
+
     let named = u16::from_be(eth.ether_type);
     let used = u16::from_be(protocol(ctx));
     let is_consistent = named == used || named.max(used) < FIRST_ETHER_TYPE;
     if !is_consistent {
         count!(ctx, drop_malformed);
     }
+
     is_consistent
 }
 
@@ -44,6 +46,7 @@ pub fn is_genuine(ctx: &TcContext, eth: &EthHdr, source: &Source) -> bool {
         count!(ctx, drop_spoofed_mac);
         return false;
     }
+
     let (proto, at) = skip_tags(ctx, eth.ether_type, ETH_LEN);
     let claimed = match proto {
         ETH_P_IP => read::<[u8; 4]>(ctx, at + offset_of!(Ipv4Hdr, src_addr)),
@@ -62,6 +65,7 @@ pub fn is_genuine(ctx: &TcContext, eth: &EthHdr, source: &Source) -> bool {
         _ if is_vlan(proto) => None,
         _ => return true,
     };
+
     // A packet that is too short or has too many tags cannot be read, and is refused: it could have any address.
     let known = claimed.is_some_and(|ip| has_ip(source, ip));
     if !known {
@@ -95,6 +99,7 @@ pub fn skip_tags(ctx: &TcContext, mut proto: u16, mut at: usize) -> (u16, usize)
         at += VlanHdr::LEN;
         tags += 1;
     }
+
     (proto, at)
 }
 
@@ -118,6 +123,7 @@ pub fn has_ip(source: &Source, ip: [u8; 4]) -> bool {
         }
         i += 1;
     }
+
     false
 }
 
@@ -131,6 +137,7 @@ pub fn record_refusal(ctx: &TcContext, eth: &EthHdr) {
         ETH_P_IPV6 => ctx.load(ETH_LEN + offset_of!(Ipv6Hdr, src_addr)),
         _ => Ok([0; 2]),
     };
+
     let refusal = Refusal {
         // SAFETY: plain helper call.
         time_ns: unsafe { bpf_ktime_get_ns() },
@@ -138,6 +145,7 @@ pub fn record_refusal(ctx: &TcContext, eth: &EthHdr) {
         mac: eth.src_addr,
         zero: 0,
     };
+
     // The map has room for all ports that are checked.
     let _ = REFUSED.insert(ifindex(ctx), refusal, 0);
 }

@@ -19,7 +19,7 @@ use crate::packet::ifindex;
 const MAX_HEADERS: usize = 8;
 /// Minimum length of an extension header, and of an ICMPv6 message, in bytes.
 const MIN_HEADER: usize = 8;
-/// Number of options from which on a message of neighbour discovery is refused. Ordinary ones have at most two.
+/// A neighbour discovery message with this many options or more is refused. Ordinary ones have at most two.
 const MAX_OPTIONS: usize = 4;
 /// Number of ranges that nearly all containers stay within. A container's own addresses come first.
 const USUAL_RANGES: usize = 4;
@@ -98,15 +98,18 @@ fn check(ctx: &TcContext, source: &Source, at: usize) -> Verdict {
     let Ok(ip) = ctx.load::<Start>(at) else {
         return Verdict::SpoofedIp;
     };
+
     // An interface without an address yet has the unspecified one.
     let unspecified = ip.source == [0; 2];
     if !unspecified && !has_ip(ifindex(ctx), source, ip.source) {
         return Verdict::SpoofedIp;
     }
+
     // Most packets end here.
     if !unspecified && matches!(ip.next, TCP | UDP) {
         return Verdict::Genuine;
     }
+
     let payload_len = u16::from_be_bytes(ip.payload_len);
     // SAFETY: a call within BPF, with the context of this program.
     unsafe { check_payload(ctx.skb.skb, at, ip.next, payload_len, unspecified) }
@@ -151,7 +154,7 @@ fn is_among_first(ranges: usize, source: &Source, ip: Ipv6) -> bool {
     false
 }
 
-/// Checks everything else in the IPv6 packet at offset `at`. `unspecified`: the packet has no source address. The function is
+/// Checks everything else in the IPv6 packet at offset `at`. `unspecified` is set if the packet has no source address. The function is
 /// global, so that the verifier checks it once and not for each number of VLAN tags.
 ///
 /// # Safety
@@ -173,11 +176,13 @@ unsafe extern "C" fn check_payload(
         0 => ctx.len() as usize,
         len => at + len as usize,
     };
+
     let mut i = 0;
     while i < MAX_HEADERS {
         if !matches!(next, ICMPV6 | HOP_BY_HOP | ROUTING | DESTINATION | FRAGMENT) {
             break;
         }
+
         // The header must lie within the IP packet: in a fragment, receivers replace any bytes after its end by the
         // next fragment.
         let header = ctx
@@ -187,6 +192,7 @@ unsafe extern "C" fn check_payload(
         let Some([after, len, offset, more]) = header else {
             return Verdict::SpoofedIp;
         };
+
         if next == ICMPV6 {
             // SAFETY: a call within BPF, with the context of this program.
             return unsafe { check_icmp(skb, at, unspecified, is_fragment) };
@@ -204,6 +210,7 @@ unsafe extern "C" fn check_payload(
         next = after;
         i += 1;
     }
+
     if i == MAX_HEADERS || unspecified {
         return Verdict::SpoofedIp;
     }
@@ -231,13 +238,14 @@ unsafe extern "C" fn check_icmp(
         (None, Ok(kind)) if kind != NEIGHBOUR_ADVERTISEMENT => return Verdict::Genuine,
         _ => return Verdict::SpoofedIp,
     };
+
     let options = match kind {
         ROUTER_ADVERTISEMENT | REDIRECT => return Verdict::Router,
         ROUTER_SOLICITATION => at + Icmpv6Hdr::LEN,
         NEIGHBOUR_SOLICITATION | NEIGHBOUR_ADVERTISEMENT => {
             // A solicitation without a source address asks whether anybody else has the container's new address (RFC
             // 4862 section 5.4). Such a probe for another container's address would prevent the owner from using it.
-            let is_own = kind == NEIGHBOUR_SOLICITATION && !unspecified
+            let is_own = (kind == NEIGHBOUR_SOLICITATION && !unspecified)
                 || ctx
                     .load::<Ipv6>(at + Icmpv6Hdr::LEN)
                     .is_ok_and(|target| has_ip(port, source, target));
@@ -250,6 +258,7 @@ unsafe extern "C" fn check_icmp(
         _ if unspecified => return Verdict::SpoofedIp,
         _ => return Verdict::Genuine,
     };
+
     if has_own_mac(ctx, source, options) {
         Verdict::Genuine
     } else {
@@ -262,6 +271,7 @@ unsafe extern "C" fn check_icmp(
 fn has_own_mac(ctx: &TcContext, source: &Source, options: usize) -> bool {
     const SOURCE_MAC: u8 = 1;
     const TARGET_MAC: u8 = 2;
+
     let mut at = options;
     let mut i = 0;
     while i < MAX_OPTIONS {
@@ -275,8 +285,10 @@ fn has_own_mac(ctx: &TcContext, source: &Source, options: usize) -> bool {
         if matches!(kind, SOURCE_MAC | TARGET_MAC) && mac != source.mac {
             return false;
         }
+
         at += len as usize * 8;
         i += 1;
     }
+
     false
 }

@@ -67,6 +67,7 @@ unsafe extern "C" fn substitute_source(skb: *mut __sk_buff) -> u32 {
     if !replace(ctx, offset_of!(EthHdr, src_addr), chosen, substitute) {
         return 0;
     }
+
     if protocol(ctx) == ETH_P_ARP {
         replace(ctx, ETH_LEN + offset_of!(ArpHdr, sha), chosen, substitute);
     } else if let Some(at) = discovery_option(ctx)
@@ -82,6 +83,7 @@ unsafe extern "C" fn substitute_source(skb: *mut __sk_buff) -> u32 {
             );
         }
     }
+
     1
 }
 
@@ -94,6 +96,7 @@ fn discovery_option(ctx: &TcContext) -> Option<usize> {
     {
         return None;
     }
+
     match ctx.load::<u8>(ICMP).ok()? {
         ROUTER_SOLICITATION => Some(VALUE),
         NEIGHBOUR_SOLICITATION | NEIGHBOUR_ADVERTISEMENT => Some(VALUE + size_of::<Ipv6>()),

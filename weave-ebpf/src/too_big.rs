@@ -34,7 +34,8 @@ pub enum Fit {
 #[inline(always)]
 pub fn is_for_userspace(ctx: &TcContext, eth: &EthHdr, outer: usize, hop: &NextHop) -> bool {
     hop.flags & NextHop::SLEEVE != 0
-        || hop.flags & NextHop::MTU_LIMITED != 0 && packet_len(ctx, eth.ether_type, outer) > hop.mtu
+        || (hop.flags & NextHop::MTU_LIMITED != 0
+            && packet_len(ctx, eth.ether_type, outer) > hop.mtu)
 }
 
 /// Returns the length of the IP packet in a frame behind `outer` bytes, or that of one segment of a GSO packet.
@@ -62,6 +63,7 @@ pub fn check(ctx: &TcContext, eth: &EthHdr, mtu: u32) -> Fit {
     if eth.ether_type != ETH_P_IP {
         return Fit::Fragment;
     }
+
     match ctx.load::<u8>(ETH_LEN + offset_of!(Ipv4Hdr, frags)) {
         Ok(flags) if flags & DONT_FRAGMENT[0] != 0 => Fit::Refuse,
         _ => Fit::Fragment,
@@ -74,6 +76,7 @@ pub fn check(ctx: &TcContext, eth: &EthHdr, mtu: u32) -> Fit {
 fn segment_len(ctx: &TcContext, ether_type: u16, ip: usize, gso_size: u32) -> u32 {
     /// Offset of the header's length in a TCP header.
     const TCP_DATA_OFFSET: usize = 12;
+
     let byte = |offset: usize| header_at::<u8>(ctx.data(), ctx.data_end(), offset).copied();
     let (l3, protocol) = if ether_type == ETH_P_IP {
         let vihl = byte(ip).unwrap_or(IPV4_NO_OPTIONS);
@@ -92,6 +95,7 @@ fn segment_len(ctx: &TcContext, ether_type: u16, ip: usize, gso_size: u32) -> u3
     } else {
         8
     };
+
     l3 + l4 + gso_size
 }
 
@@ -108,6 +112,7 @@ pub fn refuse(ctx: &TcContext, eth: &EthHdr, mtu: u32) -> i32 {
         count!(ctx, drop_too_big);
         return DROP;
     }
+
     count!(ctx, too_big);
     redirect(ifindex(ctx))
 }
@@ -172,6 +177,7 @@ fn ipv4(ctx: &TcContext, eth: &EthHdr, mtu: u32) -> bool {
     if !resize(ctx, added) {
         return false;
     }
+
     let [_, _, high, low] = mtu.min(0xffff).to_be_bytes();
     let mut answer = IcmpError {
         eth: reply(eth),
@@ -195,6 +201,7 @@ fn ipv4(ctx: &TcContext, eth: &EthHdr, mtu: u32) -> bool {
             data: [0, 0, high, low],
         },
     };
+
     answer.icmp.check = checksum(checksum_add(checksum_add(0, &mut answer.icmp), quoted));
     store(ctx, &answer)
 }
@@ -208,6 +215,7 @@ fn ipv6(ctx: &TcContext, eth: &EthHdr, mtu: u32) -> bool {
     if !resize(ctx, Ipv6Hdr::LEN + Icmpv6Hdr::LEN) {
         return false;
     }
+
     let mut answer = IcmpError {
         eth: reply(eth),
         ip: Ipv6Hdr {
@@ -225,6 +233,7 @@ fn ipv6(ctx: &TcContext, eth: &EthHdr, mtu: u32) -> bool {
             data: mtu.to_be_bytes(),
         },
     };
+
     let sum = checksum_add(pseudo_header(&mut answer.ip), &mut answer.icmp);
     answer.icmp.check = checksum(checksum_add(sum, quoted));
     store(ctx, &answer)

@@ -22,15 +22,18 @@ pub fn from_bridge(ctx: &TcContext) -> i32 {
     if host_nat::is_on() && !policy::may_leave(ctx, policy::Exit::Interface(0)) {
         return DROP;
     }
+
     host_nat::observe(ctx, priority(ctx));
     // By this priority the firewall tells weave's VXLAN packets from those that a user has forged.
     set_priority(ctx, VXLAN_PRIORITY);
+
     let (Some(config), Some(mut eth)) = (config(), eth(ctx)) else {
         return DROP;
     };
     if !is_enabled(ctx, config) || !learn::is_valid_source(ctx, eth.src_addr) {
         return DROP;
     }
+
     learn::local(config, eth.src_addr, 0);
     // Requests of this host itself: those of containers have already been handled by `port`.
     if resolve::is_message(ctx, &eth, 0) {
@@ -40,6 +43,7 @@ pub fn from_bridge(ctx: &TcContext) -> i32 {
         count!(ctx, drop_spanning_tree);
         return DROP;
     }
+
     let mut by_mac = allowed::ALL;
     if !is_group(eth.dst_addr) {
         match mac(eth.dst_addr) {
@@ -56,6 +60,7 @@ pub fn from_bridge(ctx: &TcContext) -> i32 {
         // The bridge gives the host's own broadcasts to every port, also to those that must not flood.
         return DROP;
     }
+
     match allowed::route(ctx, config, by_mac) {
         // Only the copies are sent; the original is dropped.
         allowed::ALL => {
@@ -66,6 +71,7 @@ pub fn from_bridge(ctx: &TcContext) -> i32 {
         peer if peer == config.short_id => count!(ctx, drop_local_destination),
         peer => return send_to_peer(ctx, config, &eth, peer, Origin::Bridge),
     }
+
     DROP
 }
 
@@ -80,6 +86,7 @@ pub fn pass_to_bridge(ctx: &TcContext, eth: &EthHdr, peer: u32, verdict: i32) ->
     {
         return too_big::refuse(ctx, eth, hop.mtu);
     }
+
     count!(to_bridge);
     verdict
 }
@@ -112,17 +119,19 @@ pub fn send_to_peer(
         count!(ctx, drop_no_route);
         return DROP;
     };
+
     let by_sleeve = hop.flags & NextHop::SLEEVE != 0;
     // VXLAN would lose a VLAN tag that is not in the packet.
     if from_port && has_vlan_tag(ctx) && !by_sleeve {
         count!(to_bridge);
         return OK;
     }
+
     let fit = too_big::check(ctx, eth, hop.mtu);
     if from_port && fit == Fit::Refuse {
         return too_big::refuse(ctx, eth, hop.mtu);
     }
-    if by_sleeve || fit != Fit::Fits && hop.flags & NextHop::MTU_LIMITED != 0 {
+    if by_sleeve || (fit != Fit::Fits && hop.flags & NextHop::MTU_LIMITED != 0) {
         count!(to_sleeve);
         return sleeve::send(ctx, config, dst, config.short_id);
     }
@@ -130,6 +139,7 @@ pub fn send_to_peer(
         count!(ctx, drop_too_big);
         return DROP;
     }
+
     let fragment = fit == Fit::Fragment;
     let is_ip = matches!(eth.ether_type, ETH_P_IP | ETH_P_IPV6);
     if from_port && is_ip && !fragment && hop.flags & NextHop::NO_BYPASS == 0 {
@@ -139,6 +149,7 @@ pub fn send_to_peer(
             verdict => return verdict,
         }
     }
+
     if !encap::set_key(ctx, hop, vni(dst, config.short_id), TTL, fragment) {
         count!(ctx, drop_error);
         return DROP;
@@ -151,5 +162,6 @@ pub fn send_to_peer(
             return OK;
         }
     }
+
     encap::send_by_device(ctx, hop)
 }

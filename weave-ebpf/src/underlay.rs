@@ -39,6 +39,7 @@ fn handle_packet<I: OuterIp>(ctx: &TcContext) -> i32 {
     let Some(config) = config() else {
         return NEXT;
     };
+
     let outer = match header_at::<Outer<I>>(ctx.data(), ctx.data_end(), 0) {
         Some(outer) => outer,
         None => {
@@ -47,6 +48,7 @@ fn handle_packet<I: OuterIp>(ctx: &TcContext) -> i32 {
             else {
                 return NEXT;
             };
+
             // The flow cache also reads the inner IP header.
             let headers_len = ctx.len().min(outer_len + Ipv6Hdr::LEN as u32);
             if !config.ports.contains(&u16::from_be_bytes(port))
@@ -54,12 +56,14 @@ fn handle_packet<I: OuterIp>(ctx: &TcContext) -> i32 {
             {
                 return NEXT;
             }
+
             match header_at::<Outer<I>>(ctx.data(), ctx.data_end(), 0) {
                 Some(outer) => outer,
                 None => return NEXT,
             }
         }
     };
+
     if !relay::is_vxlan_for_this_host(config, outer) {
         return NEXT;
     }
@@ -72,6 +76,7 @@ fn handle_vxlan<I: OuterIp>(ctx: &TcContext, config: &Config, outer: &Outer<I>) 
         count!(to_stack);
         return NEXT;
     }
+
     let delivery = match cache_entry(ctx, config, outer) {
         Some(delivery) if delivery.port != 0 && delivery.underlay == ifindex(ctx) => *delivery,
         slot => match look_up(ctx, config, outer) {
@@ -84,6 +89,7 @@ fn handle_vxlan<I: OuterIp>(ctx: &TcContext, config: &Config, outer: &Outer<I>) 
             }
         },
     };
+
     // The program at the VXLAN device handles neighbour discovery, from which it learns the owners of addresses, and
     // frames that must pass the bridge for NAT.
     if resolve::is_message(ctx, &outer.inner, Outer::<I>::LEN as usize)
@@ -92,6 +98,7 @@ fn handle_vxlan<I: OuterIp>(ctx: &TcContext, config: &Config, outer: &Outer<I>) 
         count!(to_stack);
         return NEXT;
     }
+
     decap::deliver(ctx, outer, delivery)
 }
 
@@ -117,12 +124,14 @@ fn cache_entry<I: OuterIp>(
     if vni_peers(outer.vxlan.vni()).0 != config.short_id {
         return None;
     }
+
     let key = Key {
         eth: eth_words(&outer.inner),
         addresses: flow_cache::addresses(ctx, outer.inner.ether_type, size_of::<Outer<I>>())?,
         neighbour: outer.ip.src(),
         origin: word(&outer.vxlan, 0),
     };
+
     Some(match flow_cache::entry(&RX_CACHE, key)? {
         Entry::Hit(delivery) => delivery,
         Entry::Miss(delivery) => {
@@ -144,6 +153,7 @@ fn look_up<I: OuterIp>(
         count!(ctx, drop_malformed);
         return Break(DROP);
     }
+
     let (dst, src) = vni_peers(outer.vxlan.vni());
     let ip = outer.ip.src();
     if is_heartbeat(&outer.inner) {
@@ -153,6 +163,7 @@ fn look_up<I: OuterIp>(
         }
         return Break(NEXT);
     }
+
     let Some(sender) = receive::sender(ctx, config, &ip, src) else {
         return Break(DROP);
     };
@@ -162,6 +173,7 @@ fn look_up<I: OuterIp>(
         count!(to_stack);
         return Break(NEXT);
     }
+
     if dst != config.short_id {
         let Some(hop) = relay::next_hop(ctx, sender.short_id, &ip, outer.ip.ttl(), dst) else {
             return Break(DROP);
@@ -174,16 +186,19 @@ fn look_up<I: OuterIp>(
             count!(to_stack);
             return Break(NEXT);
         }
+
         let headers = relay::rewrite(outer, hop);
         if !store(ctx, &headers) {
             count!(ctx, drop_error);
             return Break(DROP);
         }
+
         count!(ctx, relay);
         let size = Size::outer(ctx, Outer::<I>::LEN);
         count_received(sender.short_id, size);
         return Break(Egress::from_next_hop(hop).send(size));
     }
+
     let inner = &outer.inner;
     let authority = if !allowed::is_on(config) {
         Authority::Unchecked
@@ -199,6 +214,7 @@ fn look_up<I: OuterIp>(
     if !learn::remote(ctx, config, inner.src_addr, src, authority) {
         return Break(DROP);
     }
+
     if !is_group(inner.dst_addr)
         && matches!(inner.ether_type, ETH_P_IP | ETH_P_IPV6)
         && let Some(to) = mac(inner.dst_addr)
@@ -212,6 +228,7 @@ fn look_up<I: OuterIp>(
             underlay: sender.ifindex,
         });
     }
+
     count!(to_stack);
     Break(NEXT)
 }

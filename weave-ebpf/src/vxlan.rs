@@ -48,6 +48,7 @@ pub fn ingress(ctx: &TcContext) -> i32 {
         ttl,
         packets,
     } = arrival;
+
     let (dst, src) = vni_peers(vni);
     if dst == config.short_id {
         let is_relayed = from != src && !shares_address(src, &ip);
@@ -60,15 +61,18 @@ pub fn ingress(ctx: &TcContext) -> i32 {
             Transport::Vxlan { from, ttl, packets },
         );
     }
+
     let Some(hop) = relay::next_hop(ctx, from, &ip, ttl, dst) else {
         return DROP;
     };
     let bytes = ctx.len();
     count_received(from, Size { packets, bytes });
+
     if too_big::is_for_userspace(ctx, &eth, 0, hop) {
         count!(ctx, relay_sleeve);
         return sleeve::send(ctx, config, dst, src);
     }
+
     if !encap::set_key(ctx, hop, vni, ttl - 1, true) {
         count!(ctx, drop_error);
         return DROP;
@@ -110,17 +114,19 @@ fn accept_from_stack(
     ip: Ipv6,
 ) -> Option<Arrival> {
     let (dst, src) = vni_peers(key.tunnel_id);
-    if is_heartbeat(eth) || eth.dst_addr == [0; 6] && eth.src_addr == heartbeat::SOURCE {
-        // An unknown address is left to the daemon, because the address of a peer may change. It must not pass for
-        // that of a tunnel.
+    if is_heartbeat(eth) || (eth.dst_addr == [0; 6] && eth.src_addr == heartbeat::SOURCE) {
+        // An unknown address is left to the daemon, because the address of a peer may change. The zero address is refused,
+        // because it stands for a tunnel.
         if ip != [0; 2] && sender(&ip).is_none_or(|sender| receive::is_protected(ctx, sender)) {
             heartbeat::report(ctx, eth, ip, (dst, src));
         }
         return None;
     }
+
     let neighbour = receive::sender(ctx, config, &ip, src)?;
     // The mark of decrypted packets is cleared: it must not influence routes and firewall rules for the inner packet.
     ctx.set_mark(mark(ctx) & !neighbour.mark);
+
     Some(Arrival {
         from: neighbour.short_id,
         ip,
@@ -136,11 +142,13 @@ fn accept_from_tunnel(ctx: &TcContext, config: &Config, eth: &EthHdr) -> Option<
         count!(ctx, drop_malformed);
         return None;
     };
+
     let (dst, src) = vni_peers(decrypted.vni);
     if is_heartbeat(eth) {
         heartbeat::report(ctx, eth, [0; 2], (dst, decrypted.from));
         return None;
     }
+
     if !receive::accepts(ctx, config, src) {
         return None;
     }
@@ -148,11 +156,13 @@ fn accept_from_tunnel(ctx: &TcContext, config: &Config, eth: &EthHdr) -> Option<
         count!(ctx, drop_unknown_sender);
         return None;
     }
+
     let is_ip = matches!(protocol(ctx), ETH_P_IP | ETH_P_IPV6);
     if may_mark(decrypted.class) && is_ip && !ecn::decapsulate(ctx, decrypted.class) {
         count!(ctx, drop_congested);
         return None;
     }
+
     Some(Arrival {
         from: decrypted.from,
         ip: [0; 2],
@@ -171,6 +181,7 @@ fn tunnel_key(ctx: &TcContext) -> Option<(bpf_tunnel_key, Ipv6)> {
     let mut get = |flags| unsafe {
         bpf_skb_get_tunnel_key(ctx.skb.skb, &mut key, encap::SHORT_KEY_LEN, flags) == 0
     };
+
     if get(0) {
         // SAFETY: the active field of an IPv4 key.
         let ip = unsafe { key.__bindgen_anon_1.remote_ipv4 };
@@ -193,6 +204,7 @@ pub fn egress(ctx: &TcContext) -> i32 {
     if !is_routed && heartbeat.is_none() {
         return transmit::from_bridge(ctx);
     }
+
     set_priority(ctx, VXLAN_PRIORITY);
     set_tc_index(ctx, 0);
     match heartbeat {

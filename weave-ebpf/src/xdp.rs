@@ -34,11 +34,13 @@ fn handle_packet<I: OuterIp>(ctx: &XdpContext) -> u32 {
     if !relay::is_vxlan_for_this_host(config, outer) || is_heartbeat(&outer.inner) {
         return XDP_PASS;
     }
+
     let ip = outer.ip.src();
     let Some(neighbour) = sender(&ip) else {
         count!(ctx, drop_xdp_unknown_sender);
         return XDP_DROP;
     };
+
     let (dst, src) = vni_peers(outer.vxlan.vni());
     let relays =
         config.flags & (Config::XDP_RELAY | Config::ENABLED) == Config::XDP_RELAY | Config::ENABLED;
@@ -46,6 +48,7 @@ fn handle_packet<I: OuterIp>(ctx: &XdpContext) -> u32 {
     if !relays || dst == config.short_id || src == config.short_id || !outer.vxlan.vni_present() {
         return XDP_PASS;
     }
+
     let Some(hop) = peer(dst) else {
         return XDP_PASS;
     };
@@ -61,10 +64,12 @@ fn handle_packet<I: OuterIp>(ctx: &XdpContext) -> u32 {
     {
         return XDP_PASS;
     }
+
     let frame_len = (ctx.data_end() - ctx.data()) as u32 - Outer::<I>::LEN;
     if hop.flags & NextHop::MTU_LIMITED != 0 && frame_len > hop.mtu + ETH_LEN as u32 {
         return XDP_PASS;
     }
+
     let headers = relay::rewrite(outer, hop);
     let start = ctx.data();
     if start + size_of::<Headers<I>>() > ctx.data_end() {
@@ -72,6 +77,7 @@ fn handle_packet<I: OuterIp>(ctx: &XdpContext) -> u32 {
     }
     // SAFETY: the bounds were checked, and no other reference to these bytes is used any more.
     unsafe { *(start as *mut Headers<I>) = headers };
+
     count!(ctx, xdp_relay);
     let size = Size {
         packets: 1,
@@ -79,6 +85,7 @@ fn handle_packet<I: OuterIp>(ctx: &XdpContext) -> u32 {
     };
     count_received(neighbour.short_id, size);
     count_sent(hop.via, size);
+
     if hop.ifindex == arrived_at {
         return XDP_TX;
     }

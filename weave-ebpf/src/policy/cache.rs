@@ -37,22 +37,24 @@ fn slot(scratch: &Scratch) -> Option<&'static mut Slot> {
     if !is_plain || scratch.is_dry_run || scratch.is_trusted || scratch.is_flooded() {
         return None;
     }
+
     let [.., remote, ports, _] = *flow.words();
     // Fibonacci hashing.
     let hash =
         (remote.rotate_left(40) ^ ports).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> (64 - SLOT_BITS);
-    let index = hash as u32 & !1 | u32::from(packet.direction == Direction::Egress);
+    let index = (hash as u32 & !1) | u32::from(packet.direction == Direction::Egress);
+
     // SAFETY: the entry belongs to this CPU, on which programs do not interrupt each other.
     POLICY_CACHE
         .get_ptr_mut(index)
         .map(|slot| unsafe { &mut *slot })
 }
 
-/// Returns the destination's MAC address, and above it whether the packet is past its port, where it leaves no trace in the
-/// table.
+/// Returns the destination's MAC address, with a flag in bit 48 for a packet that has already passed its port. Such a packet
+/// is not recorded in the flow table.
 #[inline(always)]
 fn destination(scratch: &Scratch) -> u64 {
-    scratch.to_mac | u64::from(scratch.is_leaving) << 48
+    scratch.to_mac | (u64::from(scratch.is_leaving) << 48)
 }
 
 #[inline(always)]

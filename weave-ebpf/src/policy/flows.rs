@@ -41,9 +41,11 @@ fn is_reply(ctx: &TcContext, scratch: &mut Scratch) -> bool {
     if !is_allowed && !is_reset {
         return false;
     }
+
     if !(is_tcp && direction == Ingress) && table::renew(scratch, direction.reverse()) {
         return true;
     }
+
     if direction == Egress {
         if is_reset {
             return table::has(scratch, Subject::Packet, Egress);
@@ -54,6 +56,7 @@ fn is_reply(ctx: &TcContext, scratch: &mut Scratch) -> bool {
         }
         return false;
     }
+
     match socket::find(
         ctx,
         &scratch.packet,
@@ -76,6 +79,7 @@ fn quotes_known_flow(ctx: &TcContext, scratch: &mut Scratch) -> bool {
     if matches!(quoted.kind, Kind::Unreadable | Kind::Fragment) {
         return false;
     }
+
     let has_arrived = table::has(scratch, Subject::Related, Ingress);
     match error.direction {
         Egress => has_arrived && quoted.flow.remote == error.flow.remote,
@@ -104,6 +108,7 @@ pub fn expect_replies(ctx: &TcContext, scratch: &mut Scratch) {
     {
         return;
     }
+
     let is_tcp = scratch.packet.has_protocol(TCP);
     if is_tcp && !(direction == Ingress && has_egress_rules) {
         // A socket that seems to belong to the flow may not be its real one, so its entries end in any case.
@@ -122,6 +127,7 @@ pub fn expect_replies(ctx: &TcContext, scratch: &mut Scratch) {
             _ => return,
         }
     }
+
     // The container translates the port, as for a sidecar, so its sockets will not show who has begun the flow.
     if is_acceptance {
         return table::add(scratch, Subject::Packet, Ingress);
@@ -129,12 +135,14 @@ pub fn expect_replies(ctx: &TcContext, scratch: &mut Scratch) {
     if kind == Kind::Request {
         return table::add(scratch, Subject::Packet, direction);
     }
+
     if table::renew(scratch, direction)
         || table::renew(scratch, direction.reverse())
         || kind == Kind::Reset
     {
         return;
     }
+
     // A TCP connection whose entry was pushed out gets a new one, unless the container seems to have opened it.
     if !(is_tcp && direction == Ingress && client_ports(scratch) == (true, false)) {
         let origin = guess_origin(scratch).unwrap_or(direction);
@@ -151,6 +159,7 @@ fn guess_origin(scratch: &Scratch) -> Option<Direction> {
     if !scratch.packet.has_protocol(UDP) || now >= grace_until {
         return None;
     }
+
     match client_ports(scratch) {
         (true, false) => Some(Egress),
         (false, true) => Some(Ingress),

@@ -45,7 +45,7 @@ pub static POLICY_RULES: LpmTrie<RuleKey, Verdict, { 2 * MAX_RULES as usize }> =
 #[btf_map]
 pub static POLICY_NAMED: LpmTrie<NamedKey, Verdict, MAX_NAMES> = LpmTrie::new();
 
-/// Names from which the daemon derives `POLICY_NAMED`. No program reads them: they are here to last as long as the verdicts.
+/// Names from which the daemon derives `POLICY_NAMED`. No program reads them: they are kept in a map so that they last as long as the verdicts.
 #[btf_map]
 pub static POLICY_NAMES: LpmTrie<NameKey, ResolvedName, MAX_NAMES> = LpmTrie::new();
 

@@ -52,6 +52,7 @@ pub fn allows(ctx: &TcContext, port: u32, direction: Direction) -> bool {
         verdict(ctx, settings, port, direction as u32).action == Verdict::DENY
     });
     aggregates::count(ctx, port, direction, is_denied);
+
     !is_denied
 }
 
@@ -72,17 +73,19 @@ pub fn filter(ctx: &TcContext, direction: Direction) -> i32 {
         (
             (
                 input(test_run::PORT),
-                TEST | (input(test_run::MODE) & 3) << 2,
+                TEST | ((input(test_run::MODE) & 3) << 2),
             ),
             (&raw const (*skb).ingress_ifindex).read_volatile(),
             (&raw const (*skb).priority).read_volatile(),
         )
     };
     let (port, mut flags) = if is_test { test } else { (ifindex(ctx), 0) };
-    // The daemon has flows remembered before it switches the first rules on.
+
+    // The daemon records existing flows before it switches the first rules on, so such a run needs no settings.
     let Some(settings) = settings().or((flags & REMEMBER != 0).then_some(0)) else {
         return NEXT;
     };
+
     let role = if is_test {
         Role::Primary
     } else {
@@ -92,7 +95,8 @@ pub fn filter(ctx: &TcContext, direction: Direction) -> i32 {
         aggregates::count(ctx, port, direction, false);
         return NEXT;
     }
-    // No rule of ours marks what this host sends to other bridges.
+
+    // weave's firewall rules do not mark the packets that this host sends to other bridges, so recognise them here.
     if role == Role::Secondary
         && direction == Direction::Ingress
         && arrived_at == 0
@@ -105,6 +109,7 @@ pub fn filter(ctx: &TcContext, direction: Direction) -> i32 {
     if direction == Direction::Ingress && (priority == mark::TRUSTED || arrived_at == port) {
         flags |= TRUSTED;
     }
+
     if host_nat::is_on()
         && direction == Direction::Ingress
         && !is_test
@@ -116,6 +121,7 @@ pub fn filter(ctx: &TcContext, direction: Direction) -> i32 {
         report::count(Verdict::SPOOFED.rule);
         return DROP;
     }
+
     let Verdict { action, rule } = verdict(ctx, settings, port, flags | direction as u32);
     if is_test {
         // SAFETY: writes fields of the context that tc programs may write.
@@ -126,6 +132,7 @@ pub fn filter(ctx: &TcContext, direction: Direction) -> i32 {
     } else if direction == Direction::Ingress || role == Role::Secondary {
         aggregates::count(ctx, port, direction, action == Verdict::DENY);
     }
+
     if action == Verdict::DENY { DROP } else { NEXT }
 }
 
@@ -146,6 +153,7 @@ fn role(settings: u64, ifindex: u32) -> Role {
     if flags & Settings::SECONDARY_PORTS == 0 {
         return Role::Primary;
     }
+
     let bank = generation & 1;
     // SAFETY: the daemon does not change the bank in use.
     match POLICY_PORTS
@@ -199,6 +207,7 @@ unsafe extern "C" fn policy_verdict(
     let Some(scratch) = POLICY_JOBS.get_ptr_mut(job) else {
         return bytemuck::cast(Verdict::CLOSED);
     };
+
     // SAFETY: the entry belongs to this CPU, on which programs with the same entry do not interrupt each other.
     let scratch = unsafe { &mut *scratch };
     scratch.job = job;
@@ -212,6 +221,7 @@ unsafe extern "C" fn policy_verdict(
     scratch.is_dry_run = flags & DRY_RUN != 0;
     scratch.is_trusted = flags & TRUSTED != 0;
     scratch.is_leaving = flags & LEAVING != 0;
+
     set_verdict(&TcContext::new(skb), scratch, flags & REMEMBER != 0);
     bytemuck::cast(scratch.verdict)
 }
@@ -224,9 +234,11 @@ fn set_verdict(ctx: &TcContext, scratch: &mut Scratch, only_remembers: bool) {
     if scratch.packet.kind == Kind::Membership {
         return judge_membership(scratch);
     }
-    if scratch.packet.kind == Kind::Exempt || !only_remembers && cache::allows(scratch) {
+
+    if scratch.packet.kind == Kind::Exempt || (!only_remembers && cache::allows(scratch)) {
         return;
     }
+
     // SAFETY: the entry consists of integers. A plain copy would become a loop over single bytes.
     if let Some(host) = POLICY_HOST
         .get_ptr(0)
@@ -238,8 +250,9 @@ fn set_verdict(ctx: &TcContext, scratch: &mut Scratch, only_remembers: bool) {
         scratch.remote.owner = 0;
         return table::add(scratch, table::Subject::Packet, scratch.packet.direction);
     }
+
     let is_final = evaluate(ctx, scratch);
-    // The sender's port has reported the audited packets that it has judged.
+    // Don't report an audited packet again if the sender's port has already judged it.
     let is_reported = scratch.verdict.action == Verdict::AUDIT
         && scratch.is_leaving
         && priority(ctx) != mark::DEFERRED;
@@ -265,6 +278,7 @@ fn judge_membership(scratch: &mut Scratch) {
         Some(port) => unsafe { (*port).is_sandbox != 0 },
         None => scratch.settings.flags & Settings::CLOSE_UNKNOWN != 0,
     };
+
     if may_be_sandbox && scratch.packet.direction == Direction::Egress {
         scratch.verdict = Verdict::CLOSED;
         report::count(Verdict::CLOSED.rule);
@@ -278,6 +292,7 @@ fn evaluate(ctx: &TcContext, scratch: &mut Scratch) -> bool {
         scratch.verdict = Verdict::SPOOFED;
         return true;
     }
+
     let key = PortKey {
         bank: scratch.bank(),
         ifindex: scratch.packet.flow.ifindex,
@@ -294,12 +309,14 @@ fn evaluate(ctx: &TcContext, scratch: &mut Scratch) -> bool {
         }
         _ => return true,
     }
+
     if host_nat::is_on()
         && scratch.packet.direction == Direction::Ingress
         && priority(ctx) == mark::ANSWER
     {
         return false;
     }
+
     rules::evaluate_as_request(scratch);
     if scratch.is_dry_run || scratch.packet.kind == Kind::Unreadable {
         return true;
@@ -307,6 +324,7 @@ fn evaluate(ctx: &TcContext, scratch: &mut Scratch) -> bool {
     if scratch.port.is_secondary != 0 && has_borrowed_address(ctx, scratch) {
         rules::evaluate_as_stranger(scratch);
     }
+
     let is_deferred = host_nat::is_on() && translated::is_deferred(ctx, scratch);
     let is_reply = (is_deferred || scratch.verdict.action != Verdict::ALLOW)
         && flows::belongs_to_connection(ctx, scratch);
@@ -316,6 +334,7 @@ fn evaluate(ctx: &TcContext, scratch: &mut Scratch) -> bool {
     if is_reply || is_deferred {
         scratch.verdict = Verdict::OPEN;
     }
+
     if scratch.verdict.action != Verdict::DENY {
         if !is_reply && !scratch.is_leaving {
             flows::expect_replies(ctx, scratch);
@@ -324,6 +343,7 @@ fn evaluate(ctx: &TcContext, scratch: &mut Scratch) -> bool {
             flows::expect_fragments(scratch);
         }
     }
+
     !is_deferred
 }
 
@@ -338,6 +358,7 @@ fn has_borrowed_address(ctx: &TcContext, scratch: &Scratch) -> bool {
     {
         return false;
     }
+
     let arrived_at = ingress_ifindex(ctx);
     !source(arrived_at)
         .is_some_and(|sender| has_address(arrived_at, sender, packet.flow.remote, packet.is_ipv6))
@@ -364,6 +385,7 @@ fn is_misaddressed(scratch: &Scratch) -> bool {
     {
         return false;
     }
+
     // A real frame may have a chosen MAC address by now (`substitute.rs`). The daemon's test runs have that of the host.
     let is_real_unicast = scratch.job == 0 && !scratch.is_flooded();
     let Some(own) = source(packet.flow.ifindex)
@@ -371,5 +393,6 @@ fn is_misaddressed(scratch: &Scratch) -> bool {
     else {
         return false;
     };
+
     !has_address(packet.flow.ifindex, own, packet.flow.local, packet.is_ipv6)
 }

@@ -1,4 +1,7 @@
 //! Packet parser of network policy: reads addresses, ports and the role of a packet in its connection.
+//!
+//! The result is a `Packet`, which holds the flow as the container sees it (local and remote end) and the packet's `Kind`. The
+//! same code parses the packet that an ICMP error quotes.
 
 use aya_ebpf::helpers::generated::bpf_skb_load_bytes;
 use aya_ebpf::programs::TcContext;
@@ -140,6 +143,7 @@ pub fn frame(ctx: &TcContext, packet: &mut Packet) -> u64 {
         ETH_P_ARP if ctx.len() <= MAX_ARP => packet.kind = Kind::Exempt,
         _ => packet.kind = Kind::Unreadable,
     }
+
     to_mac
 }
 
@@ -162,6 +166,7 @@ fn ip(ctx: &TcContext, packet: &mut Packet) {
     packet.flow.local_port = 0;
     packet.flow.remote_port = 0;
     packet.flow.packet_id = 0;
+
     let kind = if packet.is_ipv6 {
         ipv6(ctx, packet)
     } else {
@@ -180,17 +185,20 @@ fn ipv4(ctx: &TcContext, packet: &mut Packet) -> Kind {
     if !packet.load(ctx, Ipv4Hdr::LEN as u32) || !matches!(packet.header.0[0], 0x45..=0x4f) {
         return Kind::Unreadable;
     }
+
     let [source, destination] = packet.header.get::<[u32; 2], 12>();
     let (local, remote) = packet.local_and_remote(source, destination);
     packet.flow.local = ipv4_mapped(local.to_ne_bytes());
     packet.flow.remote = ipv4_mapped(remote.to_ne_bytes());
     packet.flow.protocol = packet.header.0[9].into();
+
     let [len, id, fragment] = packet.header.get::<[u16; 3], 2>();
     // GSO packets of more than 65535 bytes have the length 0.
     if len != 0 {
         packet.end = packet.at + u32::from(u16::from_be(len));
     }
     packet.at += u32::from(packet.header.0[0] & 0xf) * 4;
+
     packet.id = id.into();
     if u16::from_be(fragment) & 0x1fff != 0 {
         return Kind::Fragment;
@@ -205,6 +213,7 @@ fn ipv6(ctx: &TcContext, packet: &mut Packet) -> Kind {
     if !packet.load(ctx, Ipv6Hdr::LEN as u32) || packet.header.0[0] >> 4 != 6 {
         return Kind::Unreadable;
     }
+
     let (local, remote) = packet.local_and_remote(
         packet.header.get::<Ipv6, 8>(),
         packet.header.get::<Ipv6, 24>(),
@@ -215,12 +224,14 @@ fn ipv6(ctx: &TcContext, packet: &mut Packet) -> Kind {
     if packet.flow.remote[0] == 0 && u64::from_be(packet.flow.remote[1]) >> 32 == 0xffff {
         return Kind::Unreadable;
     }
+
     packet.flow.protocol = packet.header.0[6].into();
     packet.at += Ipv6Hdr::LEN as u32;
     let len = u16::from_be(packet.header.get::<u16, 4>());
     if len != 0 {
         packet.end = packet.at + u32::from(len);
     }
+
     for _ in 0..=MAX_HEADERS {
         if !matches!(
             packet.flow.protocol as u8,
@@ -231,6 +242,7 @@ fn ipv6(ctx: &TcContext, packet: &mut Packet) -> Kind {
         if !packet.load(ctx, 8) {
             break;
         }
+
         let is_fragment = packet.has_protocol(FRAGMENT);
         packet.flow.protocol = packet.header.0[0].into();
         packet.at += 8;
@@ -238,12 +250,14 @@ fn ipv6(ctx: &TcContext, packet: &mut Packet) -> Kind {
             packet.at += u32::from(packet.header.0[1]) * 8;
             continue;
         }
+
         packet.id = packet.header.get::<u32, 4>();
         if u16::from_be(packet.header.get::<u16, 2>()) >> 3 != 0 {
             return Kind::Fragment;
         }
         packet.has_more_fragments = true;
     }
+
     Kind::Unreadable
 }
 
@@ -260,9 +274,11 @@ fn transport(ctx: &TcContext, packet: &mut Packet) -> Kind {
     if !loaded {
         return Kind::Unreadable;
     }
+
     if is_icmp {
         return icmp(packet);
     }
+
     let [source, destination] = packet.header.get::<[u16; 2], 0>();
     let (local_port, remote_port) = packet.local_and_remote(source, destination);
     packet.flow.local_port = local_port;
@@ -277,6 +293,7 @@ fn tcp(packet: &mut Packet) -> Kind {
     const SYN: u8 = 0x02;
     const RST: u8 = 0x04;
     const ACK: u8 = 0x10;
+
     let flags = packet.header.0[13];
     packet.has_fin = flags & FIN != 0;
     if flags & (SYN | RST) == 0 {
@@ -299,10 +316,12 @@ fn tcp(packet: &mut Packet) -> Kind {
 fn icmp(packet: &mut Packet) -> Kind {
     /// Length of the longest message of neighbour discovery that Linux sends, in bytes.
     const MAX_DISCOVERY: u32 = 40;
+
     let id = packet.header.get::<u16, 4>();
     // The identifier of echo messages takes the place of both ports.
     packet.flow.local_port = id;
     packet.flow.remote_port = id;
+
     match (packet.is_ipv6, packet.header.0[0]) {
         // Echo reply.
         (false, 0) | (true, 129) => Kind::Reply,
@@ -325,6 +344,7 @@ fn leaves_site(packet: &Packet) -> bool {
     let remote = u64::from_be(packet.flow.remote[0]);
     let is_global = remote >> 61 == 1;
     let is_link_local = local >> 56 == 0xfe;
+
     packet.direction == Direction::Egress
         && is_global
         && !is_link_local

@@ -31,11 +31,13 @@ fn increment(counter: Option<*mut u64>) {
 #[inline(never)]
 pub fn denial(scratch: &mut Scratch) {
     count(scratch.verdict.rule);
+
     let packet = &scratch.packet;
     // Only attempts to connect are of interest, not the remains of connections.
     if packet.kind != Kind::Request && (packet.kind != Kind::Data || packet.has_protocol(TCP)) {
         return;
     }
+
     if scratch.verdict.action == Verdict::DENY
         && (packet.has_protocol(TCP) || packet.has_protocol(UDP))
     {
@@ -44,12 +46,14 @@ pub fn denial(scratch: &mut Scratch) {
             u16::from_be(packet.port_towards(packet.direction)),
         );
     }
+
     let now = now_s();
     let samples = &mut scratch.samples[packet.flow.ifindex as usize % SAMPLE_GROUPS];
     if samples.second != now {
         samples.second = now;
         samples.count = 0;
     }
+
     if samples.count < MAX_SAMPLES {
         samples.count += 1;
         scratch.denial.flow = packet.flow;

@@ -15,17 +15,21 @@ pub fn evaluate_as_request(scratch: &mut Scratch) {
     let direction = scratch.packet.direction;
     identify_remote(scratch);
     if scratch.is_trusted {
-        return scratch.verdict = Verdict::HOST;
+        scratch.verdict = Verdict::HOST;
+        return;
     }
+
     let needs_no_rule = scratch.settings.flags & Settings::ALLOW_MULTICAST != 0
         && scratch.packet.kind != Kind::Unreadable
         && is_optional_group(&scratch.packet);
     let counts = |verdict: &Verdict| {
-        !needs_no_rule || verdict.action != Verdict::ALLOW && verdict.rule & Verdict::ISOLATION == 0
+        !needs_no_rule
+            || (verdict.action != Verdict::ALLOW && verdict.rule & Verdict::ISOLATION == 0)
     };
     scratch.verdict = Some(verdict(scratch, direction))
         .filter(counts)
         .unwrap_or(Verdict::OPEN);
+
     if direction == Direction::Egress
         && scratch.is_flooded()
         && scratch.verdict.action != Verdict::DENY
@@ -56,9 +60,10 @@ fn identify_remote(scratch: &mut Scratch) {
         .get(&full_length_key(key).0)
         .copied()
         .unwrap_or_default();
+
     let owner = scratch.remote.owner;
     let is_egress = scratch.packet.direction == Direction::Egress;
-    let is_false = if scratch.port.is_secondary == 0 {
+    let is_untrustworthy = if scratch.port.is_secondary == 0 {
         // Other hosts have some of this host's addresses too, such as that of Docker's bridge. The frame goes where its MAC
         // address says.
         if is_egress {
@@ -75,7 +80,8 @@ fn identify_remote(scratch: &mut Scratch) {
         // here reaches whatever has that address outside.
         owner > AddressIdentity::HOST && owner < AddressIdentity::SECONDARY
     };
-    if scratch.packet.kind == Kind::Unreadable || is_false {
+
+    if scratch.packet.kind == Kind::Unreadable || is_untrustworthy {
         scratch.remote = AddressIdentity {
             identity: AddressIdentity::UNREADABLE,
             owner: 0,
@@ -87,7 +93,7 @@ fn identify_remote(scratch: &mut Scratch) {
 #[inline(always)]
 pub fn allows_reverse(scratch: &Scratch) -> bool {
     let direction = scratch.packet.direction.reverse();
-    direction == Direction::Ingress && scratch.remote.owner == AddressIdentity::HOST
+    (direction == Direction::Ingress && scratch.remote.owner == AddressIdentity::HOST)
         || verdict(scratch, direction).action != Verdict::DENY
 }
 
@@ -97,6 +103,7 @@ pub fn verdict(scratch: &Scratch, direction: Direction) -> Verdict {
     if rule_set(scratch, direction) == PortRules::OPEN {
         return Verdict::OPEN;
     }
+
     let by_address = look_up(scratch, direction, scratch.remote.identity)
         .or_else(|| look_up(scratch, direction, AddressIdentity::ANYONE))
         .unwrap_or(Verdict::CLOSED);
@@ -106,6 +113,7 @@ pub fn verdict(scratch: &Scratch, direction: Direction) -> Verdict {
     {
         return by_address;
     }
+
     by_name(scratch).unwrap_or(by_address)
 }
 

@@ -26,12 +26,14 @@ pub enum Socket {
 #[inline(never)]
 pub fn find(ctx: &TcContext, packet: &Packet, netns_id: i32, tuple: &mut [u64; 5]) -> Socket {
     const { assert!(cfg!(target_endian = "little")) };
+
     let flow = &packet.flow;
     // A negative ID would mean the host's namespace.
     let Ok(netns) = u64::try_from(netns_id) else {
         return Socket::Missing;
     };
-    let ports = u64::from(flow.remote_port) | u64::from(flow.local_port) << 16;
+
+    let ports = u64::from(flow.remote_port) | (u64::from(flow.local_port) << 16);
     let size = if packet.is_ipv6 {
         *tuple = [
             flow.remote[0],
@@ -42,10 +44,11 @@ pub fn find(ctx: &TcContext, packet: &Packet, netns_id: i32, tuple: &mut [u64; 5
         ];
         TUPLE_IPV6
     } else {
-        tuple[0] = flow.remote[1] >> 32 | flow.local[1] >> 32 << 32;
+        tuple[0] = (flow.remote[1] >> 32) | (flow.local[1] >> 32 << 32);
         tuple[1] = ports;
         TUPLE_IPV4
     };
+
     let skb = ctx.skb.skb.cast();
     let tuple = tuple.as_mut_ptr().cast();
     // SAFETY: `tuple` has at least `size` bytes; each function releases the socket that it is given.

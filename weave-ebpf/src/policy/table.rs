@@ -14,7 +14,7 @@ use super::maps::{POLICY_JOBS, POLICY_TRACKED, Scratch, now_s};
 use super::parse::{Kind, Packet};
 use super::rules::full_length_key;
 
-/// Packet whose flow is meant.
+/// Packet whose flow a table operation applies to.
 #[derive(Clone, Copy)]
 pub enum Subject {
     /// [`Scratch::packet`]. An entry counts only while the same container has the remote address.
@@ -60,11 +60,13 @@ extern "C" fn policy_table(job: u32, flags: u32) -> u32 {
     } else {
         (&scratch.related, 0)
     };
+
     let now = now_s();
     let state = match find(scratch, packet, flags) {
         Some(state) if flags & ADD != 0 => state,
         Some(state)
-            if state.expires_s < now || state.owner != owner && state.owner != 0 && owner != 0 =>
+            if state.expires_s < now
+                || (state.owner != owner && state.owner != 0 && owner != 0) =>
         {
             return 0;
         }
@@ -76,16 +78,18 @@ extern "C" fn policy_table(job: u32, flags: u32) -> u32 {
             None => return 0,
         },
     };
+
     if flags & ADD != 0 {
         // SAFETY: the source is a valid reference. A plain copy would become a loop over single bytes.
         state.flow = unsafe { (&raw const packet.flow).read_volatile() };
         state.owner = owner;
         state.is_closing = 0;
     }
-    if packet.has_fin && packet.direction == Direction::Egress || packet.kind == Kind::Reset {
+    if (packet.has_fin && packet.direction == Direction::Egress) || packet.kind == Kind::Reset {
         state.is_closing = 1;
     }
     state.expires_s = now + lifetime_s(packet, state.is_closing != 0);
+
     1
 }
 
@@ -115,6 +119,7 @@ fn find(scratch: &Scratch, packet: &Packet, flags: u32) -> Option<&'static mut F
             return Some(state);
         }
     }
+
     None
 }
 
@@ -139,7 +144,8 @@ fn make_room(
             );
             return set(key)?.ways.first_mut();
         };
-        // The minimum is taken without a branch, for the verifier's sake. That of Linux 5.10 cannot follow an index.
+
+        // The minimum is taken without a branch, for the verifier's sake. The verifier of Linux 5.10 cannot follow an index.
         let oldest = set.ways.iter().fold(i64::from(u32::MAX), |oldest, state| {
             let gap = i64::from(state.expires_s) - oldest;
             oldest + (gap & core::hint::black_box(gap >> 63))
@@ -148,6 +154,7 @@ fn make_room(
             return set.ways.iter_mut().find(|state| state.expires_s <= oldest);
         }
     }
+
     None
 }
 

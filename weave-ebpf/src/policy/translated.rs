@@ -1,8 +1,8 @@
 //! Egress rules on a host that translates destinations ([`Settings::AFTER_NAT`], control.md 6.6).
 //!
 //! A frame for the gateway passes its sender's port unjudged. br_netfilter translates it inside the bridge, and it is judged
-//! where it leaves the bridge: at another port, or on its way up to the host. Its source MAC address tells the sender. No
-//! firewall rule takes part, so none that is missing opens anything.
+//! where it leaves the bridge: at another port, or on its way up to the host. Its source MAC address identifies the sender. No
+//! firewall rule takes part, so a missing rule cannot let a frame through.
 
 use aya_ebpf::programs::TcContext;
 use weave_common::policy::Direction::Egress;
@@ -69,6 +69,7 @@ pub fn may_leave(ctx: &TcContext, exit: Exit) -> bool {
     let Some(port) = unjudged_sender(ctx).filter(|port| exit != Exit::Interface(*port)) else {
         return true;
     };
+
     let action = verdict(ctx, settings, port, EGRESS | LEAVING).action;
     if action == Verdict::DENY {
         crate::aggregates::count(ctx, port, Egress, true);
@@ -76,10 +77,11 @@ pub fn may_leave(ctx: &TcContext, exit: Exit) -> bool {
     if exit == Exit::Host {
         set_priority(ctx, mark::sent_by(port));
     }
+
     action != Verdict::DENY
 }
 
-/// Returns the port of the container that has sent the frame, unless its port has had the last word.
+/// Returns the port of the container that has sent the frame, unless the verdict at that port was final.
 #[inline(never)]
 fn unjudged_sender(ctx: &TcContext) -> Option<u32> {
     match priority(ctx) {
