@@ -57,6 +57,7 @@ fn deny(checks: &[&str]) -> Result<()> {
             "check",
             "--config=deny.toml",
         ]);
+
         // One file of settings serves both workspaces, so each leaves some of them unused.
         command.args([
             "--allow=license-not-encountered",
@@ -66,5 +67,6 @@ fn deny(checks: &[&str]) -> Result<()> {
         ]);
         run_command(command.args(checks).current_dir(root()))?;
     }
+
     Ok(())
 }

@@ -37,6 +37,7 @@ pub fn run() -> Result<()> {
     let source = target().join("book-source");
     let site = target().join("book");
     copy_sources(&source)?;
+
     let mut command = Command::new(setup::rust_program("mdbook", "0.5.2")?);
     command
         .arg("build")
@@ -45,6 +46,7 @@ pub fn run() -> Result<()> {
         .arg(&site);
     command.env("MDBOOK_BOOK__SRC", &source);
     shell::run(&mut command)?;
+
     let start = site.join("index.html");
     fs::write(&start, START_PAGE)?;
     check_links(&site.canonicalize()?)?;
@@ -57,12 +59,14 @@ fn copy_sources(directory: &Path) -> Result<()> {
         fs::remove_dir_all(directory)?;
     }
     fs::create_dir_all(directory)?;
+
     let mut copy = Command::new("cp");
     copy.arg("-R")
         .args(SOURCES)
         .arg(directory)
         .current_dir(root());
     shell::run(&mut copy)?;
+
     let summary = fs::read_to_string(root().join("docs/SUMMARY.md"))?;
     let summary = summary.replace("](", "](docs/") + PROJECT_PAGES;
     Ok(fs::write(directory.join("SUMMARY.md"), summary)?)
@@ -81,6 +85,7 @@ fn check_links(site: &Path) -> Result<()> {
             }
         }
     }
+
     ensure!(
         broken.is_empty(),
         "broken links; a page can link to headings and files, but not directories, in {}:\n{}",
@@ -114,6 +119,7 @@ fn resolves(site: &Path, pages: &Pages, page: &Path, link: &str) -> bool {
     let Ok(path) = path.canonicalize() else {
         return false;
     };
+
     if anchor.is_empty() {
         return path.starts_with(site) && path.is_file();
     }

@@ -30,6 +30,7 @@ pub fn programs_with(options: &[String], arch: Arch) -> Result<PathBuf> {
         directory.push(triple(arch));
         ebpf::build(&setup::compiler()?, arch, &directory.join("bpf"))?;
     }
+
     compile(
         development_cargo(arch, "build")
             .args(["--locked", "--bin=weave-ctl"])
@@ -59,6 +60,7 @@ pub fn release(arch: Arch) -> Result<PathBuf> {
         arch,
         &directory.join("embedded"),
     )?;
+
     let mut flags = remapped_paths();
     flags.push("-Ctarget-feature=+crt-static".to_owned());
     // Packed relocations save 1.5 MB. A static program applies them itself, which glibc does since 2.36.
@@ -66,6 +68,7 @@ pub fn release(arch: Arch) -> Result<PathBuf> {
     if arch == Arch::Amd64 && glibc.as_str() >= "glibc 2.36" {
         flags.push("-Clink-arg=-Wl,-z,pack-relative-relocs".to_owned());
     }
+
     let mut command = cargo_for(arch, "build");
     command.args(["--release", "--locked", "--package=weave-ctl"]);
     command.env(EMBEDDED_DIR, directory.join("embedded"));
@@ -80,6 +83,7 @@ pub fn development_cargo(arch: Arch, subcommand: &str) -> Command {
         command.arg(subcommand);
         return command;
     }
+
     let mut command = cargo_for(arch, subcommand);
     command.env(EMBEDDED_DIR, target().join(triple(arch)).join("bpf"));
     command.env("CARGO_PROFILE_DEV_DEBUG", "0");

@@ -44,6 +44,7 @@ pub fn set_up(arch: Arch) -> Result<()> {
     if arch == Arch::HOST {
         return Ok(());
     }
+
     if !has_standard_library(arch) {
         setup::rustup(&["target", "add", &triple(arch)]);
     }
@@ -63,17 +64,20 @@ pub fn programs(arch: Arch) -> &'static [Program<'static>] {
 pub fn cargo_for(arch: Arch, subcommand: &str) -> Command {
     let (mut command, triple) = (cargo(), triple(arch));
     command.args([subcommand, "--target", &triple]);
+
     if arch != Arch::HOST {
         command.args([
             "--config",
             &format!("target.{triple}.linker={:?}", c_compiler(arch)),
         ]);
     }
+
     if !has_standard_library(arch) {
         // The standard library is then built from the source that the BPF programs need anyway.
         command
             .arg("-Zbuild-std=std,panic_abort")
             .env("RUSTC_BOOTSTRAP", "1");
     }
+
     command
 }

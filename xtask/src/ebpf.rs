@@ -40,6 +40,7 @@ pub fn build(compiler: &Compiler, arch: Arch, directory: &Path) -> Result<()> {
     setup::install_with_build_tools(&[])?;
     fs::create_dir_all(directory)?;
     build_helpers(arch, directory)?;
+
     let linker = setup::linker(compiler)?;
     let built = target().join("ebpf/bpfel-unknown-none/release/weave-ebpf");
     compile(command(compiler, &linker).args(["--features", "log"]))?;
@@ -47,8 +48,10 @@ pub fn build(compiler: &Compiler, arch: Arch, directory: &Path) -> Result<()> {
         &directory.join("weave-debug.bpf.o"),
         &stripped(compiler, &built)?,
     )?;
+
     compile(&mut command(compiler, &linker))?;
     update(&directory.join("weave.bpf.o"), &stripped(compiler, &built)?)?;
+
     let linker = output_of(&linker, &["--version"]).unwrap_or_default();
     let versions = format!("{}, LLVM {}, {linker}", compiler.version, compiler.llvm);
     update(&directory.join("bpf-compiler.txt"), versions.as_bytes())
@@ -57,11 +60,13 @@ pub fn build(compiler: &Compiler, arch: Arch, directory: &Path) -> Result<()> {
 fn build_helpers(arch: Arch, directory: &Path) -> Result<()> {
     let flags = ["-Ctarget-feature=+crt-static", "-Crelocation-model=static"].map(str::to_owned);
     let flags = [&flags[..], &remapped_paths()].concat();
+
     let mut command = cargo_for(arch, "build");
     command
         .args(["--profile=wait", "--locked"])
         .args(HELPERS.map(|name| format!("--package={name}")));
     compile(command.env("CARGO_ENCODED_RUSTFLAGS", flags.join("\x1f")))?;
+
     HELPERS.into_iter().try_for_each(|name| {
         let built = target().join(triple(arch)).join("wait").join(name);
         update(
@@ -115,6 +120,7 @@ fn flags(compiler: &Compiler, linker: &Path) -> Vec<String> {
         "-Clink-arg=--btf".to_owned(),
         format!("-Clinker={}", linker.display()),
     ];
+
     flags.extend(remapped_paths());
     let sources = compiler.source().into_iter();
     flags.extend(sources.map(|source| format!("--remap-path-prefix={}=/rust", source.display())));
@@ -127,6 +133,7 @@ fn stripped(compiler: &Compiler, built: &Path) -> Result<Vec<u8>> {
     let Some(mut objcopy) = toolchain::objcopy(compiler) else {
         return Ok(fs::read(built)?);
     };
+
     // rust-objcopy sets the library path that it needs; other programs must not inherit cargo's.
     if !objcopy
         .get_envs()
@@ -134,6 +141,7 @@ fn stripped(compiler: &Compiler, built: &Path) -> Result<Vec<u8>> {
     {
         remove_cargo_env(&mut objcopy);
     }
+
     let stripped = built.with_extension("stripped");
     run(objcopy.arg("--strip-debug").arg(built).arg(&stripped))?;
     Ok(fs::read(stripped)?)

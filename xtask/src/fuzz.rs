@@ -24,6 +24,7 @@ pub struct Arguments {
 /// Builds the targets and runs them. Fails at the first input that makes one panic, and keeps that input.
 pub fn run(arguments: &Arguments) -> Result<()> {
     packages::install(&[Program::new("c++", "g++")])?;
+
     let mut build = cargo();
     build.args([
         "build",
@@ -36,20 +37,23 @@ pub fn run(arguments: &Arguments) -> Result<()> {
         "RUSTC_WORKSPACE_WRAPPER",
         root().join("tests/fuzz/instrument.sh"),
     ))?;
+
     let program = target().join("debug/weave-fuzz");
     let all = String::from_utf8(Command::new(&program).output()?.stdout)?;
-    let names = Vec::from_iter(
-        all.lines()
-            .filter(|name| arguments.name.as_ref().is_none_or(|wanted| wanted == name)),
-    );
+    let names: Vec<_> = all
+        .lines()
+        .filter(|name| arguments.name.as_ref().is_none_or(|wanted| wanted == name))
+        .collect();
     ensure!(
         !names.is_empty(),
         "there is no such target; these exist:\n{all}"
     );
+
     for name in names {
         let corpus = target().join("fuzz").join(name);
         let _missing = fs::remove_dir_all(&corpus);
         fs::create_dir_all(&corpus)?;
+
         let mut fuzzer = Command::new(&program);
         fuzzer
             .env("WEAVE_FUZZ_TARGET", name)
@@ -64,17 +68,19 @@ pub fn run(arguments: &Arguments) -> Result<()> {
             "-detect_leaks=0",
             &format!("-artifact_prefix={}-", corpus.display()),
         ]);
+
         let output = fuzzer.arg(&corpus).output()?;
         let log = String::from_utf8_lossy(&output.stderr);
-        let lines = Vec::from_iter(
-            log.lines()
-                .filter(|line| !line.starts_with('#') || line.contains("DONE")),
-        );
+        let lines: Vec<_> = log
+            .lines()
+            .filter(|line| !line.starts_with('#') || line.contains("DONE"))
+            .collect();
         ensure!(
             output.status.success(),
             "the target {name} has failed:\n{}",
             lines.join("\n")
         );
+
         println!(
             "{name:<17} {}",
             lines

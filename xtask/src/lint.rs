@@ -25,6 +25,7 @@ fn warnings() -> &'static str {
 pub fn run(is_strict: bool) -> Results {
     let mut results = Results::new(is_strict);
     results.stage("Format", |_| format());
+
     // This shares directories with the build, so it comes first and ends soon.
     results.stage("Lints of BPF", |_| {
         // Files that appear later would make the next run check most crates again.
@@ -32,16 +33,19 @@ pub fn run(is_strict: bool) -> Results {
         setup::rust_component("clippy", "clippy")?;
         compile(&mut clippy_ebpf())
     });
+
     results.stage("Manual", |_| book::run());
     results.stage("Licences", |_| audit::check_dependencies());
     results.stage("Workflows", |results| match audit::actionlint() {
         Ok(_) => audit::check_workflows(),
         Err(error) => results.optional(Err(error)),
     });
+
     results.stage("Lints", |_| in_idle_time(clippy()));
     results.stage("Documentation of the code", |_| {
         in_idle_time(documentation())
     });
+
     results
 }
 
@@ -112,6 +116,7 @@ fn documentation() -> Command {
     command.args(["doc", "--quiet", "--workspace", "--no-deps"]);
     command.args(["--locked", "--keep-going"]);
     command.env("RUSTDOCFLAGS", warnings());
+
     // With the variables that `cargo clippy` sets, Cargo uses its results instead of checking each crate again.
     let driver = Path::new(command.get_program()).with_file_name("clippy-driver");
     if driver.is_file() {

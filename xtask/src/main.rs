@@ -122,15 +122,7 @@ fn main() -> ExitCode {
     cli.assume_yes.apply();
 
     let result = match cli.task {
-        Task::Setup { bench, kubernetes } => setup::run(setup::Detail::Full)
-            .and_then(|()| {
-                if bench {
-                    packages::install(&setup::BENCH)
-                } else {
-                    Ok(())
-                }
-            })
-            .and_then(|()| kubernetes.map_or(Ok(()), setup_kubernetes::run)),
+        Task::Setup { bench, kubernetes } => set_up(bench, kubernetes),
         Task::BuildEbpf => {
             build::program("weave-ctl").map(|program| println!("built {}", program.display()))
         }
@@ -168,7 +160,17 @@ fn main() -> ExitCode {
         Task::Install { prefix } => dist::install(&prefix),
         Task::InLab(args) => in_lab(&args),
     };
+
     report(result)
+}
+
+/// Installs the requirements, and the optional ones that `--bench` and `--kubernetes` ask for.
+fn set_up(bench: bool, kubernetes: Option<Option<setup_kubernetes::Source>>) -> Result<()> {
+    setup::run(setup::Detail::Full)?;
+    if bench {
+        packages::install(&setup::BENCH)?;
+    }
+    kubernetes.map_or(Ok(()), setup_kubernetes::run)
 }
 
 /// Builds the program with the other commands and replaces this process with it.
@@ -194,6 +196,7 @@ fn in_lab(args: &[OsString]) -> Result<()> {
     if name == "demo" {
         setup::run(setup::Detail::Changes)?;
     }
+
     let program = build::program("xtask-lab")?;
     Err(Command::new(program)
         .args(AssumeYes::argument())

@@ -188,6 +188,7 @@ fn install_with_apt(packages: &[String]) -> Result<()> {
             failed.push(package.as_str());
         }
     }
+
     ensure!(
         failed.is_empty(),
         "apt could not install {}",

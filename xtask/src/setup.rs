@@ -1,4 +1,7 @@
 //! `cargo xtask setup`: installs missing requirements.
+//!
+//! These are the system packages that every lab needs, a compiler for BPF, and bpf-linker. Other commands also call this module
+//! to find or install their own tools, such as cargo-nextest and mdBook.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -119,6 +122,7 @@ pub fn rust_component(component: &str, subcommand: &str) -> Result<()> {
     if present {
         return Ok(());
     }
+
     println!("  installing {component} through rustup");
     crate::shell::run(Command::new("rustup").args(["component", "add", component])).with_context(
         || format!("{component} is missing; install it: rustup component add {component}"),
@@ -133,6 +137,7 @@ pub fn compiler() -> Result<Compiler> {
     if std::env::var_os("EBPF_RUSTC").is_some() {
         return Compiler::find();
     }
+
     // The default toolchain needs the smaller download, but may be too new for bpf-linker.
     for arguments in [&["component", "add", "rust-src"][..], &INSTALL_PINNED] {
         if rustup(arguments)
@@ -141,6 +146,7 @@ pub fn compiler() -> Result<Compiler> {
             return Ok(compiler);
         }
     }
+
     if output_of("apt-cache", &["show", "rust-web-src"]).is_some_and(|text| !text.is_empty()) {
         packages::install(&DEBIAN_COMPILER)?;
     }
@@ -152,6 +158,7 @@ pub fn pinned_compiler() -> Result<Compiler> {
     if !compiler().is_ok_and(|found| found.is_pinned()) {
         rustup(&INSTALL_PINNED);
     }
+
     let found = Compiler::find()?;
     ensure!(
         found.is_pinned(),
@@ -199,6 +206,7 @@ pub fn rust_program(name: &str, version: &str) -> Result<PathBuf> {
     if let Ok(program) = packaged_program(name, version) {
         return Ok(program);
     }
+
     println!("  building {name} {version}, once (several minutes)");
     let prefix = target().join("tools").join(name);
     let mut command = cargo();
@@ -211,6 +219,7 @@ pub fn rust_program(name: &str, version: &str) -> Result<PathBuf> {
     ]);
     // A build of the workspace may hold the lock on that directory.
     command.env_remove("CARGO_TARGET_DIR");
+
     crate::shell::run(command.arg(&prefix).env("CARGO_PROFILE_DEV_DEBUG", "0"))?;
     Ok(prefix.join("bin").join(name))
 }
@@ -222,14 +231,17 @@ fn install_linker(compiler: &Compiler) -> Result<PathBuf> {
         "  building bpf-linker {BPF_LINKER_VERSION} for LLVM {} (about a minute)",
         compiler.llvm
     );
+
     let root = toolchain::linker_root(compiler.llvm);
     let library = compiler.llvm_library()?;
     let directory = library
         .parent()
         .context("the LLVM library has no directory")?;
+
     let prefix = root.join("llvm");
     fs::create_dir_all(prefix.join("lib"))?;
     link(&library, &prefix.join("lib/libLLVM.so"))?;
+
     let mut command = cargo();
     remove_cargo_env(&mut command)
         .args([
@@ -259,6 +271,7 @@ fn install_linker(compiler: &Compiler) -> Result<PathBuf> {
             format!("-Clink-arg=-Wl,-rpath,{}", directory.display()),
         );
     }
+
     crate::shell::run(&mut command).context("bpf-linker could not be built")?;
     toolchain::linker(compiler.llvm).context("bpf-linker was built but is not where it should be")
 }

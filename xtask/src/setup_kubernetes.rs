@@ -48,6 +48,7 @@ const PACKAGES: [&str; 5] = [
 /// none, conda-forge is tried first, then Debian.
 pub fn run(source: Option<Source>) -> Result<()> {
     packages::install(&NODE_PROGRAMS)?;
+
     let link = target().join("kubernetes");
     let programs = match source {
         Some(source) => install(source)?,
@@ -57,6 +58,7 @@ pub fn run(source: Option<Source>) -> Result<()> {
             install(Source::Debian)
         })?,
     };
+
     println!("  {:<28} {}", "Kubernetes", programs.display());
     fs::create_dir_all(target())?;
     setup::link(&programs, &link)
@@ -64,21 +66,21 @@ pub fn run(source: Option<Source>) -> Result<()> {
 
 /// Fills the cache of a source unless it is complete. Returns the directory with the programs.
 pub fn install(source: Source) -> Result<PathBuf> {
-    let home = || Some(Path::new(&env::var_os("HOME")?).join(".cache"));
     let cache = env::var_os("XDG_CACHE_HOME")
         .map(PathBuf::from)
-        .or_else(home);
-    let cache = cache
+        .or_else(|| Some(Path::new(&env::var_os("HOME")?).join(".cache")))
         .context("set HOME or XDG_CACHE_HOME")?
         .join("weave-kubernetes");
     let directory = cache.join(match source {
         Source::CondaForge => "conda-forge",
         Source::Debian => "debian",
     });
+
     fs::create_dir_all(&cache)?;
     // Other copies of the repository use the same cache.
     let lock = fs::File::create(directory.with_extension("lock"))?;
     lock.lock()?;
+
     let complete = directory.join("complete");
     if !complete.exists() {
         match source {
@@ -87,6 +89,7 @@ pub fn install(source: Source) -> Result<PathBuf> {
         }
         fs::write(complete, "")?;
     }
+
     Ok(directory.join("bin"))
 }
 
@@ -94,6 +97,7 @@ pub fn install(source: Source) -> Result<PathBuf> {
 pub(crate) fn from_conda_forge(directory: &Path, packages: &[&str]) -> Result<()> {
     let mut command = Command::new(find("micromamba").context("micromamba is not installed")?);
     println!("  installing from conda-forge: {}", packages.join(" "));
+
     command.args([
         "create",
         "--quiet",
@@ -111,11 +115,13 @@ fn from_debian(directory: &Path) -> Result<()> {
         "  building Kubernetes in {} (once; 15 minutes on two cores, 4 GB)",
         directory.display()
     );
+
     fs::create_dir_all(directory)?;
     fs::write(
         directory.join("build.sh"),
         include_str!("build-kubernetes.sh"),
     )?;
+
     run_command(
         Command::new("sh")
             .args(["-e", "build.sh"])

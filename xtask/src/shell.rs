@@ -25,6 +25,7 @@ pub fn target() -> PathBuf {
 pub fn cargo() -> Command {
     let mut command = Command::new(env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
     command.current_dir(root());
+
     // `cargo run` has set these variables for xtask. The build script of `ring` watches them, so each switch between
     // `cargo build` and `cargo xtask` would rebuild all crates that depend on `ring`.
     for (name, _) in env::vars_os() {
@@ -35,6 +36,7 @@ pub fn cargo() -> Command {
             command.env_remove(name);
         }
     }
+
     command
 }
 
@@ -72,14 +74,17 @@ pub fn compile(command: &mut Command) -> Result<()> {
     if io::stderr().is_terminal() {
         command.env("CARGO_TERM_COLOR", "always");
     }
+
     let child = command.stderr(Stdio::piped()).spawn();
     let mut child = child.with_context(|| format!("cannot run `{line}`"))?;
+
     let messages = BufReader::new(child.stderr.take().context("cargo has no standard error")?);
     for message in messages.lines().map_while(Result::ok) {
         if !(message.contains("Finished") && message.contains("target(s)")) {
             eprintln!("{message}");
         }
     }
+
     let status = child.wait()?;
     ensure!(status.success(), "`{line}` failed: {status}");
     Ok(())
@@ -92,6 +97,7 @@ pub fn stdout_of(command: &mut Command) -> Result<String> {
         .stderr(Stdio::inherit())
         .output()
         .with_context(|| format!("cannot run `{line}`"))?;
+
     let text = String::from_utf8(output.stdout)?;
     ensure!(
         output.status.success(),
@@ -135,6 +141,7 @@ pub fn remove_cargo_env(command: &mut Command) -> &mut Command {
             command.env_remove(name);
         }
     }
+
     command
 }
 
@@ -160,6 +167,7 @@ pub fn as_root(program: impl AsRef<Path>) -> Result<Command> {
     if is_root() {
         return Ok(Command::new(program));
     }
+
     let sudo = find("sudo").context("this needs root, and there is no sudo")?;
     let mut command = Command::new(sudo);
     command.arg("--").arg(program);
@@ -172,6 +180,7 @@ pub fn rerun_as_root(args: &[String]) -> Result<bool> {
     if is_root() {
         return Ok(false);
     }
+
     println!("Network namespaces need root: going on with sudo");
     run(as_root(env::current_exe()?)?.args(args))?;
     Ok(true)

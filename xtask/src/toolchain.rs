@@ -66,13 +66,13 @@ impl Compiler {
                 )
             });
         }
+
         let toolchains = [PINNED_RUSTC, "stable", "nightly"];
-        let rustup = toolchains.into_iter().filter_map(installed_rustc);
-        let candidates = rustup
+        toolchains
+            .into_iter()
+            .filter_map(installed_rustc)
             .chain(["rustc".to_owned(), "/usr/bin/rustc".to_owned()])
-            .map(PathBuf::from);
-        let usable = candidates.filter_map(|rustc| Self::inspect(&rustc));
-        usable
+            .filter_map(|rustc| Self::inspect(Path::new(&rustc)))
             .filter(|compiler| LINKER_LLVM.contains(&compiler.llvm))
             .min_by_key(|compiler| !compiler.is_pinned())
             .with_context(missing_compiler)
@@ -91,6 +91,7 @@ impl Compiler {
         {
             return None;
         }
+
         let verbose = output_of(rustc, &["-vV"])?;
         let (version, host, llvm) = parse_version(&verbose)?;
         let own = sysroot.join("bin/rustc");
@@ -99,6 +100,7 @@ impl Compiler {
         } else {
             find(rustc.to_str()?).unwrap_or_else(|| rustc.to_owned())
         };
+
         Some(Self {
             rustc,
             sysroot,
@@ -124,6 +126,7 @@ impl Compiler {
         } else {
             env::var_os("CARGO").unwrap_or_else(|| "cargo".into())
         };
+
         let mut command = Command::new(program);
         remove_cargo_env(&mut command);
         command
@@ -145,6 +148,7 @@ impl Compiler {
         let path = line
             .and_then(|line| line.split_whitespace().nth(2))
             .map(PathBuf::from);
+
         match path {
             Some(path) => Ok(path.canonicalize()?),
             None => bail!(
@@ -170,18 +174,22 @@ fn installed_rustc(toolchain: &str) -> Option<String> {
 }
 
 fn parse_version(verbose: &str) -> Option<(String, String, u32)> {
-    let field = |name: &str| {
-        verbose
-            .lines()
-            .find_map(|line| line.strip_prefix(name))
-            .map(str::trim)
-    };
-    let llvm = field("LLVM version:")?.split('.').next()?.parse().ok()?;
-    Some((
-        verbose.lines().next()?.to_owned(),
-        field("host:")?.to_owned(),
-        llvm,
-    ))
+    let version = verbose.lines().next()?;
+    let host = version_field(verbose, "host:")?;
+    let llvm = version_field(verbose, "LLVM version:")?
+        .split('.')
+        .next()?
+        .parse()
+        .ok()?;
+    Some((version.to_owned(), host.to_owned(), llvm))
+}
+
+/// Returns the value of the line that begins with `name` in the output of `rustc -vV`.
+fn version_field<'a>(verbose: &'a str, name: &str) -> Option<&'a str> {
+    verbose
+        .lines()
+        .find_map(|line| line.strip_prefix(name))
+        .map(str::trim)
 }
 
 /// Returns the directory of the bpf-linker that `setup` installs for this LLVM.
@@ -211,6 +219,7 @@ pub fn objcopy(compiler: &Compiler) -> Option<Command> {
             return Some(command);
         }
     }
+
     let mut names = vec!["llvm-objcopy".to_owned()];
     names.extend(
         (14..=compiler.llvm)

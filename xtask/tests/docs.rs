@@ -30,6 +30,7 @@ fn root() -> PathBuf {
 fn files() -> Result<BTreeMap<PathBuf, String>> {
     let (root, mut found) = (root(), BTreeMap::new());
     let mut directories = vec![PathBuf::new()];
+
     while let Some(directory) = directories.pop() {
         for entry in fs::read_dir(root.join(&directory))? {
             let entry = entry?;
@@ -47,6 +48,7 @@ fn files() -> Result<BTreeMap<PathBuf, String>> {
             }
         }
     }
+
     Ok(found)
 }
 
@@ -54,12 +56,14 @@ fn files() -> Result<BTreeMap<PathBuf, String>> {
 fn prose(text: &str) -> String {
     let mut code = false;
     let mut kept = String::new();
+
     for line in text.lines() {
         let fence = line.trim_start().starts_with("```");
         code ^= fence;
         kept += if code || fence { "" } else { line };
         kept.push('\n');
     }
+
     kept
 }
 
@@ -67,6 +71,7 @@ fn prose(text: &str) -> String {
 fn sections(text: &str) -> Result<BTreeMap<String, String>> {
     let mut sections: BTreeMap<String, String> = BTreeMap::new();
     let mut current = String::new();
+
     for line in prose(text).lines() {
         let heading = line
             .strip_prefix("##")
@@ -77,6 +82,7 @@ fn sections(text: &str) -> Result<BTreeMap<String, String>> {
             ensure!(before.is_none(), "two sections have the number {number}");
             number.clone_into(&mut current);
         }
+
         for (number, text) in &mut sections {
             let rest = current.strip_prefix(number.as_str());
             if rest.is_some_and(|rest| rest.is_empty() || rest.starts_with('.')) {
@@ -85,34 +91,44 @@ fn sections(text: &str) -> Result<BTreeMap<String, String>> {
             }
         }
     }
+
     Ok(sections)
 }
 
 /// Returns the word if it is a section number: `8.9`, `A` or `B.2`.
 fn number(word: &str) -> Option<&str> {
-    let digits = |part: &str| !part.is_empty() && part.bytes().all(|b| b.is_ascii_digit());
     let (first, rest) = word
         .split_once('.')
         .map_or((word, None), |(first, rest)| (first, Some(rest)));
-    let letter = first.len() == 1 && first.bytes().all(|b| b.is_ascii_uppercase());
-    let good = (digits(first) || letter) && rest.is_none_or(|rest| rest.split('.').all(digits));
+    let is_letter = first.len() == 1 && first.bytes().all(|b| b.is_ascii_uppercase());
+    let good =
+        (is_digits(first) || is_letter) && rest.is_none_or(|rest| rest.split('.').all(is_digits));
     good.then_some(word)
+}
+
+fn is_digits(text: &str) -> bool {
+    !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit())
 }
 
 /// Joins the lines and removes comment markers, as references may be wrapped anywhere.
 fn join_lines(text: &str) -> String {
-    let bare = |line: &str| {
-        let line = line.trim();
-        let marks = ["//!", "///", "//", "#"];
-        let rest = marks.iter().find_map(|mark| line.strip_prefix(mark));
-        rest.unwrap_or(line).trim_start().to_owned()
-    };
-    text.lines().map(bare).collect::<Vec<_>>().join(" ")
+    text.lines()
+        .map(strip_comment_marker)
+        .collect::<Vec<_>>()
+        .join(" ")
+}
+
+fn strip_comment_marker(line: &str) -> &str {
+    let line = line.trim();
+    let marks = ["//!", "///", "//", "#"];
+    let rest = marks.iter().find_map(|mark| line.strip_prefix(mark));
+    rest.unwrap_or(line).trim_start()
 }
 
 /// Parses the section numbers that follow the name of a document, and a quoted part of the last one.
 fn parse_references(text: &str) -> (Vec<&str>, Option<&str>) {
     let (mut numbers, mut rest) = (Vec::new(), text);
+
     loop {
         let separators: &[&str] = if numbers.is_empty() {
             &[" "]
@@ -122,12 +138,14 @@ fn parse_references(text: &str) -> (Vec<&str>, Option<&str>) {
         let Some(after) = separators.iter().find_map(|joint| rest.strip_prefix(joint)) else {
             break;
         };
+
         let end = after.find(|c: char| !c.is_ascii_alphanumeric() && c != '.');
         let word = after
             .get(..end.unwrap_or(after.len()))
             .unwrap_or_default()
             .trim_end_matches('.');
         let behind = after.get(word.len()..).unwrap_or_default();
+
         // "A peer" does not refer to Appendix A.
         let is_word = word.starts_with(char::is_alphabetic) && behind.starts_with(' ');
         if is_word {
@@ -136,12 +154,15 @@ fn parse_references(text: &str) -> (Vec<&str>, Option<&str>) {
         let Some(number) = number(word) else {
             break;
         };
+
         numbers.push(number);
         rest = behind;
     }
+
     if numbers.is_empty() {
         return (numbers, None);
     }
+
     let quoted = rest.strip_prefix(',').unwrap_or(rest).strip_prefix(" \"");
     let part = quoted.and_then(|text| text.split('"').next());
     (numbers, part)
@@ -151,6 +172,7 @@ fn parse_references(text: &str) -> (Vec<&str>, Option<&str>) {
 fn sections_that_are_named_exist() -> Result<()> {
     let files = files()?;
     let (mut wrong, mut right) = (Vec::new(), 0);
+
     for name in SPECIFICATION {
         let text = files
             .get(&Path::new("docs/spec").join(name))
@@ -163,6 +185,7 @@ fn sections_that_are_named_exist() -> Result<()> {
                 if before.ends_with(|c: char| c.is_alphanumeric() || c == '-') {
                     continue;
                 }
+
                 let mut complain =
                     |what: String| wrong.push(format!("{}: {name} {what}", path.display()));
                 let next = rest
@@ -173,6 +196,7 @@ fn sections_that_are_named_exist() -> Result<()> {
                 if OTHER_FORMS.contains(&next) {
                     complain(format!("{next} …: write `{name} 1.2`"));
                 }
+
                 let (numbers, part) = parse_references(rest);
                 for number in &numbers {
                     if sections.contains_key(*number) {
@@ -181,6 +205,7 @@ fn sections_that_are_named_exist() -> Result<()> {
                         complain(format!("{number} does not exist"))
                     }
                 }
+
                 let inside = numbers.last().and_then(|number| sections.get(*number));
                 if let Some((part, inside)) = part.zip(inside)
                     && !inside.to_lowercase().contains(&part.to_lowercase())
@@ -190,6 +215,7 @@ fn sections_that_are_named_exist() -> Result<()> {
             }
         }
     }
+
     ensure!(wrong.is_empty(), "{}", wrong.join("\n"));
     ensure!(
         right > 300,
@@ -200,11 +226,13 @@ fn sections_that_are_named_exist() -> Result<()> {
 
 /// Returns GitHub's anchor for a heading.
 fn anchor(heading: &str) -> String {
-    let kept = heading.trim().to_lowercase();
-    let kept = kept
+    heading
+        .trim()
+        .to_lowercase()
         .chars()
-        .filter(|c| c.is_alphanumeric() || " -_".contains(*c));
-    kept.map(|c| if c == ' ' { '-' } else { c }).collect()
+        .filter(|c| c.is_alphanumeric() || " -_".contains(*c))
+        .map(|c| if c == ' ' { '-' } else { c })
+        .collect()
 }
 
 /// Returns the anchors of all headings on a page.
@@ -241,6 +269,7 @@ fn target(directory: &Path, link: &str) -> PathBuf {
 fn links_lead_somewhere() -> Result<()> {
     let files = files()?;
     let (mut wrong, mut right) = (Vec::new(), 0);
+
     for (page, text) in files
         .iter()
         .filter(|(path, _)| path.extension().is_some_and(|kind| kind == "md"))
@@ -253,18 +282,20 @@ fn links_lead_somewhere() -> Result<()> {
                 "" => page.clone(),
                 file => target(page.parent().unwrap_or(Path::new("")), file),
             };
-            let has = |part| {
+
+            let has_anchor = part.is_none_or(|part| {
                 files
                     .get(&target)
                     .is_some_and(|text| anchors(text).contains(part))
-            };
-            if root().join(&target).exists() && part.is_none_or(has) {
+            });
+            if root().join(&target).exists() && has_anchor {
                 right += 1;
             } else {
                 wrong.push(format!("{}: {link}", page.display()))
             }
         }
     }
+
     ensure!(
         wrong.is_empty(),
         "links that lead nowhere:\n{}",
@@ -276,25 +307,34 @@ fn links_lead_somewhere() -> Result<()> {
 
 /// Returns the first faulty line of each table that Markdown would show as text, or with missing cells.
 fn broken_tables(text: &str) -> Vec<String> {
-    // A bar separates cells even in code, unless it is escaped.
-    let bars = |row: &str| row.replace("\\|", "").matches('|').count();
-    let is_rule = |row: &str| row.contains('-') && row.chars().all(|c| "|-: ".contains(c));
     let text = prose(text);
-    let lines = Vec::from_iter(text.lines().map(str::trim));
+    let lines: Vec<_> = text.lines().map(str::trim).collect();
     let mut broken = Vec::new();
+
     for block in lines.split(|line| line.is_empty()) {
         let Some(start) = block.iter().position(|line| line.starts_with('|')) else {
             continue;
         };
         let fault = match &block[start..] {
-            rows @ [header, rule, ..] if is_rule(rule) => {
-                rows.iter().find(|row| bars(row) != bars(header))
-            }
+            rows @ [header, rule, ..] if is_rule(rule) => rows
+                .iter()
+                .find(|row| count_bars(row) != count_bars(header)),
             rows => rows.first(),
         };
         broken.extend(fault.map(ToString::to_string));
     }
+
     broken
+}
+
+/// Counts the bars that separate cells. A bar does so even in code, unless it is escaped.
+fn count_bars(row: &str) -> usize {
+    row.replace("\\|", "").matches('|').count()
+}
+
+/// Returns whether a row is the line between a table's header and its body.
+fn is_rule(row: &str) -> bool {
+    row.contains('-') && row.chars().all(|c| "|-: ".contains(c))
 }
 
 #[test]
@@ -306,6 +346,7 @@ fn tables_are_well_formed() -> Result<()> {
     ] {
         ensure!(broken_tables(faulty).len() == 1, "{faulty}");
     }
+
     let mut wrong = Vec::new();
     for (path, text) in files()? {
         if path.extension().is_some_and(|kind| kind == "md") {
@@ -316,6 +357,7 @@ fn tables_are_well_formed() -> Result<()> {
             );
         }
     }
+
     ensure!(wrong.is_empty(), "broken tables:\n{}", wrong.join("\n"));
     Ok(())
 }
@@ -338,23 +380,25 @@ fn each_page_is_in_the_table_of_contents() -> Result<()> {
     for link in links(files.get(summary).context("no docs/SUMMARY.md")?) {
         listed.insert(target(Path::new("docs"), &link));
     }
+
     let pages = files.keys().filter(|path| is_in_manual(path));
-    let missing = Vec::from_iter(pages.filter(|page| !listed.contains(*page)));
+    let missing: Vec<_> = pages.filter(|page| !listed.contains(*page)).collect();
     ensure!(missing.is_empty(), "add to docs/SUMMARY.md: {missing:?}");
     Ok(())
 }
 
 /// Returns the paths from the root of the repository that a page names in backquotes.
 fn paths<'a>(text: &'a str, directories: &BTreeSet<String>) -> Vec<&'a str> {
-    let quoted = text
-        .lines()
-        .flat_map(|line| line.split('`').skip(1).step_by(2));
-    let is_path = |text: &&str| {
-        let first = text.split_once('/').map(|(first, _)| first);
-        first.is_some_and(|first| directories.contains(first))
-            && !text.contains([' ', '*', '{', '…'])
-    };
-    quoted.filter(is_path).collect()
+    text.lines()
+        .flat_map(|line| line.split('`').skip(1).step_by(2))
+        .filter(|quoted| is_path(quoted, directories))
+        .collect()
+}
+
+/// Returns whether a text is a literal path that begins with one of these directories.
+fn is_path(text: &str, directories: &BTreeSet<String>) -> bool {
+    let first = text.split_once('/').map(|(first, _)| first);
+    first.is_some_and(|first| directories.contains(first)) && !text.contains([' ', '*', '{', '…'])
 }
 
 #[test]
@@ -366,6 +410,7 @@ fn files_that_are_named_exist() -> Result<()> {
             directories.insert(entry.file_name().to_string_lossy().into_owned());
         }
     }
+
     let (mut wrong, mut right) = (Vec::new(), 0);
     for (page, text) in files()? {
         if page.extension().is_some_and(|kind| kind == "md") {
@@ -378,6 +423,7 @@ fn files_that_are_named_exist() -> Result<()> {
             }
         }
     }
+
     ensure!(
         wrong.is_empty(),
         "files that do not exist:\n{}",
@@ -405,6 +451,7 @@ fn each_file_of_tests_is_part_of_its_program() -> Result<()> {
             }
             let declaration = format!("mod {};", module.file_name().unwrap_or_default().display());
             module.pop();
+
             let parents = [
                 module.join("main.rs"),
                 module.join("mod.rs"),
@@ -416,6 +463,7 @@ fn each_file_of_tests_is_part_of_its_program() -> Result<()> {
                 .flat_map(|source| source.lines());
             let is_declared =
                 lines.any(|line| line.ends_with(&declaration) && !line.contains("//"));
+
             ensure!(
                 is_declared,
                 "{} is never compiled: add `{declaration}` to its parent module",
@@ -436,6 +484,7 @@ fn the_checks_see_what_they_are_for() -> Result<()> {
         "{found:?}"
     );
     ensure!(sections("## 1. One\n## 1. Two\n").is_err());
+
     for (text, numbers, part) in [
         (" 8.9).", vec!["8.9"], None),
         (
@@ -459,6 +508,7 @@ fn the_checks_see_what_they_are_for() -> Result<()> {
             parse_references(text)
         );
     }
+
     ensure!(join_lines("/// see wire.md\n    /// 4.2 now") == "see wire.md 4.2 now");
     ensure!(anchor(" 12. Differences from Weave Net 2.8") == "12-differences-from-weave-net-28");
     ensure!(links("[a](b.md#c) `x` [d](e)\n```\n[no](f)\n```\n") == ["b.md#c", "e"]);

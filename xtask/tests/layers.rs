@@ -48,6 +48,7 @@ impl Package {
         let Ok(path) = self.manifest_path.strip_prefix(root().join("weave-ctl")) else {
             return Ok(None);
         };
+
         let group = path.iter().next().and_then(|group| group.to_str());
         let layer = match group.context("the path is empty")? {
             "model" => Layer::Model,
@@ -78,6 +79,7 @@ fn may_import(importer: Layer, imported: Layer) -> bool {
 fn no_crate_imports_what_it_must_not_know() -> Result<()> {
     let metadata = stdout_of(cargo().args(["metadata", "--no-deps", "--format-version=1"]))?;
     let Metadata { packages } = serde_json::from_str(&metadata)?;
+
     let mut crates = BTreeMap::new();
     for package in &packages {
         if let Some(layer) = package.layer()? {
@@ -114,6 +116,7 @@ fn no_crate_imports_what_it_must_not_know() -> Result<()> {
 fn the_client_does_not_depend_on_the_daemon() -> Result<()> {
     let arguments = "tree --offline --locked --package weave-client --edges normal --prefix none";
     let tree = stdout_of(cargo().args(arguments.split(' ')))?;
+
     ensure!(tree.contains("weave-api-types "), "{tree}");
     ensure!(
         !tree.contains("weave-daemon "),
@@ -127,7 +130,11 @@ fn the_client_does_not_depend_on_the_daemon() -> Result<()> {
 fn the_control_plane_has_no_library_for_io() -> Result<()> {
     let arguments = "tree --offline --locked --package weave-node --edges normal --prefix none";
     let tree = stdout_of(cargo().args(arguments.split(' ')))?;
-    let libraries = Vec::from_iter(tree.lines().filter_map(|line| line.split(' ').next()));
+    let libraries: Vec<_> = tree
+        .lines()
+        .filter_map(|line| line.split(' ').next())
+        .collect();
+
     ensure!(libraries.contains(&"weave-mesh"), "{tree}");
     for library in IO_LIBRARIES {
         ensure!(

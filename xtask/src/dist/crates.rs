@@ -51,6 +51,7 @@ fn linked(manifest: &str, programs: &[&str], target: &str) -> Result<BTreeSet<Cr
         manifest,
     ];
     let output = |args: &[&str]| stdout_of(cargo().args(args).args(common));
+
     // Unlike `cargo metadata`, this resolves features as a build of these programs does.
     let mut tree = vec![
         "tree",
@@ -62,18 +63,19 @@ fn linked(manifest: &str, programs: &[&str], target: &str) -> Result<BTreeSet<Cr
     tree.extend(programs.iter().flat_map(|name| ["--package", name]));
     let tree = output(&tree)?;
     let names: BTreeSet<&str> = tree.lines().collect();
+
     let metadata = output(&[
         "metadata",
         "--format-version=1",
         "--filter-platform",
         target,
     ])?;
-    let all = serde_json::from_str::<Metadata>(&metadata)?
+    let metadata: Metadata = serde_json::from_str(&metadata)?;
+
+    Ok(metadata
         .packages
-        .into_iter();
-    let is_linked = |one: &Crate| names.contains(format!("{} v{}", one.name, one.version).as_str());
-    Ok(all
-        .filter(|one| one.source.is_some())
-        .filter(is_linked)
+        .into_iter()
+        .filter(|package| package.source.is_some())
+        .filter(|package| names.contains(format!("{} v{}", package.name, package.version).as_str()))
         .collect())
 }

@@ -12,19 +12,20 @@ use super::template;
 pub fn notices<'a>(crates: impl Iterator<Item = &'a Crate>) -> Result<String> {
     let mut rows = BTreeSet::new();
     let mut texts: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
+
     for package in crates {
         let name = format!("{} v{}", package.name, package.version);
         rows.insert(format!(
             "{name:<40} {}\n",
             package.license.as_deref().unwrap_or_default()
         ));
+
         for file in fs::read_dir(package.manifest_path.with_file_name(""))?.flatten() {
             let upper = file.file_name().to_string_lossy().to_uppercase();
-            if ["LICENSE", "COPYING", "NOTICE"]
+            let is_licence = ["LICENSE", "COPYING", "NOTICE"]
                 .iter()
-                .any(|start| upper.starts_with(start))
-                && let Ok(text) = fs::read_to_string(file.path())
-            {
+                .any(|start| upper.starts_with(start));
+            if is_licence && let Ok(text) = fs::read_to_string(file.path()) {
                 texts
                     .entry(text.trim().to_owned())
                     .or_default()
@@ -32,17 +33,17 @@ pub fn notices<'a>(crates: impl Iterator<Item = &'a Crate>) -> Result<String> {
             }
         }
     }
-    let section = |(text, names): (String, BTreeSet<String>)| {
-        format!(
-            "\n{:=<80}\n{}\n\n{text}\n",
-            "",
-            Vec::from_iter(names).join(", ")
-        )
-    };
-    let texts: String = texts.into_iter().map(section).collect();
-    Ok(format!(
-        "{}\n{}{texts}",
-        template("notices.txt")?,
-        String::from_iter(rows)
-    ))
+
+    let rows: String = rows.into_iter().collect();
+    let texts: String = texts
+        .into_iter()
+        .map(|(text, names)| section(&text, names))
+        .collect();
+    Ok(format!("{}\n{rows}{texts}", template("notices.txt")?))
+}
+
+/// Formats a licence text below the names of the crates that have it.
+fn section(text: &str, names: BTreeSet<String>) -> String {
+    let names: Vec<_> = names.into_iter().collect();
+    format!("\n{:=<80}\n{}\n\n{text}\n", "", names.join(", "))
 }

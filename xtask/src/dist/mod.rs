@@ -67,6 +67,14 @@ impl Arguments {
         self.kinds.is_empty() && self.program.is_none()
     }
 
+    /// Returns the program to package: the one given by `--program`, or else a new release build.
+    fn program_for(&self, arch: Arch) -> Result<PathBuf> {
+        match &self.program {
+            Some(program) => Ok(program.clone()),
+            None => build::release(arch),
+        }
+    }
+
     fn architectures(&self) -> Vec<Arch> {
         let mut architectures = Arch::value_variants().to_vec();
         architectures.retain(|arch| self.arch.is_empty() || self.arch.contains(arch));
@@ -125,6 +133,7 @@ pub fn run(arguments: &Arguments) -> Result<()> {
         .map(|entry| Ok(entry?.path()))
         .collect::<Result<Vec<_>>>()?;
     files.sort();
+
     let mut sums = String::new();
     for file in files {
         let name = file.file_name().unwrap_or_default().display();
@@ -134,6 +143,7 @@ pub fn run(arguments: &Arguments) -> Result<()> {
         );
         sums += &format!("{}  {name}\n", sha256(&file)?);
     }
+
     let checksums = out.join("SHA256SUMS");
     fs::write(&checksums, sums)?;
 
@@ -145,12 +155,6 @@ pub fn run(arguments: &Arguments) -> Result<()> {
 
 fn make(arguments: &Arguments, key: Option<&PublicKey>, work: &Path, out: &Path) -> Result<()> {
     let place = arguments.place.clone().unwrap_or_default();
-    let program_for = |arch| {
-        arguments
-            .program
-            .clone()
-            .map_or_else(|| build::release(arch), Ok)
-    };
 
     let architectures = arguments.architectures();
     let crates = architectures.iter().copied().map(crates::contained);
@@ -158,14 +162,14 @@ fn make(arguments: &Arguments, key: Option<&PublicKey>, work: &Path, out: &Path)
     let notices = licences::notices(crates.iter().flatten())?;
     fs::write(out.join("THIRD-PARTY-LICENSES.txt"), &notices)?;
 
-    let generator = program_for(Arch::HOST)?;
+    let generator = arguments.program_for(Arch::HOST)?;
     let mut archives = String::new();
     for (arch, crates) in architectures.into_iter().zip(&crates) {
         heading(&format!("Release for {arch}"));
         let program = if arch == Arch::HOST {
             generator.clone()
         } else {
-            program_for(arch)?
+            arguments.program_for(arch)?
         };
         let directory = work.join(arch.to_string());
         let files = tree::Sources {
@@ -269,21 +273,13 @@ fn root_file_system(
             "*/changelog*",
         ],
     )?;
+
     weave_image::add_program(directory, files.program)?;
     files.write_licences(&directory.join("usr/share/doc/weave"))
 }
 
 /// Writes the Helm chart and the manifests, with the name of the image.
 fn chart(place: &Place, work: &Path, out: &Path) -> Result<()> {
-    let source = root().join("contrib/kubernetes");
-    let copy = |name: &str, to: PathBuf| -> Result<()> {
-        let text = fs::read_to_string(source.join(name))?;
-        tree::write_file(
-            &to,
-            text.replace(&Place::default().image, &place.image),
-            0o644,
-        )
-    };
     for name in [
         "Chart.yaml",
         "values.yaml",
@@ -291,12 +287,35 @@ fn chart(place: &Place, work: &Path, out: &Path) -> Result<()> {
         "templates/reader.yaml",
         "templates/rollback.yaml",
     ] {
-        copy(&format!("chart/{name}"), work.join("weave").join(name))?;
+        copy_manifest(
+            place,
+            &format!("chart/{name}"),
+            &work.join("weave").join(name),
+        )?;
     }
     tar(work, &["weave"], &out.join(format!("weave-{VERSION}.tgz")))?;
-    copy("reader.yaml", out.join("weave-kubernetes-reader.yaml"))?;
-    copy("rollback.yaml", out.join("weave-kubernetes-rollback.yaml"))?;
-    copy("weave.yaml", out.join("weave-kubernetes.yaml"))
+
+    copy_manifest(
+        place,
+        "reader.yaml",
+        &out.join("weave-kubernetes-reader.yaml"),
+    )?;
+    copy_manifest(
+        place,
+        "rollback.yaml",
+        &out.join("weave-kubernetes-rollback.yaml"),
+    )?;
+    copy_manifest(place, "weave.yaml", &out.join("weave-kubernetes.yaml"))
+}
+
+/// Copies a file from `contrib/kubernetes`, and replaces the default name of the image by that of `place`.
+fn copy_manifest(place: &Place, name: &str, to: &Path) -> Result<()> {
+    let text = fs::read_to_string(root().join("contrib/kubernetes").join(name))?;
+    tree::write_file(
+        to,
+        text.replace(&Place::default().image, &place.image),
+        0o644,
+    )
 }
 
 /// Builds the .deb of a release for this machine into a new directory.
@@ -320,6 +339,7 @@ pub fn install(prefix: &Path) -> Result<()> {
         out: Some(out.clone()),
         ..Arguments::default()
     })?;
+
     let probe = prefix.join(".weave-install");
     let is_writable = fs::create_dir_all(&probe)
         .and_then(|()| fs::remove_dir(&probe))
@@ -329,6 +349,7 @@ pub fn install(prefix: &Path) -> Result<()> {
     } else {
         as_root("sh")?
     };
+
     run_command(
         shell
             .arg(out.join("install.sh"))

@@ -33,7 +33,7 @@ pub struct Package<'a> {
 }
 
 impl Package<'_> {
-    /// Writes the .deb into `out`, and returns its path. That of a release is well compressed.
+    /// Writes the .deb into `out`, and returns its path. Only the package of a release is compressed.
     pub fn deb(&self, out: &Path, is_release: bool) -> Result<PathBuf> {
         let tree = self.write_tree("deb")?;
         for (name, path) in [
@@ -47,6 +47,7 @@ impl Package<'_> {
         for name in SCRIPTS {
             write_file(&tree.join("DEBIAN").join(name), self.fill(name)?, 0o755)?;
         }
+
         run(Command::new("sh")
             .args(["-ec", COMPLETE_DEB])
             .current_dir(&tree))?;
@@ -65,6 +66,7 @@ impl Package<'_> {
         // RPM's distributions look elsewhere for the completions of zsh.
         let zsh = tree.join("usr/share/zsh");
         fs::rename(zsh.join("vendor-completions"), zsh.join("site-functions"))?;
+
         for name in SCRIPTS {
             // rpmbuild expands macros in scripts.
             write_file(
@@ -73,6 +75,7 @@ impl Package<'_> {
                 0o644,
             )?;
         }
+
         let spec = self.directory.join("weave.spec");
         write_file(&spec, self.fill("weave.spec")?, 0o644)?;
 
@@ -86,6 +89,7 @@ impl Package<'_> {
         ] {
             command.args(["--define", &definition]);
         }
+
         run(command
             .args(["-bb", "--quiet", "--target", &format!("{arch}-linux")])
             .arg(spec))

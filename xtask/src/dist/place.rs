@@ -14,8 +14,8 @@ pub struct Place {
 }
 
 impl Default for Place {
-    /// Returns the addresses of files that are copied by hand. The name of the image leads to no public registry, in
-    /// which a stranger could take it.
+    /// Returns the addresses of files that are copied by hand. The image's name refers to no public registry, where a
+    /// stranger could claim it.
     fn default() -> Self {
         Self {
             downloads: String::new(),
@@ -39,6 +39,7 @@ impl FromStr for Place {
         let name = name
             .ok_or("expected an address with a path, like https://example.org/weave")?
             .to_lowercase();
+
         Ok(match name.strip_prefix("github.com/") {
             Some(repository) => Self {
                 downloads: format!("{url}/releases/download/v{VERSION}"),

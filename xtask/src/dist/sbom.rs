@@ -17,16 +17,24 @@ use crate::vm::Arch;
 /// Returns the document for one program.
 pub fn document(program: &Path, arch: Arch, crates: &BTreeSet<Crate>) -> Result<String> {
     let mut components = vec![standard_library()?, c_library(arch)?];
-    for one in crates {
-        let licence = one
+    for package in crates {
+        let licence = package
             .license
             .as_ref()
-            .with_context(|| format!("{} names no licence", one.name))?;
+            .with_context(|| format!("{} names no licence", package.name))?;
         // Old crates separate alternatives with a slash, which SPDX does not allow.
-        let licence = Vec::from_iter(licence.split('/').map(str::trim)).join(" OR ");
-        components.push(library("cargo", &one.name, &one.version, &licence));
+        let licence = licence
+            .split('/')
+            .map(str::trim)
+            .collect::<Vec<_>>()
+            .join(" OR ");
+        components.push(library("cargo", &package.name, &package.version, &licence));
     }
-    let references = Vec::from_iter(components.iter().map(|component| &component["bom-ref"]));
+
+    let references: Vec<_> = components
+        .iter()
+        .map(|component| &component["bom-ref"])
+        .collect();
     let document = json!({
         "bomFormat": "CycloneDX",
         "specVersion": "1.5",
@@ -42,6 +50,7 @@ pub fn document(program: &Path, arch: Arch, crates: &BTreeSet<Crate>) -> Result<
         "components": components,
         "dependencies": [{"ref": "weave-ctl", "dependsOn": references}],
     });
+
     Ok(format!("{document:#}\n"))
 }
 
@@ -75,6 +84,7 @@ fn c_library(arch: Arch) -> Result<Value> {
     } else {
         format!("libc6-dev-{arch}-cross")
     };
+
     let packaged = output_of(
         "dpkg-query",
         &["--show", "--showformat=${Version}", &package],
@@ -85,6 +95,7 @@ fn c_library(arch: Arch) -> Result<Value> {
     };
     let version =
         version.with_context(|| format!("the version of glibc is unknown: install {package}"))?;
+
     Ok(library("generic", "glibc", &version, "LGPL-2.1-or-later"))
 }
 

@@ -54,6 +54,7 @@ impl Sources<'_> {
             fs::read(self.program)?,
             0o755,
         )?;
+
         for unit in UNITS {
             let text = fs::read_to_string(root().join("contrib/systemd").join(unit))?;
             write_file(
@@ -62,34 +63,41 @@ impl Sources<'_> {
                 0o644,
             )?;
         }
+
         for (name, place) in EXCLUSIONS {
             let content = fs::read(root().join("contrib/systemd").join(name))?;
             write_file(&directory.join(place).join(name), content, 0o644)?;
         }
+
         for (shell, file) in COMPLETIONS {
             let script = output_of(self.generator, &["completion", shell])
                 .context("weave-ctl writes no completions")?;
             write_file(&directory.join("share").join(file), script + "\n", 0o644)?;
         }
+
         let manual = directory.join("share/man/man1");
         fs::create_dir_all(&manual)?;
         run(Command::new(self.generator).arg("man").arg(&manual))?;
         // TeX has a program `weave`, too.
         fs::rename(manual.join("weave.1"), manual.join("weave-ctl.1"))?;
+
         let documents = directory.join("share/doc/weave");
         fs::create_dir_all(&documents)?;
         run(Command::new("cp")
             .arg("-RT")
             .arg(root().join("docs"))
             .arg(&documents))?;
+
         for example in EXAMPLES {
             let content = fs::read(root().join("contrib").join(example))?;
             write_file(&documents.join("examples").join(example), content, 0o644)?;
         }
+
         let template = output_of(self.generator, &["options", "template"])
             .context("weave-ctl writes no configuration file")?;
         write_file(&documents.join("config.toml"), template + "\n", 0o644)?;
         self.write_licences(&documents)?;
+
         run(Command::new("chmod")
             .args(["-R", "u=rwX,go=rX"])
             .arg(directory))

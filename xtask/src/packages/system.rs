@@ -115,6 +115,7 @@ impl System {
                 _ => {}
             }
         }
+
         Self::Unknown
     }
 
@@ -178,6 +179,7 @@ impl System {
                 ));
             }
         }
+
         lines.join("\n  ")
     }
 }

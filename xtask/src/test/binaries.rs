@@ -47,6 +47,7 @@ impl Binary {
             "{program} --list --format=terse &&
              {program} --format=pretty --exact none $({program} --list --ignored --format=terse | sed 's/: test$//')"
         ))?;
+
         let mut tests = Vec::new();
         for function in output
             .lines()
@@ -62,12 +63,14 @@ impl Binary {
             if requirements.contains(&Requirement::Root) && USE_BPF.contains(&self.package()) {
                 requirements.insert(Requirement::Bpf);
             }
+
             tests.push(Test {
                 binary: self.clone(),
                 function: function.to_owned(),
                 requirements,
             });
         }
+
         Ok(tests)
     }
 
@@ -96,6 +99,7 @@ impl Test {
         let name = name.replace('-', "_");
         let module = format!("{name}::");
         let full = self.name();
+
         full == name
             || self.binary.package().replace('-', "_") == name
             || full.ends_with(&format!("::{name}"))

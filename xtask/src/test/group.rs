@@ -95,7 +95,10 @@ impl Group {
     }
 
     fn contains(&self, test: &Test) -> bool {
-        let needs_datapath = test.requirements.iter().any(|one| one.is_datapath());
+        let needs_datapath = test
+            .requirements
+            .iter()
+            .any(|requirement| requirement.is_datapath());
         (self.has_all_datapaths && needs_datapath)
             || self.members.iter().any(|name| test.matches(name))
     }

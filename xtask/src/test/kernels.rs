@@ -1,4 +1,7 @@
 //! `cargo xtask test --kernel`: runs tests in virtual machines, one at a time in each (docs/development.md).
+//!
+//! The tests are built on this machine, and divided among a few virtual machines that boot the same kernel. With `--table`, the
+//! results also replace that kernel's row in the table of kernels.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
@@ -75,6 +78,7 @@ impl Run {
             Some(two_machines::NAME) => selection::cargo_options(END_TO_END)?,
             Some(name) => selection::cargo_options(name)?,
         };
+
         // Runs on other kernels install the same programs, and write the same files.
         let preparation = fs::File::create(target().join("kernel-tests.lock"))?;
         preparation.lock()?;
@@ -87,6 +91,7 @@ impl Run {
                 Tier::Nightly
             },
         )?;
+
         let guest = Guest::prepare(kernel, arch)?;
         let has_kubernetes = name == Some(IPVS);
         if has_kubernetes {
@@ -96,9 +101,11 @@ impl Run {
         }
         self.features
             .push(("release".to_owned(), guest.release.clone()));
+
         // Everything is built first, because a machine does not notice when files of the host change.
         let programs = build_programs(&options, arch)?;
         drop(preparation);
+
         if name.is_none_or(|name| name == two_machines::NAME) {
             let start = Instant::now();
             let result = two_machines::run(&guest, &programs);
@@ -109,6 +116,7 @@ impl Run {
         if name == Some(two_machines::NAME) {
             return Ok(());
         }
+
         let build = Build::new(&options, arch)?;
 
         let mut machine = Machine::boot(&guest)?;
@@ -116,9 +124,11 @@ impl Run {
         for binary in &build.binaries {
             tests.extend(binary.tests(|script| machine.output(script))?);
         }
+
         if let Some(name) = name {
             tests = group::select(tests, name)?;
         }
+
         let is_group = name.and_then(Group::named).is_some();
         let tests = results.runnable(tests, |requirement| match requirement {
             // These are too slow in an emulated machine, unless a test cannot run elsewhere.
@@ -143,6 +153,7 @@ impl Run {
             }
             finished.push(result);
         }
+
         results.record(finished, |index| {
             let again =
                 Machine::boot(&guest).map(|mut machine| self.test(&mut machine, &tests[index]));
@@ -159,29 +170,17 @@ impl Run {
         tests: &[Test],
     ) -> Result<Vec<(Finished, String)>> {
         let next = AtomicUsize::new(0);
-        let work = |mut idle: Option<Machine>| -> Result<Vec<_>> {
-            let mut done = Vec::new();
-            loop {
-                let index = next.fetch_add(1, Ordering::Relaxed);
-                let Some(test) = tests.get(index) else {
-                    return Ok(done);
-                };
-                let mut machine = idle.take().map_or_else(|| Machine::boot(guest), Ok)?;
-                let (result, output) = self.test(&mut machine, test);
-                // After a failure, the machine may be useless.
-                if result.outcome == Outcome::Passed {
-                    idle = Some(machine);
-                }
-                done.push((index, (result, output)));
-            }
-        };
+
         // A machine often waits, so there is one more than there are processors. A single test isn't worth a boot.
         let machines = (thread::available_parallelism()?.get() + 1)
             .min(MAX_MACHINES)
             .min(tests.len().div_ceil(2));
+
         thread::scope(|scope| {
-            let others: Vec<_> = (1..machines).map(|_| scope.spawn(|| work(None))).collect();
-            let mut done = work(Some(first))?;
+            let others: Vec<_> = (1..machines)
+                .map(|_| scope.spawn(|| self.run_remaining(guest, None, tests, &next)))
+                .collect();
+            let mut done = self.run_remaining(guest, Some(first), tests, &next)?;
             for other in others {
                 done.extend(
                     other
@@ -189,9 +188,37 @@ impl Run {
                         .map_err(|_| anyhow!("a thread has panicked"))??,
                 );
             }
+
             done.sort_by_key(|(index, _)| *index);
             Ok(done.into_iter().map(|(_, result)| result).collect())
         })
+    }
+
+    /// Runs the test at the shared index `next` until none is left, and boots a machine whenever there is no `idle` one. Returns
+    /// each test's index with its result and output.
+    fn run_remaining(
+        &self,
+        guest: &Guest,
+        mut idle: Option<Machine>,
+        tests: &[Test],
+        next: &AtomicUsize,
+    ) -> Result<Vec<(usize, (Finished, String))>> {
+        let mut done = Vec::new();
+        loop {
+            let index = next.fetch_add(1, Ordering::Relaxed);
+            let Some(test) = tests.get(index) else {
+                return Ok(done);
+            };
+
+            let mut machine = idle.take().map_or_else(|| Machine::boot(guest), Ok)?;
+            let (result, output) = self.test(&mut machine, test);
+
+            // After a failure, the machine may be useless.
+            if result.outcome == Outcome::Passed {
+                idle = Some(machine);
+            }
+            done.push((index, (result, output)));
+        }
     }
 
     /// Runs one test, and returns its result and its output.
@@ -214,6 +241,7 @@ impl Run {
             Ok(()) => println!("  PASS [{seconds:>6.1}s] {test}"),
             Err(error) => println!("  FAIL [{seconds:>6.1}s] {test}\n{error:#}"),
         }
+
         Finished {
             name: format!("{}: {test}", self.label),
             outcome: if result.is_ok() {
@@ -232,28 +260,38 @@ impl Run {
         self.features.push(("smoke group".to_owned(), summary));
         self.features
             .push(("kernel".to_owned(), self.label.clone()));
+
         let text = fs::read_to_string(root().join(TABLE))?;
         let mut lines: Vec<&str> = text.lines().collect();
         let top = lines.iter().position(|line| line.starts_with("| kernel |"));
         let top = top.with_context(|| format!("{TABLE} has no table of kernels"))?;
-        let cell = |heading: &str| {
-            let feature = self
-                .features
-                .iter()
-                .find(|(name, _)| name == heading.trim());
-            feature.map_or("?", |(_, value)| value)
-        };
-        let cells: Vec<&str> = lines[top].trim_matches('|').split('|').map(cell).collect();
+
+        let cells: Vec<&str> = lines[top]
+            .trim_matches('|')
+            .split('|')
+            .map(|heading| self.cell(heading))
+            .collect();
         let (row, own) = (
             format!("| {} |", cells.join(" | ")),
             format!("| {} |", self.label),
         );
+
         let before = lines[top..]
             .iter()
             .take_while(|line| line.starts_with('|') && !line.starts_with(&own));
         let at = top + before.count();
         lines.retain(|line| !line.starts_with(&own));
         lines.insert(at, &row);
+
         Ok(fs::write(root().join(TABLE), lines.join("\n") + "\n")?)
+    }
+
+    /// Returns the value for a column of the table, or a question mark if no test has reported one.
+    fn cell(&self, heading: &str) -> &str {
+        let feature = self
+            .features
+            .iter()
+            .find(|(name, _)| name == heading.trim());
+        feature.map_or("?", |(_, value)| value.as_str())
     }
 }

@@ -65,16 +65,15 @@ pub fn run(results: &mut Results, scope: Scope) {
     let (kubernetes, privileged): (Vec<_>, Vec<_>) = privileged
         .into_iter()
         .partition(|test| test.requirements.contains(&Requirement::Kubernetes));
-    let run_tests =
-        |results: &mut Results, tests, report| run_tests(results, scope, &build, tests, report);
+
     if !unprivileged.is_empty() {
         results.stage("Tests without root", |results| {
-            run_tests(results, unprivileged, "unprivileged")
+            run_tests(results, scope, &build, unprivileged, "unprivileged")
         });
     }
     if !privileged.is_empty() {
         results.stage("Tests as root", |results| {
-            run_tests(results, privileged, "root")
+            run_tests(results, scope, &build, privileged, "root")
         });
     }
     if !kubernetes.is_empty() {
@@ -84,7 +83,7 @@ pub fn run(results: &mut Results, scope: Scope) {
                 .is_strict
                 .then_some(setup_kubernetes::Source::CondaForge);
             setup_kubernetes::run(source)?;
-            run_tests(results, kubernetes, "kubernetes")
+            run_tests(results, scope, &build, kubernetes, "kubernetes")
         });
     }
 }
@@ -117,6 +116,7 @@ fn build_programs(options: &[String], arch: Arch) -> Result<PathBuf> {
     if std::env::var_os(RELEASE_VARIABLE).is_none() {
         return Ok(development);
     }
+
     let mut release = build::release(arch)?;
     println!("  hosts run {}", release.display());
     release.pop();
@@ -129,6 +129,7 @@ fn build_tests(results: &mut Results, scope: Scope) -> Result<(Build, Vec<Test>)
         Scope::Named(name) => selection::cargo_options(name)?,
         Scope::Tier(_) => vec!["--workspace".to_owned(), "--tests".to_owned()],
     };
+
     if options
         .iter()
         .any(|option| option == "--tests" || option == END_TO_END)
@@ -137,21 +138,25 @@ fn build_tests(results: &mut Results, scope: Scope) -> Result<(Build, Vec<Test>)
     } else {
         build::embedded()?;
     }
+
     let build = Build::new(&options, Arch::HOST)?;
     let mut tests = Vec::new();
     for binary in &build.binaries {
         tests.extend(binary.tests(|script| stdout_of(Command::new("sh").args(["-c", script])))?);
     }
+
     // Modules called `tests` have unit tests, which need no lab.
-    let needs_lab =
-        |test: &&Test| test.binary.name == END_TO_END && !test.function.contains("::tests::");
-    for test in tests.iter().filter(needs_lab) {
+    let lab_tests = tests
+        .iter()
+        .filter(|test| test.binary.name == END_TO_END && !test.function.contains("::tests::"));
+    for test in lab_tests {
         ensure!(
             test.needs_root(),
             "add #[ignore = \"needs root\"] to {}",
             test.function
         );
     }
+
     let tests = match scope {
         Scope::Named(name) => group::select(tests, name)?,
         Scope::Tier(tier) => {
@@ -169,11 +174,15 @@ fn run_tests(
     tests: Vec<Test>,
     report: &str,
 ) -> Result<()> {
-    let requirements = BTreeSet::from_iter(tests.iter().flat_map(|test| test.requirements.clone()));
+    let requirements: BTreeSet<_> = tests
+        .iter()
+        .flat_map(|test| test.requirements.clone())
+        .collect();
     let directory = match scope {
         Scope::Tier(tier) => format!("{tier}-tier"),
         Scope::Named(_) => "selected".to_owned(),
     };
+
     let is_named = matches!(scope, Scope::Named(_));
     if is_named && !requirements.is_empty() {
         tools::install(
@@ -184,6 +193,7 @@ fn run_tests(
             build()?;
         }
     }
+
     let tests = results.runnable(tests, |requirement| {
         (is_named || requirement.build().is_none()) && is_met(requirement)
     });
@@ -195,6 +205,7 @@ fn run_tests(
         );
         return Ok(());
     }
+
     results.record(
         build.run(&tests, &format!("{directory}/{report}"))?,
         |index| {

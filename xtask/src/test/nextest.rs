@@ -45,6 +45,7 @@ impl Build {
                 None => list.env_remove(name),
             };
         }
+
         list.arg("nextest")
             .args(build.get_args())
             .args(options)
@@ -65,6 +66,7 @@ impl Build {
             directory.join("store.toml"),
             format!("store.dir = {directory:?}"),
         )?;
+
         let binaries = serde_json::from_str::<List>(&list)?
             .binaries
             .into_values()
@@ -98,6 +100,7 @@ impl Build {
             ],
             _ => &[],
         };
+
         let mut command = Command::new("env");
         command
             .args(prefix)
@@ -122,6 +125,7 @@ impl Build {
             "--tool-config-file=xtask:{}/store.toml",
             self.directory.display()
         ));
+
         if needs_root {
             command.arg("--status-level=pass");
         }
@@ -131,6 +135,7 @@ impl Build {
                 test.binary.id, test.function
             ));
         }
+
         let status = command.status()?;
         ensure!(
             matches!(status.code(), Some(0 | TESTS_FAILED)),
@@ -141,9 +146,10 @@ impl Build {
         fs::create_dir_all(saved.parent().context("the report has no directory")?)?;
         fs::rename(self.directory.join("default/junit.xml"), &saved)
             .context("nextest has left no report")?;
-        // nextest copies these from the output of a test, though XML forbids them.
+
+        // nextest copies these two characters from the output of a test, although XML forbids them.
         let xml = fs::read_to_string(&saved)?.replace(['\u{fffe}', '\u{ffff}'], "");
-        // The file may belong to root.
+        // Replace the file instead of overwriting it, because it may belong to root.
         fs::remove_file(&saved)?;
         fs::write(&saved, &xml)?;
         read_report(&xml, tests)
@@ -159,16 +165,17 @@ impl Drop for Build {
 /// Returns the result of each test, from a report in JUnit's format.
 fn read_report(xml: &str, tests: &[Test]) -> Result<Vec<Finished>> {
     let document = roxmltree::Document::parse(xml)?;
-    let cases = document
+    let cases: BTreeMap<_, _> = document
         .descendants()
-        .filter(|node| node.has_tag_name("testcase"));
-    let cases: BTreeMap<_, _> = cases
+        .filter(|node| node.has_tag_name("testcase"))
         .map(|case| ((case.attribute("classname"), case.attribute("name")), case))
         .collect();
+
     let mut results = Vec::new();
     for test in tests {
         let case = cases.get(&(Some(test.binary.id.as_str()), Some(test.function.as_str())));
         let case = case.with_context(|| format!("{} has not run", test.name()))?;
+
         let has_failed = case
             .children()
             .any(|child| matches!(child.tag_name().name(), "failure" | "error" | "skipped"));
@@ -180,6 +187,7 @@ fn read_report(xml: &str, tests: &[Test]) -> Result<Vec<Finished>> {
         if !has_failed && !has_finished {
             println!("{} exited before its end", test.name());
         }
+
         let seconds = case.attribute("time").unwrap_or("0").parse()?;
         results.push(Finished {
             name: test.name(),
@@ -191,5 +199,6 @@ fn read_report(xml: &str, tests: &[Test]) -> Result<Vec<Finished>> {
             time: Duration::try_from_secs_f64(seconds)?,
         });
     }
+
     Ok(results)
 }

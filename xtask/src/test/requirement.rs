@@ -72,15 +72,19 @@ impl Requirement {
     /// # Errors
     /// If it gives any other reason than a list of requirements.
     pub fn parse_list(reason: &str) -> Result<BTreeSet<Self>> {
-        let find = |name: &str| Self::ALL.into_iter().find(|known| known.name() == name);
         let names = reason.strip_prefix("needs ").unwrap_or_default();
-        let parsed: Option<_> = names.split(", ").map(find).collect();
+        let parsed: Option<_> = names.split(", ").map(Self::from_name).collect();
+
         parsed.with_context(|| {
             let known = Self::ALL.map(Self::name).join(", ");
             format!(
                 "{reason:?} is no reason to ignore a test: write \"needs\" and some of: {known}"
             )
         })
+    }
+
+    fn from_name(name: &str) -> Option<Self> {
+        Self::ALL.into_iter().find(|known| known.name() == name)
     }
 
     fn name(self) -> &'static str {
@@ -143,7 +147,6 @@ impl Requirement {
     /// Returns a shell command that succeeds if the requirement is met. It changes nothing on the machine, and
     /// does not use weave's own probes, which are under test.
     pub fn probe(self) -> String {
-        let built = |path| format!("test -e {}", quote(&target().join(path).to_string_lossy()));
         let script = match self {
             Self::Root => "true",
             Self::Bpf => {
@@ -157,16 +160,16 @@ impl Requirement {
             Self::OpenVswitch => "genl ctrl get name ovs_datapath",
             Self::Ipvs => "test -e /proc/net/ip_vs && ip link add probe type dummy",
             Self::ReferenceKernel => "false",
-            Self::Kubernetes => &built("kubernetes"),
-            Self::Helm => &built("kubernetes/helm"),
-            Self::Cnitool => &built("tools/cnitool"),
-            Self::Compose2 => &built(docker::COMPOSE),
-            Self::ProvisioningTools => &built(bundle::PROVISIONING.path),
-            Self::ServerPrograms => &built(bundle::SERVERS.path),
-            Self::Schemathesis => &built("tools/schemathesis/bin/schemathesis"),
-            Self::Traefik => &built("tools/traefik/bin/traefik"),
-            Self::WholeMachines => &built(servers::DIRECTORY),
-            Self::PreviousRelease => &built(previous::PACKAGE),
+            Self::Kubernetes => &exists_in_target("kubernetes"),
+            Self::Helm => &exists_in_target("kubernetes/helm"),
+            Self::Cnitool => &exists_in_target("tools/cnitool"),
+            Self::Compose2 => &exists_in_target(docker::COMPOSE),
+            Self::ProvisioningTools => &exists_in_target(bundle::PROVISIONING.path),
+            Self::ServerPrograms => &exists_in_target(bundle::SERVERS.path),
+            Self::Schemathesis => &exists_in_target("tools/schemathesis/bin/schemathesis"),
+            Self::Traefik => &exists_in_target("tools/traefik/bin/traefik"),
+            Self::WholeMachines => &exists_in_target(servers::DIRECTORY),
+            Self::PreviousRelease => &exists_in_target(previous::PACKAGE),
             Self::Dpkg => "test -e /var/lib/dpkg/status",
             Self::LegacyIptables => "iptables-legacy -t nat -S && ip6tables-legacy -t nat -S",
             Self::MeshLibrary => {
@@ -175,6 +178,7 @@ impl Requirement {
             Self::Podman4 => r"podman --version | grep 'version 4\.'",
             Self::Promtool => "promtool --version",
         };
+
         let isolation = if self.needs_root() {
             "unshare --net "
         } else {
@@ -209,6 +213,11 @@ impl Requirement {
             | Self::ServerPrograms => "run the tests on Debian 12",
         }
     }
+}
+
+/// Returns a shell command that succeeds if the target directory has this path.
+fn exists_in_target(path: &str) -> String {
+    format!("test -e {}", quote(&target().join(path).to_string_lossy()))
 }
 
 impl fmt::Display for Requirement {

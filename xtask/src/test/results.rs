@@ -39,6 +39,12 @@ pub struct Finished {
     pub time: Duration,
 }
 
+impl Finished {
+    fn print_time(&self) {
+        println!("{:>7.1} s  {}", self.time.as_secs_f64(), self.name);
+    }
+}
+
 /// Results of all stages and tests.
 #[derive(Default)]
 pub struct Results {
@@ -84,9 +90,11 @@ impl Results {
         stage: impl FnOnce(&mut Self) -> Result<T>,
     ) -> Option<T> {
         heading(name);
+
         let start = Instant::now();
         let result = stage(self);
         let time = start.elapsed();
+
         match &result {
             Ok(_) => println!("done after {:.1} s", time.as_secs_f64()),
             Err(error) => println!("FAILED: {error:#}"),
@@ -120,13 +128,19 @@ impl Results {
     ) -> Vec<Test> {
         let mut probed = BTreeMap::new();
         let mut runnable = Vec::new();
+
         for test in tests {
             let mut requirements = test.requirements.iter().copied();
-            match requirements.find(|&one| !*probed.entry(one).or_insert_with(|| is_met(one))) {
+            match requirements.find(|&requirement| {
+                !*probed
+                    .entry(requirement)
+                    .or_insert_with(|| is_met(requirement))
+            }) {
                 Some(lacking) => self.skip(test.name(), lacking),
                 None => runnable.push(test),
             }
         }
+
         runnable
     }
 
@@ -151,6 +165,7 @@ impl Results {
             .filter(|test| test.outcome == Outcome::Failed)
             .count();
         let repeats = finished.len() > 1 && failures <= MAX_REPEATED;
+
         for (index, mut test) in finished.into_iter().enumerate() {
             if repeats && test.outcome == Outcome::Failed && !test.name.contains(MANUAL_TESTS) {
                 println!("\n{} has failed, and is repeated alone", test.name);
@@ -166,7 +181,7 @@ impl Results {
         self.stages
             .iter()
             .chain(&self.tests)
-            .filter(move |one| one.outcome == outcome)
+            .filter(move |finished| finished.outcome == outcome)
     }
 
     /// Prints times, all that has not passed, and the totals as the last line. Returns the exit status of the run.
@@ -175,12 +190,13 @@ impl Results {
         heading(&format!("Summary, after {} s", total.as_secs()));
 
         self.tests.sort_by_key(|test| Reverse(test.time));
-        let print_time =
-            |one: &Finished| println!("{:>7.1} s  {}", one.time.as_secs_f64(), one.name);
-        self.stages.iter().for_each(print_time);
+        self.stages.iter().for_each(Finished::print_time);
         if self.tests.len() > SLOWEST {
             println!("Slowest tests:");
-            self.tests.iter().take(SLOWEST).for_each(print_time);
+            self.tests
+                .iter()
+                .take(SLOWEST)
+                .for_each(Finished::print_time);
         }
 
         for error in &self.missing_tools {
@@ -205,8 +221,8 @@ impl Results {
                 test.name
             );
         }
-        for one in self.with_outcome(Outcome::Failed) {
-            println!("FAILED: {}", one.name);
+        for failure in self.with_outcome(Outcome::Failed) {
+            println!("FAILED: {}", failure.name);
         }
 
         let passed = self

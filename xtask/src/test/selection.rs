@@ -40,6 +40,7 @@ pub fn cargo_options(name: &str) -> Result<Vec<String>> {
     let metadata =
         stdout_of(cargo().args(["metadata", "--no-deps", "--format-version=1", "--locked"]))?;
     let packages = serde_json::from_str::<Metadata>(&metadata)?.packages;
+
     let name = if Group::named(name).is_some() {
         END_TO_END
     } else {
@@ -48,10 +49,11 @@ pub fn cargo_options(name: &str) -> Result<Vec<String>> {
     let name = name.replace('-', "_");
     let first = name.split("::").next().unwrap_or_default();
     let function = format!("fn {}(", name.rsplit("::").next().unwrap_or_default());
+
     let all = packages
         .iter()
-        .flat_map(|package| package.targets.iter().map(move |target| (package, target)));
-    let all = all.filter(|(_, target)| target.test);
+        .flat_map(|package| package.targets.iter().map(move |target| (package, target)))
+        .filter(|(_, target)| target.test);
     let mut found: Vec<_> = all
         .clone()
         .filter(|(package, target)| {
@@ -64,6 +66,7 @@ pub fn cargo_options(name: &str) -> Result<Vec<String>> {
             .collect();
     }
     ensure!(!found.is_empty(), "no crate, file or test is called {name}");
+
     if found.iter().all(|(_, target)| target.is("test")) {
         let mut options = vec!["--workspace".to_owned()];
         for (_, target) in found {
@@ -71,6 +74,7 @@ pub fn cargo_options(name: &str) -> Result<Vec<String>> {
         }
         return Ok(options);
     }
+
     let options: &[&str] = match found[..] {
         [(_, target)] if target.is("bin") => &["--workspace", "--bin", &target.name],
         // `--workspace` would build the tests of all libraries. These two packages have none, but select the same features.
@@ -95,7 +99,7 @@ impl Target {
     fn is_called(&self, name: &str) -> bool {
         let has_modules = self.is("test") && self.src_path.ends_with("main.rs");
         self.name.replace('-', "_") == name
-            || has_modules && self.src_path.with_file_name(format!("{name}.rs")).exists()
+            || (has_modules && self.src_path.with_file_name(format!("{name}.rs")).exists())
     }
 
     /// Returns true if the target's sources contain the text. A file in `tests` includes the directory of its name;

@@ -28,28 +28,37 @@ const STEPS: [&str; 9] = [
 pub fn run(guest: &Guest, programs: &Path) -> Result<()> {
     let mut machines = Machine::boot_pair(guest)?;
     let programs = quote(&programs.to_string_lossy());
+
     for network in ["172.30.0.", "2001:db8::"] {
         println!("  hosts at {network}1 and {network}2");
-        let mut run_step = |step: &str| {
-            println!("    {}", step.replace('_', " "));
-            for (own, machine) in (1..).zip(&mut machines) {
-                let script = format!(
-                    "PATH={programs}:$PATH network={network} own={own} other={}\n{}\n{step}",
-                    3 - own,
-                    include_str!("two_machines.sh")
-                );
-                let code =
-                    machine.stream(&script, TIMEOUT, |line| println!("      vm{own}: {line}"));
-                let code = code.with_context(|| format!("vm{own}"))?;
-                ensure!(code == 0, "the step {step} has failed on vm{own}");
-            }
-            Ok(())
-        };
-        if let Err(error) = STEPS.into_iter().try_for_each(&mut run_step) {
+        let result = STEPS
+            .into_iter()
+            .try_for_each(|step| run_step(&mut machines, &programs, network, step));
+        if let Err(error) = result {
             // The machine that has failed may no longer answer.
-            let _incomplete = run_step("diagnose");
+            let _incomplete = run_step(&mut machines, &programs, network, "diagnose");
             return Err(error);
         }
     }
+
+    Ok(())
+}
+
+/// Runs one function of the script on each machine in turn. `programs` is a directory, quoted for the shell.
+fn run_step(machines: &mut [Machine; 2], programs: &str, network: &str, step: &str) -> Result<()> {
+    println!("    {}", step.replace('_', " "));
+
+    for (own, machine) in (1..).zip(machines) {
+        let script = format!(
+            "PATH={programs}:$PATH network={network} own={own} other={}\n{}\n{step}",
+            3 - own,
+            include_str!("two_machines.sh")
+        );
+        let code = machine
+            .stream(&script, TIMEOUT, |line| println!("      vm{own}: {line}"))
+            .with_context(|| format!("vm{own}"))?;
+        ensure!(code == 0, "the step {step} has failed on vm{own}");
+    }
+
     Ok(())
 }

@@ -36,6 +36,7 @@ impl Archive {
         for part in ["lists/partial", "archives/partial"] {
             fs::create_dir_all(directory.join(part))?;
         }
+
         let mut sources = String::new();
         for suite in suites {
             // The lists of old releases are no longer renewed.
@@ -44,6 +45,7 @@ impl Archive {
         }
         fs::write(directory.join("sources.list"), sources)?;
         fs::write(directory.join("status"), "")?;
+
         let archive = Self { directory, arch };
         // The exit status is ignored, because one available suite is enough. If all are missing, the search for a
         // package fails later.
@@ -71,6 +73,7 @@ impl Archive {
         ] {
             command.arg("-o").arg(option);
         }
+
         command.current_dir(self.directory.join("archives"));
         command
     }
@@ -84,6 +87,7 @@ impl Archive {
             output.status.success(),
             "the mirror has no {package}; name another mirror in {MIRROR_VARIABLE}"
         );
+
         let text = String::from_utf8(output.stdout)?;
         let names = text
             .lines()
@@ -117,17 +121,20 @@ impl Archive {
             fs::create_dir_all(into.join("usr").join(name))?;
             std::os::unix::fs::symlink(Path::new("usr").join(name), into.join(name))?;
         }
+
         for entry in fs::read_dir(self.directory.join("archives"))? {
             let file = entry?.path();
             if file.extension().is_none_or(|extension| extension != "deb") {
                 continue;
             }
+
             let mut command = Command::new("dpkg-deb");
             command
                 .arg("--fsys-tarfile")
                 .arg(&file)
                 .stdout(Stdio::piped());
             let mut dpkg = command.spawn()?;
+
             let mut tar = Command::new("tar");
             tar.args(["-x", "--keep-directory-symlink", "-C"]).arg(into);
             tar.args(
@@ -138,6 +145,7 @@ impl Archive {
             run(tar.stdin(dpkg.stdout.take().context("dpkg-deb has no output")?))?;
             ensure!(dpkg.wait()?.success(), "`{}` failed", display(&command));
         }
+
         Ok(())
     }
 }
@@ -166,32 +174,40 @@ pub fn mirror(suite: &str) -> Result<String> {
     } else {
         ""
     };
+
     let beside = |main: String| format!("{}{security}", main.trim_end_matches('/'));
     if let Ok(main) = std::env::var(MIRROR_VARIABLE) {
         return Ok(beside(main));
     }
+
     let format = "$(RELEASE) $(COMPONENT) $(REPO_URI)";
     let sources = output_of(
         "apt-get",
         &["indextargets", "--no-release-info", "--format", format],
     );
-    let configured = |suffix: &str| {
-        let start = format!("{}{suffix} main ", host_release()?);
-        let mut lines = sources.as_ref()?.lines();
-        lines.find_map(|line| line.strip_prefix(&start).map(str::to_owned))
-    };
-    // Repositories of other vendors use the release's name as well, but have no suite for updates.
-    let main = || {
-        configured("-updates")
-            .or_else(|| configured(""))
-            .map(beside)
-    };
+
     let own = if security.is_empty() {
         None
     } else {
-        configured(security)
+        configured_mirror(sources.as_deref(), security)
     };
-    own.or_else(main).with_context(|| {
+
+    // Repositories of other vendors use the release's name as well, but have no suite for updates.
+    own.or_else(|| {
+        configured_mirror(sources.as_deref(), "-updates")
+            .or_else(|| configured_mirror(sources.as_deref(), ""))
+            .map(beside)
+    })
+    .with_context(|| {
         format!("apt knows no Debian mirror on this machine; name one in {MIRROR_VARIABLE}")
     })
+}
+
+/// Returns the mirror from which apt gets the suite of this host's release with this suffix. `sources` is the output of
+/// `apt-get indextargets`.
+fn configured_mirror(sources: Option<&str>, suffix: &str) -> Option<String> {
+    let start = format!("{}{suffix} main ", host_release()?);
+    sources?
+        .lines()
+        .find_map(|line| line.strip_prefix(&start).map(str::to_owned))
 }

@@ -1,4 +1,7 @@
 //! Files from which a virtual machine boots: kernel, modules, initial RAM disk, root file system, and qemu itself.
+//!
+//! A `Guest` holds the paths of these files for one `Kernel` and architecture. They come from Debian's packages, which are
+//! unpacked below `target/kernels` on first use.
 
 use std::fmt;
 use std::fs::{self, File};
@@ -107,6 +110,7 @@ impl Guest {
         } else {
             cached(&format!("root-{arch}"), |to| unpack_root(to, arch))?
         };
+
         Ok(Self {
             arch,
             release: release(&kernel)?,
@@ -134,6 +138,7 @@ impl Guest {
         fs::copy(self.kernel.join("bin/busybox"), files.join("busybox"))?;
         fs::write(files.join("init"), include_str!("init.sh"))?;
         fs::write(files.join("variables"), variables)?;
+
         let kernel = self.kernel.to_string_lossy();
         let options = ["-d", &kernel, "-S", &self.release, "--show-depends", "-a"];
         let listed = output_of(
@@ -142,6 +147,7 @@ impl Guest {
         );
         let listed = listed
             .with_context(|| format!("Linux {} lacks one of {BOOT_MODULES:?}", self.release))?;
+
         let mut modules = Vec::new();
         for module in listed
             .lines()
@@ -153,6 +159,7 @@ impl Guest {
                 modules.push(module);
             }
         }
+
         let pack = "chmod +x init && ls | cpio --quiet -o -H newc > ../initrd";
         run(Command::new("sh").args(["-c", pack]).current_dir(&files))?;
         Ok(directory.join("initrd"))
@@ -166,6 +173,7 @@ pub(super) fn qemu(arch: Arch) -> Result<Command> {
     if let Some(installed) = find(&program) {
         return Ok(Command::new(installed));
     }
+
     let package = match arch {
         Arch::Amd64 => "qemu-system-x86",
         Arch::Arm64 => "qemu-system-arm",
@@ -176,16 +184,19 @@ pub(super) fn qemu(arch: Arch) -> Result<Command> {
         archive.download_with_dependencies(&[package], true)?;
         archive.unpack(to, &[])
     })?;
+
     let libraries = directory.join(format!("usr/lib/{}-linux-gnu", Arch::HOST.processor()));
     let mut command = Command::new(directory.join("usr/bin").join(program));
     command.env("QEMU_MODULE_DIR", libraries.join("qemu"));
     command.env("LD_LIBRARY_PATH", libraries);
+
     // Dependencies that this host has installed were not unpacked.
     for root in [directory.as_path(), Path::new("/")] {
         for firmware in ["usr/share/qemu", "usr/share/seabios"] {
             command.arg("-L").arg(root.join(firmware));
         }
     }
+
     Ok(command)
 }
 
@@ -210,6 +221,7 @@ pub(super) fn cached(name: &str, fill: impl FnOnce(&Path) -> Result<()>) -> Resu
     fs::create_dir_all(&parent)?;
     let lock = File::create(parent.join(format!("{name}.lock")))?;
     lock.lock()?;
+
     let (directory, partial) = (parent.join(name), parent.join(format!("{name}.partial")));
     if !directory.exists() {
         println!("  downloading {name} from Debian, once");
@@ -219,6 +231,7 @@ pub(super) fn cached(name: &str, fill: impl FnOnce(&Path) -> Result<()>) -> Resu
         fill(&partial)?;
         fs::rename(&partial, &directory)?;
     }
+
     Ok(directory.canonicalize()?)
 }
 
@@ -240,14 +253,17 @@ fn unpack_kernel(to: &Path, kernel: Kernel, arch: Arch) -> Result<()> {
     let suite = backports
         .map(|suite| format!("/{suite}"))
         .unwrap_or_default();
+
     let mut packages = archive.dependencies(&format!("linux-image-{arch}{suite}"))?;
     // Image and modules are in one or several packages, which have the version in their names.
     packages.retain(|name| {
         name.starts_with("linux-") && name.contains('.') && !name.contains("unsigned")
     });
     packages.push("busybox-static".to_owned());
+
     archive.download(&packages)?;
     archive.unpack(to, &UNUSED_MODULES)?;
+
     run(Command::new(find("depmod").context("no depmod")?)
         .arg("-b")
         .arg(to)
@@ -261,6 +277,7 @@ fn unpack_root(to: &Path, arch: Arch) -> Result<()> {
     let lab = setup::PROGRAMS.map(|program| program.package);
     archive.download_with_dependencies(&[&BASE_SYSTEM[..], &lab].concat(), false)?;
     archive.unpack(to, &["usr/share/doc", "usr/share/locale"])?;
+
     // The installation scripts of the packages would create these.
     for name in [
         "iptables",
@@ -270,6 +287,7 @@ fn unpack_root(to: &Path, arch: Arch) -> Result<()> {
     ] {
         symlink("xtables-nft-multi", to.join("usr/sbin").join(name))?;
     }
+
     let users = "root:x:0:0::/:/bin/sh\ntcpdump:x:100:100::/:/bin/false\n";
     fs::write(to.join("etc/passwd"), users)?;
     Ok(fs::write(to.join("etc/resolv.conf"), "")?)

@@ -54,17 +54,22 @@ impl Machine {
     /// # Errors
     /// As [`Machine::boot`].
     pub fn boot_pair(guest: &Guest) -> Result<[Self; 2]> {
-        let (one, two) = UnixStream::pair()?;
-        let boot = |number: u8, cable| -> Result<Self> {
-            let mut machine = Self::boot_with(guest, Some(cable))?;
-            machine.output(&format!(
-                "set -e; echo vm{number} > /proc/sys/kernel/hostname; modprobe virtio_net
+        let (first, second) = UnixStream::pair()?;
+        Ok([
+            Self::boot_connected(guest, 1, &first)?,
+            Self::boot_connected(guest, 2, &second)?,
+        ])
+    }
+
+    /// Boots one machine of a pair, and gives it the name and addresses for its number.
+    fn boot_connected(guest: &Guest, number: u8, cable: &UnixStream) -> Result<Self> {
+        let mut machine = Self::boot_with(guest, Some(cable))?;
+        machine.output(&format!(
+            "set -e; echo vm{number} > /proc/sys/kernel/hostname; modprobe virtio_net
                  ip link set eth0 address 02:00:00:00:00:0{number} up
                  ip address add 172.30.0.{number}/24 dev eth0; ip address add 2001:db8::{number}/64 dev eth0 nodad"
-            ))?;
-            Ok(machine)
-        };
-        Ok([boot(1, &one)?, boot(2, &two)?])
+        ))?;
+        Ok(machine)
     }
 
     fn boot_with(guest: &Guest, cable: Option<&UnixStream>) -> Result<Self> {
@@ -76,11 +81,12 @@ impl Machine {
                 Err(error) => println!("  KVM does not work: {error:#}"),
             }
         }
+
         Self::emulate(guest, cable, false)
     }
 
-    /// Boots a machine with one emulated processor, also if the host has KVM. `has_aes`: it has nearly all instructions
-    /// that can be emulated, which is slower.
+    /// Boots a machine with one emulated processor, even if the host has KVM. With `has_aes`, the processor has nearly all
+    /// instructions that can be emulated, which is slower.
     ///
     /// # Errors
     /// As [`Machine::boot`].
@@ -93,12 +99,14 @@ impl Machine {
             Arch::Amd64 => "qemu64,+rdrand",
             Arch::Arm64 => "cortex-a57",
         };
+
         let mut processor = vec!["-accel", "tcg", "-cpu", model];
         // The machine's clock advances by 2 ns with each instruction, so that no timeout inside it depends on the speed
         // or load of the host. Two connected machines need the same clock, and so keep that of the host.
         if cable.is_none() {
             processor.extend(["-icount", "shift=1"]);
         }
+
         Self::start(guest, &processor, cable, LIMIT)
     }
 
@@ -111,6 +119,7 @@ impl Machine {
         static COUNT: AtomicU32 = AtomicU32::new(0);
         let number = COUNT.fetch_add(1, Ordering::Relaxed);
         let directory = target().join(format!("machines/{}-{number}", std::process::id()));
+
         let directories = [
             ("ROOT", &*guest.root),
             ("KERNEL", &guest.kernel),
@@ -122,6 +131,7 @@ impl Machine {
             Arch::Amd64 => ("q35", "ttyS0"),
             Arch::Arm64 => ("virt", "ttyAMA0"),
         };
+
         let mut command = qemu(guest.arch)?;
         command
             .args([
@@ -153,14 +163,17 @@ impl Machine {
                 "virtserialport,chardev=shell",
             ]);
         connect(&mut command, cable);
+
         let spawned = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn();
         let mut qemu = spawned.context("cannot start qemu")?;
+
         let output = BufReader::new(qemu.stdout.take().context("qemu has no output")?);
         let (sender, lines) = mpsc::channel();
         std::thread::spawn(move || {
             let mut lines = output.split(b'\n').map_while(Result::ok);
             lines.try_for_each(|line| sender.send(String::from_utf8_lossy(&line).into_owned()))
         });
+
         let mut machine = Self {
             qemu,
             lines,
@@ -188,6 +201,7 @@ impl Machine {
             input,
             "cd {directory} && sh -c {script} </dev/null; echo \"{END}$?\""
         );
+
         let start = Instant::now();
         let problem = loop {
             let line = match self
@@ -208,6 +222,7 @@ impl Machine {
                 }
             }
         };
+
         let console = fs::read(self.directory.join("console")).unwrap_or_default();
         let last = String::from_utf8_lossy(&console[console.len().saturating_sub(6000)..]);
         bail!("the virtual machine {problem}. Last messages of its kernel:\n{last}")
@@ -240,6 +255,7 @@ fn connect(qemu: &mut Command, cable: Option<&UnixStream>) {
         qemu.args(["-netdev", &format!("socket,id=cable,fd={fd}")]);
         qemu.args(["-device", "virtio-net-pci,netdev=cable,romfile="]);
     }
+
     // SAFETY: between fork and exec only the system calls prctl and fcntl are made.
     unsafe {
         qemu.pre_exec(move || {

@@ -29,19 +29,17 @@ pub fn run(kernel: Kernel, arch: Arch, commands: &[String]) -> Result<()> {
         [_] => vec![Machine::boot(&guest)?],
         _ => Machine::boot_pair(&guest)?.into(),
     };
+
     std::thread::scope(|scope| {
-        let start = |(number, (mut machine, command)): (u8, (Machine, &String))| {
-            let command = command.clone();
-            scope.spawn(move || {
-                let code = machine.stream(&command, LIMIT, |line| println!("vm{number}: {line}"));
+        let mut threads = Vec::new();
+        for (number, (mut machine, command)) in (1_u8..).zip(machines.into_iter().zip(commands)) {
+            threads.push(scope.spawn(move || {
+                let code = machine.stream(command, LIMIT, |line| println!("vm{number}: {line}"));
                 // The machine stays up, as the other command may still need it.
                 (code.with_context(|| format!("vm{number}")), machine)
-            })
-        };
-        let threads: Vec<_> = (1..)
-            .zip(machines.into_iter().zip(commands))
-            .map(start)
-            .collect();
+            }));
+        }
+
         let ended: Vec<_> = threads.into_iter().map(|thread| thread.join()).collect();
         for result in ended {
             let code = result.map_err(|_| anyhow!("a thread has panicked"))?.0?;

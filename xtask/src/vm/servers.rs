@@ -38,11 +38,13 @@ pub fn prepare() -> Result<()> {
         "the tests on whole machines need an amd64 host"
     );
     packages::install(&TOOLS)?;
+
     let directory = target().join(DIRECTORY);
     let _missing = fs::remove_dir_all(&directory);
     for revision in [1, 2] {
         dist::package(revision, &directory.join(revision.to_string()))?;
     }
+
     for suite in ["bookworm", "trixie"] {
         setup::link(&disk(suite)?, &directory.join(suite))?;
     }
@@ -63,18 +65,24 @@ fn disk(suite: &str) -> Result<PathBuf> {
 fn qemu_script() -> Result<String> {
     let mut command = qemu(Arch::HOST)?;
     command.args(["-accel", if has_kvm() { "kvm" } else { "tcg" }]);
-    let word = |text: &OsStr| quote(&text.to_string_lossy());
+
     let mut script = String::new();
     for (name, value) in command.get_envs() {
         script += &format!(
             "export {}={}\n",
             name.display(),
-            word(value.unwrap_or_default())
+            quote_os(value.unwrap_or_default())
         );
     }
-    let arguments = Vec::from_iter(command.get_args().map(word)).join(" ");
+
+    let arguments: Vec<_> = command.get_args().map(quote_os).collect();
+    let arguments = arguments.join(" ");
     Ok(format!(
         "{script}exec {} {arguments} \"$@\"\n",
-        word(command.get_program())
+        quote_os(command.get_program())
     ))
+}
+
+fn quote_os(text: &OsStr) -> String {
+    quote(&text.to_string_lossy())
 }

@@ -30,6 +30,7 @@ pub(crate) fn build() -> Result<()> {
     if tools.join("cnitool").exists() {
         return Ok(());
     }
+
     println!("  building cnitool from Debian's source package");
     fs::create_dir_all(&tools)?;
     let status = Command::new("sh")

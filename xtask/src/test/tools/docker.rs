@@ -25,6 +25,7 @@ pub(crate) fn install_compose() -> Result<()> {
     if link.exists() {
         return Ok(());
     }
+
     let program = match find(COMPOSE_PLUGIN) {
         Some(program) => program,
         None => {
@@ -33,6 +34,7 @@ pub(crate) fn install_compose() -> Result<()> {
             directory.join(COMPOSE_PLUGIN.trim_start_matches('/'))
         }
     };
+
     run(Command::new(&program).arg("version"))?;
     fs::create_dir_all(target().join("tools"))?;
     setup::link(&program, &link)
@@ -43,6 +45,7 @@ pub(crate) fn unpack_engine() -> Result<()> {
     let Ok(suite) = std::env::var(ENGINE_VARIABLE) else {
         return Ok(());
     };
+
     let directory = unpack("docker.io", &suite)?;
     run(Command::new(directory.join("usr/sbin/dockerd")).arg("--version")).with_context(|| {
         format!("the engine of Debian {suite} does not run here; name another suite in {ENGINE_VARIABLE}")
@@ -55,14 +58,17 @@ fn unpack(package: &str, suite: &str) -> Result<PathBuf> {
     if directory.exists() {
         return Ok(directory);
     }
+
     println!("  downloading {package} from Debian {suite}, once");
     let partial = directory.with_added_extension("partial");
     if partial.exists() {
         fs::remove_dir_all(&partial)?;
     }
+
     let archive = Archive::open(&partial, Arch::HOST, &[suite])?;
     archive.download(&[package.to_owned()])?;
     archive.unpack(&partial, &["usr/share"])?;
+
     fs::rename(&partial, &directory)?;
     Ok(directory)
 }

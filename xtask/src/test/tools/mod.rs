@@ -115,10 +115,13 @@ const BPF_ROOT: &str = "/sys/fs/bpf";
 /// Mounts the BPF file system if it is missing.
 fn mount_bpf_file_system() -> Result<()> {
     let mounts = fs::read_to_string("/proc/mounts")?;
-    let mounted = |line: &str| line.split(' ').nth(1) == Some(BPF_ROOT);
-    if mounts.lines().any(mounted) {
+    if mounts
+        .lines()
+        .any(|line| line.split(' ').nth(1) == Some(BPF_ROOT))
+    {
         return Ok(());
     }
+
     println!("  mounting the BPF file system");
     let mut mount = as_root("mount")?;
     mount.args(["-t", "bpf", "bpf", BPF_ROOT]);

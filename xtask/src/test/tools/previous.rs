@@ -1,5 +1,6 @@
 //! Builds the previous release from its commit, for `tests/tests/rolling_upgrade.rs`.
 
+use std::path::Path;
 use std::process::Command;
 use std::{env, fs};
 
@@ -22,6 +23,7 @@ pub(crate) fn build() -> Result<()> {
         format!("cannot find the previous release: fetch the whole history and its tags, or set {VARIABLE} to a commit")
     })?;
     println!("  the previous release is {commit}");
+
     let package = target().join("previous").join(&commit);
     if !package.join("SHA256SUMS").exists() {
         // The same directory for each commit keeps the libraries that are built.
@@ -34,17 +36,9 @@ pub(crate) fn build() -> Result<()> {
             .arg(root())
             .arg(&commit)
             .current_dir(&source))?;
-        let xtask = || {
-            let mut command = cargo();
-            remove_cargo_env(&mut command);
-            // Cargo has set this to the working tree's BPF programs.
-            command.env_remove(crate::ebpf::EMBEDDED_DIR);
-            command
-                .current_dir(&source)
-                .args(["run", "--package=xtask", "--"]);
-            command
-        };
-        run(xtask().arg("build-ebpf"))?;
+
+        run(xtask_in(&source).arg("build-ebpf"))?;
+
         let _missing = fs::remove_dir_all(&package);
         let dist = [
             "dist",
@@ -54,9 +48,22 @@ pub(crate) fn build() -> Result<()> {
             "--program=target/debug/weave-ctl",
             "--out",
         ];
-        run(xtask().args(dist).arg(&package))?;
+        run(xtask_in(&source).args(dist).arg(&package))?;
     }
+
     setup::link(&package, &target().join(PACKAGE))
+}
+
+/// Returns a command that runs the xtask of another source tree.
+fn xtask_in(source: &Path) -> Command {
+    let mut command = cargo();
+    remove_cargo_env(&mut command);
+    // Cargo has set this to the working tree's BPF programs.
+    command.env_remove(crate::ebpf::EMBEDDED_DIR);
+    command
+        .current_dir(source)
+        .args(["run", "--package=xtask", "--"]);
+    command
 }
 
 /// Returns the commit of the last release with another version, or else the first one with recorded samples.

@@ -14,6 +14,7 @@ pub(crate) fn install() -> Result<()> {
     if directory.join("bin/schemathesis").exists() {
         return Ok(());
     }
+
     println!("  installing {PACKAGE} from PyPI");
     run(Command::new("python3").args(["-m", "venv"]).arg(&directory))?;
     run(Command::new(directory.join("bin/pip")).args(["install", "--quiet", PACKAGE]))
