@@ -98,7 +98,7 @@ fn doctor_finds_an_unreachable_owner_of_addresses() {
         let (code, findings) = run_doctor(first)?;
         ensure!(code == 0 && findings.is_empty(), "{code}: {findings:?}");
 
-        // Doctor reports the dead peer's share of the range, and the suggested `rmpeer` solves the problem.
+        // Doctor reports the dead peer's share of the range, and the suggested `revoke` solves the problem.
         third.kill_daemon()?;
         let (what, run) = wait_finding(first, "owner-unreachable")?;
         ensure!(
@@ -106,10 +106,10 @@ fn doctor_finds_an_unreachable_owner_of_addresses() {
             "{what}"
         );
 
-        let step = run.first().context("the finding suggests no command")?;
+        let step = run.last().context("the finding suggests no command")?;
         // The command is the text before the first comma. It is run exactly as doctor prints it.
         let command = step.split(',').next().unwrap_or_default();
-        ensure!(command == "weave rmpeer h3", "{run:?}");
+        ensure!(command == "weave revoke h3", "{run:?}");
         let words: Vec<&str> = command.split(' ').skip(1).collect();
         first.weave(&words)?.ok()?;
         wait_healthy(first)?;

@@ -193,7 +193,7 @@ fn checks_for_newcomers_do_not_stop_a_member() {
         host.sh("ip address del 10.40.0.9/32 dev lo")?;
 
         host.weave(&["init", "--no-restart"])?.ok()?;
-        host.sh("ip route add 10.0.0.0/8 dev eth0")?;
+        host.sh("ip route add 10.42.0.0/16 dev eth0")?;
         let output = host.weave(&["restart"])?;
         ensure!(
             output.success() && output.stderr.contains("WARNING: Network"),

@@ -64,6 +64,29 @@ fn an_ip_range_is_used_to_its_ends_and_then_reported_as_full() {
     });
 }
 
+#[test]
+#[ignore = "needs root, Compose 2"]
+fn all_replicas_return_to_a_range_that_they_fill() {
+    const PROJECT: &str = "
+services: {web: {image: box, command: sleep 600, stop_signal: KILL}}
+networks: {default: {ipam: {config: [{subnet: 172.22.1.0/24, ip_range: 172.22.1.8/30}]}}}
+";
+
+    Plan::mesh(2).test("refilled", |lab| {
+        let engines = start_engines(&lab.hosts()[..1])?;
+        create_cluster(lab.host(2)?, &engines)?;
+        write_file(&engines[0], "shop", "compose.yaml", PROJECT)?;
+
+        // A container that kept its former address as well would leave none for the last one.
+        let script = "weave-ctl compose setup; docker compose up -d --scale web=4; docker compose down; \
+                      docker compose up -d --scale web=4; docker compose ps --quiet | wc -l";
+        let printed = in_project(&engines[0], "shop", script)?;
+
+        ensure!(printed.trim_end().ends_with('4'), "{printed}");
+        Ok(())
+    });
+}
+
 fn allocated(engine: &Engine<'_>) -> Result<u64> {
     let report = engine.host().report()?;
 

@@ -2,6 +2,7 @@
 
 use weave_api_types::hosts::Refused;
 use weave_api_types::v1::cluster::{ChangeGrants, Grants};
+use weave_api_types::v1::networks::ListNetworks;
 use weave_client::within;
 
 use crate::terminal::READ_TIMEOUT;
@@ -76,6 +77,10 @@ pub(super) async fn scope(args: ScopeArgs, env: &Env) -> Outcome {
 }
 
 pub(super) async fn grant(args: GrantArgs, env: &Env) -> Outcome {
+    if !args.remove && !args.network.is_empty() {
+        warn_of_unknown_networks(&args.network, env).await?;
+    }
+
     let grants = Grants {
         addresses: args.address,
         domains: args.domain,
@@ -94,6 +99,19 @@ pub(super) async fn grant(args: GrantArgs, env: &Env) -> Outcome {
     }
 
     out(&env.client().send(&change).await?.to_string());
+    Ok(())
+}
+
+/// Warns of names that may be misspelt. They are no error, because a grant lets its host create the network.
+async fn warn_of_unknown_networks(names: &[String], env: &Env) -> Outcome {
+    let networks = env.client().send(&ListNetworks).await?.networks;
+
+    for name in names {
+        if !networks.iter().any(|known| known.name.as_str() == name) {
+            note(&format!("WARNING: there is no network {name} yet."));
+        }
+    }
+
     Ok(())
 }
 

@@ -8,7 +8,7 @@ use weave_linux::NetError;
 use weave_linux::container::netns_id_text;
 
 use super::names::{self, Names};
-use super::{Env, Failure, Outcome, container, need_root};
+use super::{Env, Failure, Outcome, container, need_root, note};
 
 /// Owner of names that belong to no container.
 const EXTERN: &str = "weave:extern";
@@ -97,6 +97,24 @@ pub async fn add(args: NameArgs<'_>, env: &Env) -> Result<Option<String>, Failur
     Ok(Some(name))
 }
 
+/// Warns of a name that WeaveDNS has never had. The removal still succeeds, as it does in Weave Net.
+async fn warn_if_unknown(name: &str, env: &Env) {
+    let Some(dns) = env.client().report().await.unwrap_or_default().dns else {
+        return;
+    };
+
+    let name = name.trim_end_matches('.');
+    let is_known = dns.entries.iter().any(|entry| {
+        let hostname = entry.hostname.trim_end_matches('.');
+        hostname.eq_ignore_ascii_case(name)
+    });
+    if !is_known {
+        note(&format!(
+            "WARNING: WeaveDNS has no name {name}: see 'weave status dns'."
+        ));
+    }
+}
+
 /// Removes the names that match.
 ///
 /// # Errors
@@ -110,6 +128,10 @@ pub async fn remove(args: NameArgs<'_>, env: &Env) -> Outcome {
         && let Ok(Some(full)) = names::qualify(given, env).await
     {
         name = Some(full);
+    }
+
+    if let Some(name) = &name {
+        warn_if_unknown(name, env).await;
     }
 
     let mut owners = BTreeSet::new();

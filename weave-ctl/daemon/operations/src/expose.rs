@@ -165,9 +165,15 @@ pub async fn hide(wanted: Vec<Wanted>, env: &Env) -> Result<Vec<IpNetwork>, Fail
             address.check().map_err(Failure::error)?;
             let bridge = Netlink::current().await?.find_link(&env.bridge).await?;
             bridge.ok_or(NetError::NotAttached)?;
+            note(&format!(
+                "WARNING: this host has not exposed {cidr}: see 'weave status'."
+            ));
         }
     }
 
+    let names_subnet = wanted
+        .iter()
+        .any(|address| matches!(address, Wanted::Any(Some(_)) | Wanted::Network(_)));
     let addrs = client
         .send(&RemoveHostAddresses {
             wanted,
@@ -175,6 +181,10 @@ pub async fn hide(wanted: Vec<Wanted>, env: &Env) -> Result<Vec<IpNetwork>, Fail
         })
         .await?
         .addresses;
+
+    if names_subnet && addrs.is_empty() {
+        note("WARNING: this host has no address there: see 'weave status'.");
+    }
 
     let left = client.report().await.unwrap_or_default().host_addresses;
     for removed in before

@@ -102,6 +102,7 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
                 .why("the hosts are clones of each other; nothing needs to be done")
         } else if view.report.cluster.is_some() {
             Finding::problem(Code::NameCollision, what)
+                .why("two hosts with one key disconnect each other; this finding stays for ten minutes after the last collision")
                 .run("weave hosts, on both, says which one is the clone")
         } else {
             name_collision(what)

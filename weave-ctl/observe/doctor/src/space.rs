@@ -126,6 +126,6 @@ fn free_space(view: &View<'_>, ipam: &Ipam, found: &mut Vec<Finding>) {
                 "to use the addresses of a host that will not return: {}",
                 view.removal_command()
             ))
-            .run("or change to a larger --ipalloc-range, on all hosts at the same time"),
+            .run("or create the cluster again with a larger --ipalloc-range, after 'weave reset' on all hosts, which disconnects their containers"),
     );
 }

@@ -430,6 +430,7 @@ impl Attaching {
         if record.runtime == Runtime::Plugin
             && is_described_now
             && !record.container.has_fixed_address
+            && !record.container.has_small_pool
         {
             self.inherit_second(record).await?;
         }

@@ -138,6 +138,9 @@ pub struct Container {
     pub sources: Sources,
     /// Whether the user has chosen the address that Docker's plugin is told.
     pub has_fixed_address: bool,
+    /// Whether Docker's network has so few addresses that the container must not keep its predecessor's.
+    #[serde(skip)]
+    pub has_small_pool: bool,
     /// Whether the user has chosen a MAC address. Docker's IPAM driver is told one in any case.
     pub has_chosen_mac: bool,
     /// Names for WeaveDNS.

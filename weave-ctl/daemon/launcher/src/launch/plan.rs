@@ -18,6 +18,10 @@ use super::options::{checked, fatal};
 use super::{password, saved, service};
 use crate::{Env, Failure, Outcome, block_on, need_root, note};
 
+/// Reminds the user of the options that came with the token, and that they have therefore never typed.
+const CLUSTER_OPTIONS: &str = "If the host has run 'weave init' or 'weave join', also give --ipalloc-default-subnet, and each other \
+    option that 'weave options' on another host shows as the cluster's.";
+
 const PASSWORD_FILE: &str = "password-file";
 
 /// Configuration and launch mode that `weave launch` passes to its daemon, also after a crash or a reboot.
@@ -84,7 +88,7 @@ pub(super) fn configure(
         Err(failure) if keeps_all && !is_member => {
             weave_daemon::check_options(&checked(&found, env)?).map_err(fatal)?;
             return Err(fatal(format!(
-                "{}. Launch with all options and peers, without --resume; the host keeps its key or password.",
+                "{}. Launch with all options and peers, without --resume; the host keeps its key or password. {CLUSTER_OPTIONS}",
                 failure.text
             )));
         }
@@ -287,7 +291,7 @@ impl Configured {
             key == PASSWORD_FILE || matches!(entry.origin, Origin::Variable { .. })
         }) {
             return Err(fatal(format!(
-                "{why}. Give them once more with --resume; if there were none, launch without --resume."
+                "{why}. Give them once more with --resume; if there were none, launch without --resume. {CLUSTER_OPTIONS}"
             )));
         }
 

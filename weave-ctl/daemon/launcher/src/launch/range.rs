@@ -12,6 +12,12 @@ use weave_types::address::{Cidr, IpNetwork};
 use super::entry::Entry;
 use crate::{Failure, Outcome, Paths, note};
 
+/// Weave Net's advice for a range that overlaps the host's network.
+const PICK_ANOTHER: &str = "You must pick another range and set it on all hosts.";
+/// Advice for a host that joins a cluster, whose range is already fixed.
+const CHANGE_CLUSTER_RANGE: &str = "All hosts share this range, and a cluster cannot change it. Either move this host's network, or create \
+    the cluster again: run 'weave reset' on each host, and then 'weave init --ipalloc-range RANGE' with a range that no host uses.";
+
 /// Whether a host can still choose its range.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Standing {
@@ -84,7 +90,10 @@ async fn find_conflict(
     options: &LaunchOptions,
     entry: Option<&Entry>,
 ) -> Result<Option<Conflict>, Failure> {
-    const PICK_ANOTHER: &str = "You must pick another range and set it on all hosts.";
+    let pick_another = match entry {
+        Some(Entry::Join(_)) => CHANGE_CLUSTER_RANGE,
+        _ => PICK_ANOTHER,
+    };
 
     let Some(ipam) = &options.ipam else {
         return Ok(None);
@@ -109,7 +118,7 @@ async fn find_conflict(
     match overlap::check_network(&nl, range.into(), &ours).await {
         Err(overlap @ NetError::NetworkOverlap { .. }) if ipam.range_is_default => {
             let advice = format!(
-                "Default --ipalloc-range {range} overlaps with existing route on host.\n{PICK_ANOTHER}"
+                "Default --ipalloc-range {range} overlaps with existing route on host.\n{pick_another}"
             );
             return Ok(Some(Conflict {
                 cause: overlap.to_string(),
@@ -139,7 +148,7 @@ async fn find_conflict(
         if matches!(entry, Some(Entry::Create)) || (ipam.range_is_default && clash.host.is_ipv4()) {
             return Ok(Some(Conflict {
                 cause: clash.to_string(),
-                advice: PICK_ANOTHER.to_owned(),
+                advice: pick_another.to_owned(),
             }));
         }
         note(&format!("WARNING: {clash}."));

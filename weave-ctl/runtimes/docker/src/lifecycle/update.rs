@@ -686,6 +686,9 @@ impl UpdateJob {
         record.runtime = Runtime::Plugin;
         record.options.dns = true;
         record.container.has_fixed_address = endpoint.has_fixed_address();
+        record.container.has_small_pool = endpoint
+            .ipv4_address()
+            .is_some_and(|address| self.host.networks.is_in_small_pool(address.into()));
         record
             .container
             .dns_names

@@ -218,6 +218,7 @@ impl<B: Backend> Plugin<B> {
         }
 
         self.hold_pool(pool).await?;
+        self.networks.note_pool(pool);
         let Some(ip) = wanted else {
             let networks = self.networks.with_pool(pool).into_values();
             let mut excluded = self.reserved(pool);

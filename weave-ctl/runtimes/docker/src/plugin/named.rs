@@ -115,6 +115,8 @@ impl<B: Backend> Plugin<B> {
 
     /// Handles `ReleasePool`, which ends an offer if the creation has failed.
     pub(super) fn release_pool(&self, id: &str) {
+        self.networks.forget_pool(id);
+
         let mut offers = self.changes.offers();
 
         if let Some(position) = offers.iter().position(|offer| offer.pool.to_string() == id) {

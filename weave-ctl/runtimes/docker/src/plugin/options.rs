@@ -148,6 +148,8 @@ pub(super) fn address(text: &str) -> Option<Address> {
 #[derive(Debug, Default)]
 pub struct Networks {
     networks: watch::Sender<BTreeMap<String, Known>>,
+    /// Ranges smaller than a /24 from which Docker has asked for addresses, by the IDs of their pools.
+    small_pools: watch::Sender<BTreeMap<String, Cidr>>,
     removals: AtomicUsize,
     file: Option<PathBuf>,
     /// Signals that Docker has created or removed a network, with any driver.
@@ -160,6 +162,7 @@ impl Networks {
     pub fn load(file: PathBuf) -> Self {
         Self {
             networks: watch::Sender::new(weave_types::file::read_json(&file).unwrap_or_default()),
+            small_pools: watch::Sender::default(),
             removals: AtomicUsize::new(0),
             file: Some(file),
             list_changed: Notify::new(),
@@ -168,6 +171,31 @@ impl Networks {
 
     pub(crate) fn get(&self, id: &str) -> Option<Known> {
         self.networks.borrow().get(id).cloned()
+    }
+
+    /// Notes a pool from which Docker asks for an address. No other request names the `ip_range`.
+    pub(super) fn note_pool(&self, pool: Pool) {
+        if let Pool::V4(_, range) = pool
+            && range.prefix_len > 24
+        {
+            self.small_pools.send_modify(|pools| {
+                pools.insert(pool.to_string(), range);
+            });
+        }
+    }
+
+    /// Forgets a pool that Docker has released.
+    pub(super) fn forget_pool(&self, id: &str) {
+        self.small_pools.send_modify(|pools| {
+            pools.remove(id);
+        });
+    }
+
+    /// Returns whether an address is from a pool that its containers may well fill.
+    pub(crate) fn is_in_small_pool(&self, address: Address) -> bool {
+        let pools = self.small_pools.borrow();
+
+        pools.values().any(|pool| pool.range().contains(address))
     }
 
     pub(crate) fn contains(&self, id: &str) -> bool {
